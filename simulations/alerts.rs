@@ -112,10 +112,8 @@ impl Simulation {
     }
 
     fn fault(&mut self) {
-        let (at, until) = (
-            self.rng.below(self.nodes.len() as u64) as usize,
-            self.tick + 1 + self.rng.below(60),
-        );
+        let at = self.rng.below(self.nodes.len() as u64) as usize;
+        let until = self.tick + 1 + self.rng.below(60);
         let is_sending = self.nodes[at].delivery.is_some();
         match self.rng.below(if is_sending { 10 } else { 150 }) {
             // The last node never crashes, so every problem is observed.
@@ -152,7 +150,8 @@ impl Simulation {
     }
 
     fn deliver(&mut self, marks: Vec<NotificationEntry>) -> Delivery {
-        let (soon, late) = (self.tick + 1, self.tick + SEND_TIMEOUT.as_secs());
+        let soon = self.tick + 1;
+        let late = self.tick + SEND_TIMEOUT.as_secs();
         let failed = Err(String::new().into());
         let (arrives_at, completes_at, result) = match self.rng.below(3) {
             _ if self.tick >= self.failing_until => (Some(soon), soon + self.rng.below(3), Ok(())),

@@ -68,7 +68,8 @@ fn the_cost_of_a_handover_is_measured_for_each_fault() {
         let all = seed_runner::run_seeds(count() / 4, run, HandoverStats::add).hold();
         let count = all.faults.values().sum::<u64>();
         assert!(count > 0, "{fault:?} never struck");
-        let (overlap, gap) = (median_and_max(all.overlaps), median_and_max(all.gaps));
+        let overlap = median_and_max(all.overlaps);
+        let gap = median_and_max(all.gaps);
         println!(
             "{:<10} {count:>7} {overlap:>22} {gap:>22}",
             format!("{fault:?}")

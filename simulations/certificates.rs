@@ -141,7 +141,9 @@ impl Simulation {
     fn sync(&mut self, to: usize) {
         for (from, name) in (0..self.nodes.len()).flat_map(|from| DOMAINS.map(|name| (from, name)))
         {
-            let (from, node, key) = (&self.nodes[from], &self.nodes[to], key(name));
+            let from = &self.nodes[from];
+            let node = &self.nodes[to];
+            let key = key(name);
             let is_reached = from.side == node.side && !from.down.contains(&self.tick);
             let update = from.registry.register(&key);
             if let Some(update) = update
@@ -156,10 +158,8 @@ impl Simulation {
 
     /// Simulates one call to the CA. Returns `None` if the step needs more calls.
     fn call(&mut self, ca: CaId, name: &str, step: &AcmeAction) -> Option<AcmeOutcome> {
-        let (tick, no_response) = (
-            self.tick,
-            AcmeOutcome::Failed(OrderErrorKind::Transient, String::new()),
-        );
+        let tick = self.tick;
+        let no_response = AcmeOutcome::Failed(OrderErrorKind::Transient, String::new());
         if *step == AcmeAction::Abandon {
             return Some(AcmeOutcome::Abandoned);
         }
@@ -202,7 +202,8 @@ impl Simulation {
     }
 
     fn step_node(&mut self, at: usize, wanted: &BTreeSet<String>) {
-        let (tick, now) = (self.tick, wall(self.tick));
+        let tick = self.tick;
+        let now = wall(self.tick);
         let seems_alive = |other: &Node| {
             other.side == self.nodes[at].side
                 && !(other.down.start + DETECTION_TICKS..other.down.end).contains(&tick)
@@ -217,7 +218,8 @@ impl Simulation {
                 .collect(),
         };
         let node = &mut self.nodes[at];
-        let (scope, mono) = (Scope::Leader(election_key()), Mono(tick * 1_000_000_000));
+        let scope = Scope::Leader(election_key());
+        let mono = Mono(tick * 1_000_000_000);
         let is_leader = node.queue.poll(&(), &scope, &view, mono).is_some();
         let Some((name, step, before)) = node.work.clone() else {
             // A tenant has a new name at all times, whose order fails and takes the whole tick.

@@ -53,7 +53,8 @@ impl Node {
 
     fn write(&mut self, keyring: &[SecretGeneration], now: Wall) {
         let bytes = serde_json::to_vec(keyring).expect("JSON").into();
-        let (row, expect) = (Some(Row { format: 1, bytes }), WritePrecondition::Any);
+        let row = Some(Row { format: 1, bytes });
+        let expect = WritePrecondition::Any;
         self.registry
             .write(
                 vec![Write {

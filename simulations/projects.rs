@@ -108,7 +108,8 @@ fn snapshot(release: &mut Release, is_migrated: bool, tick: u64) {
 impl Node {
     fn project(&self) -> Option<Project> {
         let register = self.registry.get(PROJECT_ROW, "shop")?;
-        let (version, mut parsed) = (register.version(), self.parsed.borrow_mut());
+        let version = register.version();
+        let mut parsed = self.parsed.borrow_mut();
         if parsed.as_ref().is_none_or(|(known, _)| *known != version) {
             let siblings = register
                 .siblings()
@@ -194,14 +195,16 @@ impl Simulation {
 
     fn begin(&mut self, at: usize) {
         let node = &mut self.nodes[at];
-        let (project, before) = (node.project(), node.versions());
+        let project = node.project();
+        let before = node.versions();
         if project
             .as_ref()
             .is_some_and(|project| project.release.is_open())
         {
             return;
         }
-        let (id, mut target) = (self.rng.next_u64(), before.clone());
+        let id = self.rng.next_u64();
+        let mut target = before.clone();
         target
             .values_mut()
             .filter(|_| self.rng.below(3) > 0)
@@ -226,7 +229,8 @@ impl Simulation {
 
     /// The rollout controller, which may run on any node, rolls back one service of an open release.
     fn fail_rollout(&mut self, at: usize) {
-        let (node, web) = (&mut self.nodes[at], name("web"));
+        let node = &mut self.nodes[at];
+        let web = name("web");
         if let Some(mut project) = node.project()
             && project.release.stage == Stage::Rolling
             && project.release.parent.is_some()
@@ -255,7 +259,8 @@ impl Simulation {
     }
 
     fn drive(&mut self, at: usize) -> Result<(), Violation> {
-        let (tick, now) = (self.tick, Mono(0).after(TICK * self.tick as u32));
+        let tick = self.tick;
+        let now = Mono(0).after(TICK * self.tick as u32);
         let candidate = |id: NodeId| Candidate {
             lacks_disk: tick < self.nodes[id.0 as usize].full_until,
             ..Candidate::new(id)
@@ -281,7 +286,8 @@ impl Simulation {
         let Some(mut project) = open else {
             return Ok(());
         };
-        let (id, versions) = (project.release.id, node.versions());
+        let id = project.release.id;
+        let versions = node.versions();
         let Some((ready_since, job_ends)) =
             node.queue
                 .poll(&id, &Scope::release(id, project.release.driver), &view, now)
@@ -303,7 +309,8 @@ impl Simulation {
             .iter()
             .any(|component| target[component] != before[component]);
         let part = |(component, after): &(&str, Option<&str>)| {
-            let (is_job, component) = (*component == JOB, name(component));
+            let is_job = *component == JOB;
+            let component = name(component);
             let differs = versions[&component] != target[&component];
             let is_pending = if is_job {
                 runs && job_ends.is_none_or(|end| tick < end)
@@ -331,7 +338,8 @@ impl Simulation {
         let parts = PROJECT.iter().map(part).collect();
         let mut writes = Vec::new();
         for step in project.release.next(&parts, ready_since, now) {
-            let (release, mut written) = (&mut project.release, Versions::new());
+            let release = &mut project.release;
+            let mut written = Versions::new();
             match step {
                 ReleaseAction::Snapshot => snapshot(release, self.jobs.contains_key(&id), tick),
                 ReleaseAction::Lock if holders.iter().all(|holder| *holder == Some(id)) => {
@@ -415,7 +423,8 @@ fn simulate_replication(rng: &mut Rng) -> Result<(), Violation> {
                 .nth(rng.below(all.len() as u64) as usize)
                 .expect("one")
         };
-        let (drained, full) = (pick(rng, &nodes), pick(rng, &nodes));
+        let drained = pick(rng, &nodes);
+        let full = pick(rng, &nodes);
         nodes.remove(&drained);
         let missing = under_replication(digest, &holders, &nodes);
         holders.extend(

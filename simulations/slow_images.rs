@@ -32,7 +32,8 @@ impl Simulation {
     fn new() -> Self {
         let node = InstanceManager::new(Rng::from_seed(7), Arc::new(EndpointSets::default()));
         let name = "api".parse().expect("a name");
-        let (fetching, stopped) = (Vec::new(), Vec::new());
+        let fetching = Vec::new();
+        let stopped = Vec::new();
         Self {
             node,
             name,
@@ -189,7 +190,8 @@ fn an_image_that_cannot_be_fetched_leaves_the_old_instance_running() {
     for _ in 0..5 {
         sim.serve(Duration::from_secs(60));
         for id in std::mem::take(&mut sim.fetching) {
-            let (phase, reason) = (Phase::Pull, "registry cannot be reached".to_owned());
+            let phase = Phase::Pull;
+            let reason = "registry cannot be reached".to_owned();
             sim.handle_input(ActivationInput::StartFailed {
                 id,
                 phase,

@@ -163,7 +163,8 @@ impl Simulation {
     }
 
     fn deliver(&mut self, from: Host, to: Host, message: Message) {
-        let (now, node) = (self.now(), &mut self.nodes[to]);
+        let now = self.now();
+        let node = &mut self.nodes[to];
         match message {
             Message::Packet(bytes) => _ = node.handle_packet(id(from), &bytes, now),
             Message::Call(number, request) => {
@@ -178,7 +179,8 @@ impl Simulation {
     }
 
     fn tick(&mut self, host: Host) {
-        let (now, node) = (self.now(), &mut self.nodes[host]);
+        let now = self.now();
+        let node = &mut self.nodes[host];
         node.settle(now);
         while let Some(output) = node.poll_output() {
             if let Output::Packet { to, bytes } = output {
@@ -191,10 +193,8 @@ impl Simulation {
                 timeout,
             } = output
             {
-                let (to, size) = (
-                    to.node.0 as Host,
-                    wire::encode(&request).expect("bytes").len(),
-                );
+                let to = to.node.0 as Host;
+                let size = wire::encode(&request).expect("bytes").len();
                 self.calls.entry(to).or_default().push(size);
                 self.net
                     .send_stream(host, to, Message::Call(number, request));
@@ -308,7 +308,8 @@ fn a_new_owner_gets_the_counters_although_they_do_not_change() {
 #[test]
 fn queueing_is_reported_to_other_hosts_at_once_and_to_all_nodes_if_sustained() {
     let mut sim = Simulation::new(5, 1);
-    let (held, now) = (sim.acquire(0), sim.now());
+    let held = sim.acquire(0);
+    let now = sim.now();
     for ticket in 0..4 {
         let waiter = Waiter {
             ticket,

@@ -134,7 +134,8 @@ fn assert_builds_without(package: &str, features: &str, unwanted: &[&str]) {
 
 /// The first two segments of every path outside `#[cfg(test)]` items and modules.
 fn production_paths(files: &[File]) -> BTreeSet<String> {
-    let (mut by_module, mut test_modules) = (Vec::new(), Vec::new());
+    let mut by_module = Vec::new();
+    let mut test_modules = Vec::new();
     for file in files {
         let module = file.path.trim_end_matches(".rs");
         let module = Path::new(module.trim_end_matches("/lib").trim_end_matches("/main"));
@@ -144,7 +145,8 @@ fn production_paths(files: &[File]) -> BTreeSet<String> {
                 .zip(words.split(' '))
                 .all(|(at, word)| is(&tokens, at, word))
         };
-        let (mut at, mut found) = (0, Vec::new());
+        let mut at = 0;
+        let mut found = Vec::new();
         while at < tokens.len() {
             if starts(at, "# [ cfg ( test") || starts(at, "# [ cfg ( all ( test") {
                 while at < tokens.len() && !starts(at, ";") && !starts(at, "{") {

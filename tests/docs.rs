@@ -20,14 +20,16 @@ fn relative_links(text: &str) -> Vec<String> {
 
 /// The heading anchors that GitHub and mdBook generate.
 fn anchors(text: &str) -> BTreeSet<String> {
-    let (mut anchors, mut heading) = (BTreeSet::new(), String::new());
+    let mut anchors = BTreeSet::new();
+    let mut heading = String::new();
     for event in Parser::new(text) {
         if let Event::Start(Tag::Heading { .. }) = event {
             heading.clear();
         } else if let Event::End(TagEnd::Heading(_)) = event {
             let mut slug = heading.to_lowercase().replace(' ', "-");
             slug.retain(|c| c.is_alphanumeric() || "-_".contains(c));
-            let (mut anchor, mut duplicates) = (slug.clone(), 0);
+            let mut anchor = slug.clone();
+            let mut duplicates = 0;
             while !anchors.insert(anchor) {
                 duplicates += 1;
                 anchor = format!("{slug}-{duplicates}");
@@ -47,7 +49,8 @@ fn anchors_drop_punctuation_and_number_duplicates() {
 
 #[test]
 fn relative_links_and_anchors_resolve() {
-    let (files, mut broken) = (markdown::files(), Vec::new());
+    let files = markdown::files();
+    let mut broken = Vec::new();
     for (path, text) in &files {
         for link in relative_links(text) {
             let (file, anchor) = link.split_once('#').unwrap_or((&link, ""));

@@ -37,7 +37,8 @@ mod atomic {
 /// A component with one instance, which has `limit` permits.
 fn component(limit: u32) -> (Arc<EndpointSet>, Arc<Endpoint>) {
     let name: ComponentName = "api".parse().expect("a name");
-    let (instance, address) = (InstanceId::new(&name, 1), ([127, 0, 0, 1], 80).into());
+    let instance = InstanceId::new(&name, 1);
+    let address = ([127, 0, 0, 1], 80).into();
     let endpoint = Arc::new(Endpoint::new(instance, address, limit, Mono(0)));
     let endpoints = EndpointSet::new(name);
     endpoints.set_live(vec![Arc::clone(&endpoint)]);

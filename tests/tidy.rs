@@ -32,7 +32,8 @@ const IO: &[&str] = &[
 
 /// The paths in `text` that start with `first`, with `use` groups expanded, and their line numbers.
 fn paths(text: &str, first: &str) -> Vec<(usize, String)> {
-    let (tokens, mut found) = (tokens(text), Vec::new());
+    let tokens = tokens(text);
+    let mut found = Vec::new();
     for at in (0..tokens.len()).filter(|at| is(&tokens, *at, first)) {
         spread(&tokens, at + 1, &[], &mut found);
     }

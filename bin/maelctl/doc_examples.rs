@@ -14,7 +14,9 @@ use crate::cli::Cli;
 
 /// Splits the first simple command of a script into words, without expanding anything.
 fn words(script: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut chars = script.chars();
     while let Some(c) = chars.next() {
         match (quote, c) {
@@ -62,7 +64,9 @@ fn commands_are_found_in_pipelines_and_substitutions() {
 
 #[test]
 fn documented_commands_parse() {
-    let (mut cli, mut count, mut errors) = (Cli::command(), 0, Vec::new());
+    let mut cli = Cli::command();
+    let mut count = 0;
+    let mut errors = Vec::new();
     for (path, text) in markdown::files() {
         let mut events = TextMergeStream::new(Parser::new(&text));
         while let Some(event) = events.next() {
@@ -88,7 +92,8 @@ fn documented_commands_parse() {
 
 /// Replaces each `{placeholder}` with `X`, and unwraps `[optional]` parts.
 fn without_placeholders(text: &str) -> String {
-    let (mut plain, mut depth) = (String::new(), 0);
+    let mut plain = String::new();
+    let mut depth = 0;
     // A flag is not an argument, so its placeholder must not count as one.
     for c in text.replace("{flag}", "").chars() {
         match (c, depth) {
@@ -171,7 +176,8 @@ fn workflow_commands(page: &str) -> Vec<Vec<String>> {
 /// Returns the content of the Rust and dashboard files, except this one.
 fn source_files() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (mut pending, mut files) = (vec![root.join("src"), root.join("bin")], Vec::new());
+    let mut pending = vec![root.join("src"), root.join("bin")];
+    let mut files = Vec::new();
     while let Some(path) = pending.pop() {
         let extension = path.extension().and_then(|extension| extension.to_str());
         if path.is_dir() {
@@ -250,7 +256,9 @@ fn a_mention_may_be_incomplete_but_not_wrong() {
 
 #[test]
 fn mentioned_commands_exist() {
-    let (mut cli, mut count, mut errors) = (with_any_values(Cli::command()), 0, Vec::new());
+    let mut cli = with_any_values(Cli::command());
+    let mut count = 0;
+    let mut errors = Vec::new();
     let mut files = source_files();
     files.extend(markdown::files());
     // The changelog names commands that no longer exist.

@@ -229,7 +229,8 @@ fn event_source_reference_is_up_to_date() {
         let arg = find_arg(&put, &path.replace('.', "_")).or_else(|| find_arg(&put, field.path));
         field_row(path, field, arg, [&minimal, &parsed.with_defaults()])
     };
-    let (mut common, mut sections) = (Vec::new(), String::new());
+    let mut common = Vec::new();
+    let mut sections = String::new();
     for field in Source::fields() {
         let name = field.path;
         if let FieldType::Object(parts) = &field.value {

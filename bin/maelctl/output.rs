@@ -127,7 +127,9 @@ fn colorize_state(state: &str) -> String {
 /// Formats milliseconds using the two largest units: `45s`, `3m12s`, `5h2m`, `12d3h`.
 pub(crate) fn age(ms: u64) -> String {
     let seconds = ms / 1000;
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
     let two = |large: u64, a: &str, small: u64, b: &str| match small {
         0 => format!("{large}{a}"),
         _ => format!("{large}{a}{small}{b}"),
@@ -172,7 +174,9 @@ mod tests {
                 .long("TEXT", 4, |_| "abcdef")
                 .to_string()
         };
-        let (headers, wide, color) = (true, true, true);
+        let headers = true;
+        let wide = true;
+        let color = true;
         assert_eq!(
             table(Style { headers, ..STYLE }),
             "NAME  STATE  TEXT\na     ready  abc…\nlong  -      abc…"

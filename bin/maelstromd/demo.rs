@@ -113,11 +113,9 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
     atomic_file::create_new(&dir.join("token"), token.to_string().as_bytes())?;
     for index in 0..flags.nodes {
         let name = format!("demo{}", index + 1);
-        let (http, api, dir) = (
-            place(flags.http, index)?,
-            place(flags.api, index)?,
-            dir.join(&name),
-        );
+        let http = place(flags.http, index)?;
+        let api = place(flags.api, index)?;
+        let dir = dir.join(&name);
         std::fs::create_dir_all(&dir)?;
         let child = start(flags, &name, http, api, &dir)?;
         nodes.push(Node {

@@ -174,7 +174,8 @@ impl Simulation {
     ) -> Result<(u64, HandoverStats), String> {
         let mut sim = Self::new(seed, slowest);
         let warm_up = OBSERVATION_PERIOD + HANDOVER_BOUND;
-        let (mut next, end) = (warm_up + every, Duration::from_secs(120));
+        let mut next = warm_up + every;
+        let end = Duration::from_secs(120);
         while sim.now < end {
             if sim.now >= next && !faults.is_empty() {
                 let fault = faults[sim.rng.below(faults.len() as u64) as usize];
@@ -460,7 +461,8 @@ impl Simulation {
             .eq(self.up[&id].membership_view.iter().copied());
         let membership_view: Option<Vec<_>> =
             has_changed.then(|| self.membership_view(id).collect());
-        let (mono, now) = (self.mono(), self.now);
+        let mono = self.mono();
+        let now = self.now;
         let received_claims = self
             .has_new_claims
             .remove(&id)

@@ -55,7 +55,8 @@ fn failure_signature(text: &str) -> Vec<&str> {
 pub fn minimize(mut script: Script, fails: &dyn Fn(&Script) -> bool) -> Script {
     let mut size = script.steps.len().div_ceil(2).max(1);
     loop {
-        let (mut at, mut is_smaller) = (0, false);
+        let mut at = 0;
+        let mut is_smaller = false;
         while at < script.steps.len() {
             let mut candidate = script.clone();
             candidate

@@ -158,11 +158,9 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
     );
     // Stop flags for the registry writers, the queue message sender and the cluster watcher, in
     // shutdown order.
-    let (stop_writers, should_stop, stop_watcher) = (
-        AtomicBool::new(false),
-        AtomicBool::new(false),
-        AtomicBool::new(false),
-    );
+    let stop_writers = AtomicBool::new(false);
+    let should_stop = AtomicBool::new(false);
+    let stop_watcher = AtomicBool::new(false);
     let is_stopped = |flag: &AtomicBool| flag.load(Ordering::Relaxed) || clock::is_interrupted();
     let mut paused = 0;
     std::thread::scope(|scope| -> anyhow::Result<()> {
@@ -179,7 +177,9 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
                         &workload::queue(name, component, server.address),
                     )?;
                 }
-                let (testbed, should_stop, address) = (&testbed, &should_stop, server.address);
+                let testbed = &testbed;
+                let should_stop = &should_stop;
+                let address = server.address;
                 Some(scope.spawn(move || {
                     queues::send(testbed, address, &queues, seed, || is_stopped(should_stop))
                 }))
@@ -187,13 +187,15 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
             None => None,
         };
         for writer in 0..WRITERS {
-            let (testbed, stop_writers) = (&testbed, &stop_writers);
+            let testbed = &testbed;
+            let stop_writers = &stop_writers;
             scope.spawn(move || writers::write(testbed, writer, seed, || is_stopped(stop_writers)));
         }
         scope.spawn(|| volume::move_repeatedly(&testbed, || is_stopped(&stop_writers)));
         let notifications = monitoring::deploy(&testbed)?;
         {
-            let (testbed, should_stop) = (&testbed, &should_stop);
+            let testbed = &testbed;
+            let should_stop = &should_stop;
             let period = Duration::from_secs_f64(options.minutes * 60.0);
             scope.spawn(move || {
                 monitoring::run(testbed, &notifications, period, || is_stopped(should_stop))
@@ -201,7 +203,8 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         }
         let entrances = load.entrances();
         let watcher = {
-            let (testbed, stop_watcher) = (&testbed, &stop_watcher);
+            let testbed = &testbed;
+            let stop_watcher = &stop_watcher;
             let should_stop = move || {
                 entrances.iter().for_each(|entrances| entrances.restore());
                 is_stopped(stop_watcher)

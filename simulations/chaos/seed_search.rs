@@ -149,11 +149,9 @@ impl SeedSearch {
         let until = self
             .seconds
             .map(|seconds| started_at + Duration::from_secs(seconds));
-        let (next, over, results) = (
-            AtomicU64::new(0),
-            AtomicBool::new(false),
-            Mutex::new(SearchResults::default()),
-        );
+        let next = AtomicU64::new(0);
+        let over = AtomicBool::new(false);
+        let results = Mutex::new(SearchResults::default());
         let threads = thread::available_parallelism().map_or(2, usize::from);
         thread::scope(|scope| {
             for _ in 0..threads {
@@ -208,7 +206,8 @@ impl SeedSearch {
                 results.coverage.0.get(point).copied().unwrap_or(0)
             );
         }
-        let (seconds, uncovered) = (elapsed.as_secs_f64(), results.coverage.uncovered());
+        let seconds = elapsed.as_secs_f64();
+        let uncovered = results.coverage.uncovered();
         let virtual_time = results.virtual_time.as_secs_f64();
         println!("\nsim.worlds={}", results.runs);
         println!("sim.failed={}", results.failed.len());

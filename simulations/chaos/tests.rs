@@ -38,7 +38,8 @@ fn regression_scenarios_pass() {
 fn scenarios_pass_and_are_deterministic() {
     for seed in 0..SEEDS {
         let script = Script::draw(seed, (3, 5));
-        let (first, again) = (simulate(&script, false), simulate(&script, true));
+        let first = simulate(&script, false);
+        let again = simulate(&script, true);
         assert_eq!(first.failure, None, "seed {seed}");
         assert_eq!(
             (first.trace, first.coverage),
@@ -52,7 +53,8 @@ fn scenarios_pass_and_are_deterministic() {
 fn a_cluster_under_load_serves_every_request_and_is_quiet_when_idle() {
     let report = scale::measure(10, 10, 5).expect("no violation");
     assert_eq!((report.requests, report.failed), (700, 0), "{report}");
-    let (idle, loaded) = (&report.idle, &report.loaded);
+    let idle = &report.idle;
+    let loaded = &report.loaded;
     assert!(
         (1..=2_000).contains(&(idle.total().bytes / 10 / 5)),
         "{report}"

@@ -222,7 +222,8 @@ impl Simulation {
         let mut membership = Membership::new(me, rng, now);
         if let Some(seed) = seed.filter(|seed| *seed != host) {
             // The transport knows the seed's identity from the handshake.
-            let (start, incarnation) = (self.host_states[seed].start.max(1), 0);
+            let start = self.host_states[seed].start.max(1);
+            let incarnation = 0;
             let incarnation = self.host_states[seed]
                 .membership
                 .as_ref()

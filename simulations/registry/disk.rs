@@ -20,7 +20,9 @@ impl Disk {
     /// Commits atomically; returns false if the disk is failing writes. An error reports a
     /// resurrected value or other violation.
     pub fn commit<R>(&mut self, commit: &Commit<R>) -> Result<bool, String> {
-        let (changes, forgotten, hlc) = (&commit.changes, &commit.forgotten, commit.hlc);
+        let changes = &commit.changes;
+        let forgotten = &commit.forgotten;
+        let hlc = commit.hlc;
         if self.fails_writes {
             return Ok(false);
         }

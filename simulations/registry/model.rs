@@ -92,7 +92,9 @@ impl Model {
     }
 
     fn write(&mut self, pending: &PendingWrite) -> Result<(), String> {
-        let (key, dot, is_put) = (&pending.key, pending.dot, pending.is_put);
+        let key = &pending.key;
+        let dot = pending.dot;
+        let is_put = pending.is_put;
         let seen = self.seen(key, pending.before.as_ref());
         // A node restored from an old disk copy has lost its own later writes. A new write may
         // supersede them or become their sibling, depending on their causal history, so they become

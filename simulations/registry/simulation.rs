@@ -188,7 +188,8 @@ impl Simulation {
             .iter()
             .map(|(key, register)| (key.clone(), register.clone()));
         let registry = Registry::restore(machine.id, machine.disk.hlc, rows);
-        let (saved, options) = (machine.disk.saved(), self.options.clone());
+        let saved = machine.disk.saved();
+        let options = self.options.clone();
         let rng = Rng::from_seed(seed);
         let replica = Replica::new(registry, machine.id, saved, options, rng, now);
         machine.writer = Some(Writer::new(replica, true, now.mono));
@@ -436,7 +437,8 @@ impl Simulation {
     }
 
     fn cut_one_way(&mut self) {
-        let (from, to) = (self.any_host(), self.any_host());
+        let from = self.any_host();
+        let to = self.any_host();
         self.net.cut(from, to);
         self.coverage.count("one-way cuts", 1);
     }

@@ -169,7 +169,8 @@ mod tests {
     #[test]
     fn the_less_loaded_of_two_instances_is_chosen() {
         let endpoints = EndpointSet::new("api".parse().expect("a name"));
-        let (one, two) = (Arc::new(endpoint(10)), Arc::new(endpoint(10)));
+        let one = Arc::new(endpoint(10));
+        let two = Arc::new(endpoint(10));
         for _ in 0..5 {
             assert!(one.try_acquire());
         }

@@ -334,7 +334,8 @@ impl Activation {
                 "clients to disconnect from instances on other nodes before those instances move to this node".to_owned(),
             );
         }
-        let (count, here) = (self.target.count as usize, ready(false));
+        let count = self.target.count as usize;
+        let here = ready(false);
         let serving = here + ready(true) + self.target.serving_elsewhere as usize;
         let is_needed = self.target.placed_total > 0
             && here > count
@@ -563,7 +564,8 @@ impl Activation {
         {
             instance.component = Arc::clone(&component);
         }
-        let (before, overrides) = (self.component.overrides, component.overrides);
+        let before = self.component.overrides;
+        let overrides = component.overrides;
         let is_started =
             overrides.completed < before.completed || (before.is_stopped && !overrides.is_stopped);
         if is_started || component.is_completed() {

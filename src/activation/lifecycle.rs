@@ -92,10 +92,8 @@ impl Activation {
         if mutants::is(Mutant::JobReused) {
             limit += 1;
         }
-        let (timings, meter) = (
-            instance.timings,
-            self.endpoints.meter(&instance.fingerprint),
-        );
+        let timings = instance.timings;
+        let meter = self.endpoints.meter(&instance.fingerprint);
         let phases = [
             timings.pulled.since(timings.asked),
             timings.started.since(timings.pulled),
@@ -387,7 +385,8 @@ impl Activation {
         now: Mono,
         out: &mut Vec<Effect>,
     ) {
-        let (time, idle_timeout) = (usage.processor, self.component.stops_after(false));
+        let time = usage.processor;
+        let idle_timeout = self.component.stops_after(false);
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };
@@ -448,7 +447,8 @@ impl Activation {
             }
             Err(reason) => {
                 instance.failures = instance.failures.saturating_add(1);
-                let (count, of) = (instance.failures, instance.component.health.failures);
+                let count = instance.failures;
+                let of = instance.component.health.failures;
                 instance.check_failure.clone_from(&reason.0);
                 // Log failures only up to the threshold, at which the instance is unhealthy.
                 if count <= of.get() {

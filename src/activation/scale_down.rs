@@ -164,7 +164,8 @@ impl Activation {
         if !self.queue.is_empty() {
             return;
         }
-        let (component, needed) = (Arc::clone(&self.component), self.needed_awake());
+        let component = Arc::clone(&self.component);
+        let needed = self.needed_awake();
         let mut ready =
             self.count(|instance| instance.state == State::Ready && !instance.is_unhealthy());
         let mut present = self.count(|instance| !instance.is_terminating());

@@ -151,7 +151,8 @@ impl Activation {
                 Some(EventKind::Starting),
                 reason,
             ));
-            let (component, fingerprint) = (self.component_to_start(), self.fingerprint.clone());
+            let component = self.component_to_start();
+            let fingerprint = self.fingerprint.clone();
             let started = Arc::clone(&component);
             out.push(Effect::Start(id.clone(), started, fingerprint.clone()));
             let mut instance = Instance::starting(id.clone(), component, fingerprint, now);

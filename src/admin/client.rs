@@ -345,13 +345,15 @@ impl Client {
         name: &str,
         node: Option<&str>,
     ) -> Result<VolumeView, ClientError> {
-        let (path, node) = (["volumes", name, "accept"], node.map(str::to_owned));
+        let path = ["volumes", name, "accept"];
+        let node = node.map(str::to_owned);
         self.post(&path, &VolumeQuery { node }).await
     }
 
     /// Starts an asynchronous move of a volume to a node.
     pub async fn move_volume(&self, name: &str, node: &str) -> Result<VolumeMoveView, ClientError> {
-        let (path, node) = (["volumes", name, "move"], node.to_owned());
+        let path = ["volumes", name, "move"];
+        let node = node.to_owned();
         self.post(&path, &MoveQuery { node }).await
     }
 
@@ -583,10 +585,8 @@ mod tests {
             authority: maelstrom_model::authority::CaPublicKey([1; 32]),
             addresses: Vec::new(),
         };
-        let (target, token) = (
-            "http://localhost:1".parse().expect("a target"),
-            token.to_string(),
-        );
+        let target = "http://localhost:1".parse().expect("a target");
+        let token = token.to_string();
         let shown = format!(
             "{:?}",
             Client::new([target], Some(&token)).expect("a client")

@@ -274,7 +274,8 @@ async fn handle_request(
     router: TowerToHyperService<Router>,
     is_public: bool,
 ) -> Response {
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
     let checked = if is_public {
         origin_check::check_public(&method, request.headers())
     } else {

@@ -65,7 +65,8 @@ impl Diagnostics {
         location: Option<&SourceLocation>,
         text: impl Into<String>,
     ) {
-        let (location, text) = (location.cloned(), text.into());
+        let location = location.cloned();
+        let text = text.into();
         self.all.borrow_mut().insert(Diagnostic {
             level,
             location,

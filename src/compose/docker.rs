@@ -218,7 +218,9 @@ impl Docker {
 /// Splits a `docker save` archive into blobs. Supports the legacy layout and the OCI layout, whose
 /// layers may be compressed.
 pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
-    let (mut parts, mut links, mut index) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    let mut parts = BTreeMap::new();
+    let mut links = BTreeMap::new();
+    let mut index = Vec::new();
     io::Seek::rewind(&mut &**file)?;
     for entry in tar::Archive::new(&**file).entries_with_seek()? {
         let entry = entry?;
@@ -246,14 +248,12 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
     let index = serde_json::from_slice::<Vec<SavedManifestEntry>>(&index)?.pop();
     let index =
         index.ok_or_else(|| io::Error::other("the output of `docker save` contains no image"))?;
-    let (config, mut blobs) = (
-        blob(&index.config)?,
-        index
-            .layers
-            .iter()
-            .map(blob)
-            .collect::<io::Result<Vec<_>>>()?,
-    );
+    let config = blob(&index.config)?;
+    let mut blobs = index
+        .layers
+        .iter()
+        .map(blob)
+        .collect::<io::Result<Vec<_>>>()?;
     let manifest = Manifest {
         config: config.digest,
         layers: blobs.iter().map(|layer| layer.digest).collect(),

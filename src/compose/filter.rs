@@ -90,7 +90,8 @@ impl Rules {
     /// Reads the files above the tree, and returns whether they exclude it.
     pub(super) fn above(name: &'static str, tree: &LocalTree) -> (Self, bool) {
         let path = tree.path.as_path();
-        let (mut rules, mut is_excluded) = (Self(name, Vec::new()), false);
+        let mut rules = Self(name, Vec::new());
+        let mut is_excluded = false;
         for step in Vec::from_iter(path.ancestors()).into_iter().rev() {
             is_excluded |= rules.verdict(step, !step.is_file()) == Some(true);
             // Rules that exclude the whole project belong to another one.

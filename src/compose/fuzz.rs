@@ -68,7 +68,8 @@ pub fn env_file(text: &str) {
 /// Every blob of an image is a file of its archive. Each line is a tar entry: its type, name, a
 /// space, and its content or link target. Raw archives would rarely have valid checksums.
 pub fn image(data: &[u8]) -> io::Result<()> {
-    let (mut archive, mut contents) = (tar::Builder::new(tempfile::tempfile()?), Vec::new());
+    let mut archive = tar::Builder::new(tempfile::tempfile()?);
+    let mut contents = Vec::new();
     for line in data.split(|byte| *byte == b'\n').take(8) {
         let mut words = line.splitn(2, |byte| *byte == b' ');
         let (Some([kind, name @ ..]), Some(content)) = (words.next(), words.next()) else {

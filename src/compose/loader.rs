@@ -203,7 +203,8 @@ impl Loader<'_> {
 
     /// Returns a file's display name and content. This is the loader's only access to file contents.
     fn read_text(&mut self, at: &Node, path: &Path) -> Option<(String, String)> {
-        let (files, diagnostics) = (self.files, self.diagnostics);
+        let files = self.files;
+        let diagnostics = self.diagnostics;
         let name = relative(path, &files.dir).display().to_string();
         let report =
             |error: std::io::Error| diagnostics.error(at, format!("cannot read {name}: {error}"));

@@ -445,7 +445,8 @@ impl MountTranslator<'_> {
 
     /// Translates a mount of a local path.
     fn local(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str, path: &Path) {
-        let (diagnostics, node) = (service.diagnostics, mount.node);
+        let diagnostics = service.diagnostics;
+        let node = mount.node;
         let nested = self.nested(path).into_iter();
         let mut filter = self.project.filter.clone();
         filter.only_sources = filter.is_preview && self.volumes.contains_key(path);
@@ -551,7 +552,8 @@ impl MountTranslator<'_> {
 
     /// Looks for secrets in uploaded files.
     fn scan(service: &Service<'_>, node: &Node, path: &Path, listing: &Listing) {
-        let (files, env) = (listing.files(), path.join(".env"));
+        let files = listing.files();
+        let env = path.join(".env");
         if files.contains(env.as_path()) {
             let text = "is uploaded and stored unencrypted, including any secrets in it; if the application does not need this file, add it to .maelignore";
             service
@@ -656,7 +658,8 @@ impl MountTranslator<'_> {
 
 /// Reads up to one byte past the secret size limit, so the caller can detect oversized files.
 fn read_secret(path: &Path) -> std::io::Result<Vec<u8>> {
-    let (mut bytes, file) = (Vec::new(), fs::File::open(path)?);
+    let mut bytes = Vec::new();
+    let file = fs::File::open(path)?;
     file.take(VALUE_MAX as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }

@@ -162,7 +162,8 @@ impl Package {
                 self.listing.omitted.insert(omitted.to_owned());
                 continue;
             }
-            let (size, mut content) = (file.size(), Vec::new());
+            let size = file.size();
+            let mut content = Vec::new();
             self.reserve(&name, size)?;
             // Reading past the end verifies the checksum.
             (&mut file)

@@ -86,7 +86,8 @@ pub(super) fn public_database_ports(image: &Image) -> impl Iterator<Item = &Port
 /// Parses a port or port range.
 fn range(text: &str) -> Option<Vec<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
+    let first: u16 = first.parse().ok()?;
+    let last: u16 = last.parse().ok()?;
     (first > 0 && last.checked_sub(first)? < RANGE_MAX).then(|| Vec::from_iter(first..=last))
 }
 
@@ -95,7 +96,8 @@ fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
         Some(text) => {
             let (text, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
             let mut parts = text.rsplitn(3, ':');
-            let (target, published) = (parts.next()?, parts.next());
+            let target = parts.next()?;
+            let published = parts.next();
             (parts.next(), published, target, Some(protocol))
         }
         None => (
@@ -171,7 +173,8 @@ impl Service<'_> {
 
     /// The entries of `ports` that could serve HTTP, one for each container port.
     fn http_candidates(&self) -> Vec<PublishedPort> {
-        let (mut ports, mut seen) = (self.ports(), BTreeSet::new());
+        let mut ports = self.ports();
+        let mut seen = BTreeSet::new();
         ports.retain(|port| {
             let may_be_http = match port.app_protocol() {
                 Some(name) => name == "http" || name == "https",
@@ -189,7 +192,8 @@ impl Service<'_> {
     /// events. Returns the ports that the ingress serves.
     fn read_routed_ports(&mut self) -> BTreeSet<u16> {
         let number = |node: Option<&Node>| node?.text()?.parse::<u16>().ok();
-        let (mut main, declared) = (number(self.extension("port")), self.declared_ports());
+        let mut main = number(self.extension("port"));
+        let declared = self.declared_ports();
         let mut routed = BTreeSet::new();
         for (_, source) in self.own_sources() {
             let section = source.get("http").or_else(|| source.get("tcp"));
@@ -272,7 +276,8 @@ impl Service<'_> {
     }
 
     fn keep_private(&self, port: &PublishedPort, reason: &str) {
-        let (component, target) = (&self.component, port.target);
+        let component = &self.component;
+        let target = port.target;
         let protocol = if port.is_udp { "/udp" } else { "" };
         let mapping = port.mapping().map_or_else(
             || format!("{target}:{target}{protocol}"),

@@ -19,10 +19,8 @@ pub(super) fn policies(
         let Some(settings) = volume.get("x-maelstrom") else {
             continue;
         };
-        let (path, mut update) = (
-            format!("volumes.{key}.x-maelstrom"),
-            PolicyUpdate::default(),
-        );
+        let path = format!("volumes.{key}.x-maelstrom");
+        let mut update = PolicyUpdate::default();
         if !settings.is_map() {
             diagnostics.error(
                 settings,

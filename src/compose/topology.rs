@@ -43,7 +43,8 @@ impl Service<'_> {
 
     /// The host names under which `caller` can reach this service. Empty if they share no network.
     fn names_for(&self, caller: &Self) -> BTreeSet<String> {
-        let (mut shared, theirs) = (self.networks(), caller.networks());
+        let mut shared = self.networks();
+        let theirs = caller.networks();
         shared.retain(|name, _| theirs.contains_key(name));
         let aliases = shared
             .values()

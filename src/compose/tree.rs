@@ -141,7 +141,8 @@ impl LocalTree {
             git.enter(&dir);
             for entry in fs::read_dir(&dir).map_err(at(&dir))? {
                 let entry = entry.map_err(at(&dir))?;
-                let (path, name) = (entry.path(), parent.join(entry.file_name()));
+                let path = entry.path();
+                let name = parent.join(entry.file_name());
                 let kind = entry.file_type().map_err(at(&path))?;
                 let is_special = !(kind.is_dir() || kind.is_file() || kind.is_symlink());
                 if is_special || name.ends_with(".git") || self.mount_points.contains_key(&path) {
@@ -310,7 +311,8 @@ impl Item {
         } else if let Some(target) = self.link_target()? {
             Content::Symlink(target.into())
         } else {
-            let (mut file, mut head) = (self.open()?, Vec::new());
+            let mut file = self.open()?;
+            let mut head = Vec::new();
             (&mut file).take(BINARY_PROBE).read_to_end(&mut head)?;
             Content::File {
                 size: self.size(),

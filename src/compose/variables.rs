@@ -247,7 +247,8 @@ pub fn read_env_file(
     environment: BTreeMap<String, String>,
     diagnostics: &Diagnostics,
 ) -> BTreeMap<String, String> {
-    let (environment, mut all) = (Variables(environment), BTreeMap::new());
+    let environment = Variables(environment);
+    let mut all = BTreeMap::new();
     parse_env_file(
         text,
         display_name,
@@ -265,7 +266,8 @@ fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
         .chars()
         .next()
         .filter(|first| ['"', '\''].contains(first))?;
-    let (mut value, mut rest) = (String::new(), text[1..].chars());
+    let mut value = String::new();
+    let mut rest = text[1..].chars();
     while let Some(found) = rest.next() {
         if found == quote {
             return Some(Ok((value, rest.as_str())));
@@ -336,7 +338,8 @@ fn interpolate(
     depth: usize,
 ) -> String {
     let report = |level, text: String| at.0.add(level, Some(at.1), text);
-    let (mut filled, mut rest) = (String::new(), text);
+    let mut filled = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
         filled.push_str(before);
         let (expression, next) = match after.strip_prefix('{') {
@@ -365,9 +368,8 @@ fn interpolate(
         }
         at.0.input(name, value, Some(at.1));
         let mut word = operation.strip_prefix(':').unwrap_or(operation).chars();
-        let (sign, word) = (word.next(), || {
-            interpolate(word.as_str(), lookup, at, depth + 1)
-        });
+        let sign = word.next();
+        let word = || interpolate(word.as_str(), lookup, at, depth + 1);
         match (sign, value) {
             _ if name.is_empty() || operation == ":" => {
                 report(Severity::Error, SYNTAX_HINT.to_owned())

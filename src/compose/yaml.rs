@@ -480,7 +480,8 @@ impl<'a> TreeBuilder<'a> {
 
     /// Parses the next value. Returns `None` at the end of a list or map.
     fn node(&mut self, depth: usize) -> Result<Option<Node>, ParseError> {
-        let (event, location) = (self.next()?, self.location.clone());
+        let event = self.next()?;
+        let location = self.location.clone();
         if depth > DEPTH_MAX {
             return Err(ParseError::TooDeep);
         }
@@ -534,7 +535,8 @@ impl<'a> TreeBuilder<'a> {
     }
 
     fn entries(&mut self, depth: usize) -> Result<Vec<(String, Node)>, ParseError> {
-        let (mut entries, mut merged) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut merged = Vec::new();
         let mut keys = BTreeSet::new();
         while let Some(key) = self.node(depth)? {
             let name = key.text().ok_or(ParseError::NonScalarKey)?.to_owned();

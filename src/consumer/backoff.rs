@@ -49,10 +49,8 @@ mod tests {
         ] {
             for _ in 0..100 {
                 let wait = backoff(Duration::from_secs(10), receives, &mut rng).as_secs_f64();
-                let (low, high) = (
-                    f64::from(seconds) * 0.75,
-                    (f64::from(seconds) * 1.25).min(900.0),
-                );
+                let low = f64::from(seconds) * 0.75;
+                let high = (f64::from(seconds) * 1.25).min(900.0);
                 assert!((low..=high).contains(&wait), "{receives}: {wait}");
             }
         }

@@ -427,7 +427,8 @@ impl Consumer {
             .polls
             .timeout()
             .filter(|_| self.paused.is_none() && self.can_receive());
-        let (deletes, releases) = (self.deletes.timeout(), self.releases_timeout());
+        let deletes = self.deletes.timeout();
+        let releases = self.releases_timeout();
         [
             first(&self.ends),
             first(&self.extensions),
@@ -598,7 +599,8 @@ impl Consumer {
             if self.window_end().is_some_and(|end| now < end) {
                 return;
             }
-            let (held, alone) = (&self.held, self.options.batch > 1);
+            let held = &self.held;
+            let alone = self.options.batch > 1;
             let is_alone = |key: u64| {
                 alone
                     && held.get(&key).is_some_and(|held: &HeldMessage| {

@@ -409,7 +409,8 @@ impl Poller {
     }
 
     fn add(&mut self, found: ResolvedQueue, attributes: Option<QueueAttributes>) {
-        let (sqs, name) = (&self.settings, found.name.clone());
+        let sqs = &self.settings;
+        let name = found.name.clone();
         let options = Options {
             fifo: name.ends_with(".fifo"),
             batch: sqs.batch.into(),

@@ -192,7 +192,8 @@ fn a_visibility_timeout_is_extended_until_the_handler_ends_but_not_beyond_twelve
     let (mut consumer, effects) = new_consumer(options(false), 1);
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(messages(0..1)));
     drain(&mut consumer);
-    let (mut now, mut ends) = (at(0), at(30_000));
+    let mut now = at(0);
+    let mut ends = at(30_000);
     while let Some(next) = consumer.poll_timeout() {
         now = next;
         consumer.handle_tick(now);
@@ -292,7 +293,8 @@ fn a_batch_counts_once_against_the_concurrency() {
         ..options(false)
     };
     let (mut consumer, mut effects) = new_consumer(batches, 3);
-    let (mut next, mut started) = (0, Vec::new());
+    let mut next = 0;
+    let mut started = Vec::new();
     let mut open = receives(&effects);
     while let Some((call, max, _)) = open.pop() {
         consumer.handle_received(at(1), call, Ok(messages(next..next + max as u64)));
@@ -562,7 +564,8 @@ fn a_fifo_receive_whose_response_was_lost_is_repeated_with_its_attempt_id() {
 #[test]
 fn rejected_receives_back_off() {
     let (mut consumer, mut effects) = new_consumer(options(false), 3);
-    let (mut now, mut waits) = (at(0), Vec::new());
+    let mut now = at(0);
+    let mut waits = Vec::new();
     for _ in 0..12 {
         consumer.handle_received(now, receives(&effects)[0].0, Err(ReceiveError::Rejected));
         let next = consumer.poll_timeout().expect("a next try");
@@ -712,7 +715,8 @@ impl Simulation {
     }
 
     fn execute(&mut self, effect: Effect) {
-        let (latency, long) = (1 + self.rng.below(20), self.rng.below(50) == 0);
+        let latency = 1 + self.rng.below(20);
+        let long = self.rng.below(50) == 0;
         match effect {
             Effect::Receive {
                 call,
@@ -802,7 +806,8 @@ impl Simulation {
     }
 
     fn delete(&mut self, receipt: &str) -> EntryResult {
-        let (before, after) = (self.is_fault(), self.is_fault());
+        let before = self.is_fault();
+        let after = self.is_fault();
         if before {
             return EntryResult::Failed;
         }

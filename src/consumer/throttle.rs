@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn only_failures_of_new_messages_in_a_row_slow_the_poller_down() {
-        let (mut throttle, good) = (throttle(10), Outcome::Done(BatchReport::Good));
+        let mut throttle = throttle(10);
+        let good = Outcome::Done(BatchReport::Good);
         let first = |at| Delivery {
             is_first: true,
             ..began(at)

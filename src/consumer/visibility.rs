@@ -61,7 +61,8 @@ impl Consumer {
         if let Some(due) = held.due.take() {
             self.extensions.remove(&(due, key));
         }
-        let (state, message) = (held.state, Arc::clone(&held.message));
+        let state = held.state;
+        let message = Arc::clone(&held.message);
         // A message that is already expired or being released does not count as newly lost.
         let is_loss = !matches!(state, MessageState::Releasing(_) | MessageState::Expired(_));
         if let MessageState::Running(delivery) = state {
@@ -88,7 +89,8 @@ impl Consumer {
                 .take(BATCH_ENTRIES_MAX)
                 .copied()
                 .collect();
-            let (mut keys, mut changes) = (Vec::new(), Vec::new());
+            let mut keys = Vec::new();
+            let mut changes = Vec::new();
             for entry in due {
                 self.extensions.remove(&entry);
                 let Some(held) = self.held.get_mut(&entry.1) else {

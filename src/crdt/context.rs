@@ -97,10 +97,11 @@ mod tests {
 
     #[test]
     fn covers_writes_up_to_timestamp_and_never_regresses() {
-        let (writer, dot) = (NodeId(7), |at| Dot {
+        let writer = NodeId(7);
+        let dot = |at| Dot {
             at: Hlc(at),
             by: NodeId(7),
-        });
+        };
         let mut context = VersionVector::default();
         assert!(!context.covers(dot(1)));
         assert!(context.raise(writer, Hlc(5)) && !context.raise(writer, Hlc(4)));

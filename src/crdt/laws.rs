@@ -227,7 +227,8 @@ fn registers(seed: u64) -> Vec<Register> {
     let mut replicas: Vec<Option<Register>> = vec![None; 5];
     let mut at = 1;
     for _ in 0..20 {
-        let (a, b) = (rng.below(5) as usize, rng.below(5) as usize);
+        let a = rng.below(5) as usize;
+        let b = rng.below(5) as usize;
         if rng.below(2) == 0 {
             at += 1;
             let dot = Dot {

@@ -229,7 +229,8 @@ impl Replica {
 
     /// Forwards rows to this node's children in the broadcast tree rooted at `origin`.
     fn forward(&mut self, origin: NodeId, id: u64, depth: u8, rows: Bytes) {
-        let (flat, fan_out) = (self.options.flat, self.options.fan_out);
+        let flat = self.options.flat;
+        let fan_out = self.options.fan_out;
         let children = push::children(origin, self.node, &self.members(origin), flat, fan_out);
         // Retain the rows, so that if a child in the broadcast tree fails, this node can resend
         // them to that child's children.
@@ -322,7 +323,8 @@ impl Replica {
         if self.pull.as_ref().is_some_and(|pull| pull.peer == peer) {
             self.end_pull();
         }
-        let (flat, fan_out) = (self.options.flat, self.options.fan_out);
+        let flat = self.options.flat;
+        let fan_out = self.options.fan_out;
         let mut resend = Vec::new();
         for (origin, id, depth, rows) in self.recent.since(now.mono) {
             let mut members = self.members(origin);

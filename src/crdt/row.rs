@@ -494,10 +494,8 @@ mod tests {
 
     #[test]
     fn concurrent_writes_are_both_kept_and_the_later_one_wins_on_either_side() {
-        let (a, b) = (
-            Register::write(None, dot(5, 1), row("a")),
-            Register::write(None, dot(5, 2), row("b")),
-        );
+        let a = Register::write(None, dot(5, 1), row("a"));
+        let b = Register::write(None, dot(5, 2), row("b"));
         let merged = a.merge(&b);
         assert_eq!(merged, b.merge(&a));
         assert_eq!(
@@ -558,16 +556,12 @@ mod tests {
 
     #[test]
     fn duplicate_dot_still_converges() {
-        let (a, b) = (
-            Register::write(None, dot(5, 1), row("a")),
-            Register::write(None, dot(5, 1), row("b")),
-        );
+        let a = Register::write(None, dot(5, 1), row("a"));
+        let b = Register::write(None, dot(5, 1), row("b"));
         assert_eq!(a.merge(&b), b.merge(&a));
         let before = Register::write(None, dot(1, 7), row("z"));
-        let (c, d) = (
-            Register::write(Some(&before), dot(5, 1), row("a")),
-            Register::write(None, dot(5, 1), row("b")),
-        );
+        let c = Register::write(Some(&before), dot(5, 1), row("a"));
+        let d = Register::write(None, dot(5, 1), row("b"));
         assert_eq!(c.merge(&d), d.merge(&c));
     }
 

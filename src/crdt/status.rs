@@ -371,7 +371,8 @@ mod tests {
 
     #[test]
     fn an_up_to_date_reader_needs_only_what_changed_since() {
-        let (mut owner, mut reader) = (StatusReplica::new(1), StatusReplica::new(1));
+        let mut owner = StatusReplica::new(1);
+        let mut reader = StatusReplica::new(1);
         assert!(
             owner.set(key("a"), row("1"))
                 && owner.set(key("b"), row("1"))
@@ -400,7 +401,8 @@ mod tests {
 
     #[test]
     fn a_reader_that_missed_a_write_asks_for_a_snapshot() {
-        let (mut owner, mut reader) = (StatusReplica::new(1), StatusReplica::new(1));
+        let mut owner = StatusReplica::new(1);
+        let mut reader = StatusReplica::new(1);
         owner.set(key("a"), row("1"));
         owner.set(key("b"), row("1"));
         assert_eq!(
@@ -437,7 +439,8 @@ mod tests {
 
     #[test]
     fn node_with_reset_start_counter_is_accepted_again() {
-        let (mut owner, mut reader) = (StatusReplica::new(9), StatusReplica::new(1));
+        let mut owner = StatusReplica::new(9);
+        let mut reader = StatusReplica::new(1);
         owner.set(key("a"), row("before"));
         assert!(reader.apply(OWNER, all(&owner)).is_ok());
         let mut again = StatusReplica::new(7);
@@ -458,7 +461,8 @@ mod tests {
 
     #[test]
     fn reordered_snapshot_reverts_nothing() {
-        let (mut owner, mut reader) = (StatusReplica::new(1), StatusReplica::new(1));
+        let mut owner = StatusReplica::new(1);
+        let mut reader = StatusReplica::new(1);
         owner.set(key("a"), row("old"));
         let late = all(&owner);
         owner.set(key("a"), row("new"));
@@ -472,7 +476,8 @@ mod tests {
 
     #[test]
     fn rows_that_do_not_fit_into_one_delta_are_sent_in_several() {
-        let (mut owner, mut reader) = (StatusReplica::new(1), StatusReplica::new(1));
+        let mut owner = StatusReplica::new(1);
+        let mut reader = StatusReplica::new(1);
         for number in 0..40 {
             owner.set(key(&format!("k{number}")), row(&"x".repeat(60_000)));
         }
@@ -499,7 +504,8 @@ mod tests {
 
     #[test]
     fn tombstones_are_bounded_and_removals_still_reach_every_peer() {
-        let (mut owner, mut reader) = (StatusReplica::new(1), StatusReplica::new(1));
+        let mut owner = StatusReplica::new(1);
+        let mut reader = StatusReplica::new(1);
         owner.set(key("stays"), row("1"));
         owner.set(key("first"), row("1"));
         let known = owner.head();
@@ -551,7 +557,9 @@ mod tests {
         fn reader_converges_despite_loss_and_duplication(
             steps in proptest::collection::vec((0..5_u8, any::<bool>(), 0..4_u8), 1..60),
         ) {
-            let (mut owner, mut reader, mut cursor) = (StatusReplica::new(1), StatusReplica::new(1), Cursor::default());
+            let mut owner = StatusReplica::new(1);
+            let mut reader = StatusReplica::new(1);
+            let mut cursor = Cursor::default();
             let send = |owner: &StatusReplica, reader: &mut StatusReplica, cursor: &mut Cursor, is_lost: bool| {
                 let (delta, after) = owner.delta(READER, *cursor);
                 match reader.apply(OWNER, delta) {

@@ -548,7 +548,8 @@ impl RunHistory {
         });
         self.ended.dedup_by_key(|ended| (ended.id(), ended.attempt));
         let mut counts: BTreeMap<(bool, bool), usize> = BTreeMap::new();
-        let (mut output, mut kept) = (0, Vec::new());
+        let mut output = 0;
+        let mut kept = Vec::new();
         for mut ended in std::mem::take(&mut self.ended).into_iter().rev() {
             let count = counts.entry((ended.is_ok(), ended.is_manual)).or_default();
             *count += 1;
@@ -610,7 +611,8 @@ mod tests {
 
     #[test]
     fn future_dated_finished_run_is_not_reopened() {
-        let (now, future) = (Wall(1_000_000), Wall(900_000_000));
+        let now = Wall(1_000_000);
+        let future = Wall(900_000_000);
         let of = |second: u64| Run {
             held: Some((A, future)),
             ..Run::new(id(second), RunTrigger::CatchUp, future)
@@ -740,8 +742,9 @@ mod tests {
         };
         history.set(run.clone());
         assert!(!history.is_superseded(&run));
-        let (mut replaced, mut again, mut done) =
-            (history.clone(), history.clone(), history.clone());
+        let mut replaced = history.clone();
+        let mut again = history.clone();
+        let mut done = history.clone();
         history.end(&run, Wall(2000), outcome(Status::Lost));
         assert!(!history.is_superseded(&run));
         replaced.end(&run, Wall(2000), outcome(Status::Replaced));

@@ -154,7 +154,8 @@ impl SchedulePolicy {
             .run(run.id())
             .is_some_and(|open| open.key() == run.key());
         let may_repeat = is_open && !self.is_at_most_once();
-        let (status, is_stopped) = (outcome.status, outcome.is_stopped);
+        let status = outcome.status;
+        let is_stopped = outcome.is_stopped;
         history.end(run, now, outcome);
         let is_tried_again = !is_stopped && self.will_retry(run, kind);
         if may_repeat && status == Status::Failed && is_tried_again {
@@ -226,7 +227,8 @@ impl SchedulePolicy {
 
     /// Opens or skips a run for each due scheduled time.
     fn decide(&self, history: &mut RunHistory, now: Wall) {
-        let (floor, last) = (history.floor(), earlier(now, self.shift));
+        let floor = history.floor();
+        let last = earlier(now, self.shift);
         let due = |from: Wall| {
             self.times
                 .following(from)

@@ -349,7 +349,8 @@ impl Worker {
         });
         let Some((run, claim)) = claimed else { return };
         let voters = claim.count(is_granted);
-        let (result, problem) = (claim.result(), claim.describe());
+        let result = claim.result();
+        let problem = claim.describe();
         for node in voters {
             self.call(AsyncOperation::RequestGrant(node, id));
         }

@@ -140,7 +140,8 @@ impl Agent {
             recently_used: RecentlyUsed::new(context.clock),
         });
 
-        let (version, name) = (env!("CARGO_PKG_VERSION"), runtime.name());
+        let version = env!("CARGO_PKG_VERSION");
+        let name = runtime.name();
         let text = format!("maelstromd {version} started with runtime {name}");
         context.note_node_event(EventKind::Up, &text);
         let follow = runtime_events::follow_runtime(opened.events, Arc::clone(&agent));

@@ -143,9 +143,11 @@ impl ClusterBlobs {
         mut on_progress: impl FnMut(u64),
     ) -> Result<(), TransferError> {
         self.ensure_free_space(size).await?;
-        let (mut new, mut left) = (self.on_disk(move |store| store.create(size)).await?, size);
+        let mut new = self.on_disk(move |store| store.create(size)).await?;
+        let mut left = size;
         while left > 0 {
-            let (mut bytes, mut filled) = (vec![0; left.min(CHUNK_SIZE) as usize], 0);
+            let mut bytes = vec![0; left.min(CHUNK_SIZE) as usize];
+            let mut filled = 0;
             while filled < bytes.len() {
                 let read = async {
                     from.read(&mut bytes[filled..])

@@ -69,7 +69,9 @@ impl Context {
     }
 
     fn audit(&self, entry: AuditEntry) {
-        let (log, subject, component) = (&self.event_log, entry.subject, entry.component.as_ref());
+        let log = &self.event_log;
+        let subject = entry.subject;
+        let component = entry.component.as_ref();
         log.note(entry.what, subject.clone(), component, &entry.text);
         let Some((name, before)) = component.zip(entry.before) else {
             return;

@@ -286,7 +286,8 @@ impl Monitor {
 
     /// Returns this node's metrics history for a time range, omitting empty steps.
     async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, MetricCounters)> {
-        let (files, requested) = (Arc::clone(&self.files), range.clone());
+        let files = Arc::clone(&self.files);
+        let requested = range.clone();
         let read = move || files.steps(&requested);
         let mut steps = on_disk(read).await.unwrap_or_default();
         range.add(&mut steps, &self.recorder.lock().minute());

@@ -112,7 +112,8 @@ fn bake_problem(
     observed: &StartupObservation,
     deadline: Duration,
 ) -> Option<String> {
-    let (new, old) = (bake.new, bake.old);
+    let new = bake.new;
+    let old = bake.old;
     if bake.is_failing() {
         return Some(format!(
             "{} of {} requests failed (5xx or no response), compared with {} of {} before the change",
@@ -216,7 +217,8 @@ mod tests {
 
     fn observed(tried: u64, ready: Option<u64>, failures: u32) -> StartupObservation {
         let problem = (failures > 0).then(|| "exited with code 1".to_owned());
-        let (tried, ready) = (Duration::from_secs(tried), ready.map(Duration::from_secs));
+        let tried = Duration::from_secs(tried);
+        let ready = ready.map(Duration::from_secs);
         StartupObservation {
             elapsed: tried,
             tried,
@@ -244,7 +246,8 @@ mod tests {
             },
             ..BakeReport::default()
         };
-        let (revision, observed) = ((2, Duration::ZERO), observed(ready, Some(ready), 0));
+        let revision = (2, Duration::ZERO);
+        let observed = observed(ready, Some(ready), 0);
         decide(&component, all, revision, &observed, Some(&report), |_| {
             true
         })

@@ -293,7 +293,8 @@ impl Release {
         name: &ComponentName,
         components: &BTreeMap<ComponentName, ReleaseComponent>,
     ) -> bool {
-        let (mut seen, mut open) = (BTreeSet::new(), vec![name]);
+        let mut seen = BTreeSet::new();
+        let mut open = vec![name];
         while let Some(next) = open.pop() {
             let before = components
                 .get(next)

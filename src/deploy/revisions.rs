@@ -293,7 +293,8 @@ impl Revisions {
     /// fail and passes `is_other`, which excludes settings-only changes.
     pub fn before(&self, number: u32, is_other: impl Fn(&Revision) -> bool) -> Option<&Revision> {
         // Revisions that were undone are not ancestors, so that a second undo goes further back.
-        let (mut ancestors, mut newest) = (BTreeSet::new(), number);
+        let mut ancestors = BTreeSet::new();
+        let mut newest = number;
         for revision in self.iter().rev() {
             if revision.number <= newest {
                 ancestors.insert(revision.number);
@@ -470,7 +471,8 @@ mod tests {
     #[test]
     fn concurrent_puts_are_both_kept_and_numbered_deterministically() {
         let base = of(&["a"]);
-        let (mut left, mut right) = (base.clone(), base);
+        let mut left = base.clone();
+        let mut right = base;
         push(&mut left, "a", "b", 5);
         push(&mut right, "a", "c", 6);
         push(&mut right, "c", "d", 7);
@@ -488,7 +490,8 @@ mod tests {
     #[test]
     fn identical_concurrent_rollbacks_merge_into_one() {
         let base = of(&["a", "b"]);
-        let (mut left, mut right) = (base.clone(), base);
+        let mut left = base.clone();
+        let mut right = base;
         let back = ChangeReason::Rollback {
             of: 2,
             to: 1,

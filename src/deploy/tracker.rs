@@ -65,8 +65,10 @@ impl RolloutTracker {
         failures: impl Iterator<Item = StartFailure<'a>>,
         now: Mono,
     ) -> Option<StartupObservation> {
-        let (mut ready, mut observation) = (Vec::new(), StartupObservation::default());
-        let (mut is_tried, mut is_pulling) = (false, false);
+        let mut ready = Vec::new();
+        let mut observation = StartupObservation::default();
+        let mut is_tried = false;
+        let mut is_pulling = false;
         for instance in instances {
             if instance.fingerprint == fingerprint {
                 is_tried = true;
@@ -130,10 +132,8 @@ mod tests {
             fingerprint: "a",
             state,
         };
-        let (name, now) = (
-            "api".parse().expect("a name"),
-            Mono(0).after(Duration::from_secs(second)),
-        );
+        let name = "api".parse().expect("a name");
+        let now = Mono(0).after(Duration::from_secs(second));
         let observed = tracker.observe(&name, "a", [instance].into_iter(), std::iter::empty(), now);
         observed.expect("it is tried").tried.as_secs()
     }

@@ -223,7 +223,8 @@ impl Membership {
             self.probe_indirectly(probe.target);
         }
         if is_live {
-            let (digest, message) = (self.digest(), probe.ping.clone());
+            let digest = self.digest();
+            let message = probe.ping.clone();
             self.retransmit(
                 probe.target,
                 &Packet::Swim { digest, message },
@@ -273,7 +274,8 @@ impl Membership {
     }
 
     fn run_suspicion(&mut self, mut suspicion: Suspicion) {
-        let (peer, incarnation) = (*suspicion.entry.id(), suspicion.entry.incarnation());
+        let peer = *suspicion.entry.id();
+        let incarnation = suspicion.entry.incarnation();
         if self.swim.get(peer.node).as_ref() != Some(&suspicion.entry) {
             // Workaround: foca 2.0.0 sends `TurnUndead` on `ChangeSuspectToDown` even after a
             // refutation, which makes a healthy member change its identity. So drop the timer.

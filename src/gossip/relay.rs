@@ -72,7 +72,8 @@ impl Membership {
             return Err(PacketError::Sender { claimed, from });
         }
         if let Some(member) = self.members.get(target) {
-            let (to, bytes) = (member.peer, Bytes::copy_from_slice(bytes));
+            let to = member.peer;
+            let bytes = Bytes::copy_from_slice(bytes);
             self.outputs.push_back(Output::Send { to, bytes });
         }
         Ok(())

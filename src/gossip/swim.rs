@@ -197,7 +197,8 @@ impl Membership {
         &mut self,
         call: impl FnOnce(&mut Foca, &mut FocaRuntime) -> Result<(), foca::Error>,
     ) -> Result<(), foca::Error> {
-        let (me, size) = (*self.me(), self.swim.foca.num_members());
+        let me = *self.me();
+        let size = self.swim.foca.num_members();
         let mut runtime = FocaRuntime::new();
         let result = call(&mut self.swim.foca, &mut runtime);
         if *self.me() != me {
@@ -244,7 +245,8 @@ impl Membership {
         let Some(entry) = self.swim.get(node) else {
             return;
         };
-        let (peer, state) = (*entry.id(), state_of(&entry));
+        let peer = *entry.id();
+        let state = state_of(&entry);
         let is_current = |old: &Member| old.peer == peer && old.state.is_live() == state.is_live();
         if !self.members.get(node).is_some_and(is_current) {
             self.update_member(peer, state);

@@ -110,7 +110,8 @@ impl Membership {
         for peer in members.map(|entry| *entry.id()).collect::<Vec<_>>() {
             self.send(peer, &packet);
         }
-        let (sent, due) = (sent + 1, now.after(LEAVE_INTERVAL));
+        let sent = sent + 1;
+        let due = now.after(LEAVE_INTERVAL);
         self.phase = if sent < LEAVE_ROUNDS {
             Phase::Leaving { sent, due }
         } else {
@@ -159,7 +160,8 @@ impl Membership {
         sender: MemberEntry,
         entries: Vec<MemberEntry>,
     ) {
-        let (peer, is_leaving) = (*sender.id(), !swim::state_of(&sender).is_live());
+        let peer = *sender.id();
+        let is_leaving = !swim::state_of(&sender).is_live();
         self.apply(sender, GossipScope::Cluster);
         if is_leaving {
             return;
@@ -187,7 +189,8 @@ impl Membership {
     }
 
     fn merge(&mut self, entry: MemberEntry) {
-        let (peer, theirs) = (*entry.id(), swim::state_of(&entry));
+        let peer = *entry.id();
+        let theirs = swim::state_of(&entry);
         let known = self.members.get(peer.node);
         match known.filter(|member| member.peer == peer) {
             Some(ours) if ours.state.is_live() == theirs.is_live() => {}
@@ -205,7 +208,9 @@ impl Membership {
 
     /// Handles a peer's entry for this node. Returns whether the peer must be corrected.
     fn refute(&mut self, entry: MemberEntry) -> bool {
-        let (me, claimed, state) = (*self.me(), *entry.id(), entry.state());
+        let me = *self.me();
+        let claimed = *entry.id();
+        let state = entry.state();
         if state != foca::State::Down && self.detect_duplicate_id(&claimed) {
             return false;
         }

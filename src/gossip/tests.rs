@@ -83,7 +83,8 @@ impl Cluster {
         let mut events = Vec::new();
         for _ in 0..time / 5 {
             self.now += 5;
-            let (now, nodes) = (ms(self.now), &mut self.nodes);
+            let now = ms(self.now);
+            let nodes = &mut self.nodes;
             nodes.iter_mut().for_each(|node| node.handle_timeout(now));
             let next = |node: &mut Membership| Some((node.me().node, node.poll_output()?));
             while let Some((from, output)) = nodes.iter_mut().find_map(next) {
@@ -226,7 +227,8 @@ fn a_spoofed_sender_is_rejected() {
     let mut cluster = Cluster::new(1);
     let join = sync(SyncKind::Pull, peer(2), []);
     let ping = swim(peer(2), peer(0), Message::Ping(0), &[]);
-    let (claimed, from) = (NodeId(2), NodeId(3));
+    let claimed = NodeId(2);
+    let from = NodeId(3);
     for packet in [relayed(2, 1, &ping), relayed(3, 0, &ping), join, ping] {
         let result = cluster.inject(3, &packet);
         assert_eq!(result, Err(PacketError::Sender { claimed, from }));

@@ -129,7 +129,8 @@ impl Connections {
             &self.early
         };
         // Boxed to avoid copying the large future several times while spawning it.
-        let (kill, connection) = (self.kill.clone(), Box::pin(connection));
+        let kill = self.kill.clone();
+        let connection = Box::pin(connection);
         let served = async move {
             tokio::select! {
                 biased;
@@ -171,7 +172,8 @@ impl Connections {
         };
         let is_drained = tokio::time::timeout(self.limits.drain, ended).await.is_ok();
         if !is_drained {
-            let (server, open) = (self.limits.name, self.early.len() + self.late.len());
+            let server = self.limits.name;
+            let open = self.early.len() + self.late.len();
             tracing::info!(
                 server,
                 open,

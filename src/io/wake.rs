@@ -17,7 +17,8 @@ pub async fn poll_on_wake<F: Future>(future: F) -> F::Output {
         is_woken: AtomicBool::new(true),
         task: Mutex::new(Waker::noop().clone()),
     });
-    let (mut future, waker) = (pin!(future), Waker::from(Arc::clone(&flag)));
+    let mut future = pin!(future);
+    let waker = Waker::from(Arc::clone(&flag));
     let mut registered = Waker::noop().clone();
     poll_fn(|cx| {
         if !registered.will_wake(cx.waker()) {

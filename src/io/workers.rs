@@ -173,7 +173,8 @@ mod tests {
 
     #[tokio::test]
     async fn new_connections_use_every_worker() {
-        let (workers, mut clients) = (workers(), Vec::new());
+        let workers = workers();
+        let mut clients = Vec::new();
         for expected in [0, 1, 0, 1] {
             let (mut client, task) = connection().await;
             workers.spawn("test", task);

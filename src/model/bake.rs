@@ -70,7 +70,8 @@ impl BakeReport {
 
     /// Whether the error rate is clearly above that of the previous revision.
     pub fn is_failing(&self) -> bool {
-        let (failed, requests) = (self.new.failed as f64, self.new.requests as f64);
+        let failed = self.new.failed as f64;
+        let requests = self.new.requests as f64;
         let old_rate = self.old.failed as f64 / self.old.requests.max(1) as f64;
         failed >= EXCESS_FAILURES + BASELINE_FACTOR * old_rate * requests
             && failed >= ERROR_RATE_MIN * requests

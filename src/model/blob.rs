@@ -151,7 +151,8 @@ mod tests {
     fn only_a_digest_in_its_canonical_form_is_read() {
         let digest = Digest(std::array::from_fn(|index| index as u8 * 8));
         assert_eq!(digest.to_string().parse(), Ok(digest));
-        let (upper, path) = (digest.hex().to_uppercase(), "../".repeat(21) + "a");
+        let upper = digest.hex().to_uppercase();
+        let path = "../".repeat(21) + "a";
         for wrong in [&upper, &path, &"+1".repeat(32), &"é".repeat(32), ""] {
             assert!(format!("sha256:{wrong}").parse::<Digest>().is_err());
         }

@@ -66,7 +66,8 @@ impl FromStr for Constraint {
         let (key, equal) = left
             .strip_suffix('!')
             .map_or((left, true), |key| (key, false));
-        let (key, value) = (key.trim(), value.trim());
+        let key = key.trim();
+        let value = value.trim();
         if !is_word(key) || !is_word(value) {
             return Err(invalid_constraint("has an empty or invalid key or value"));
         }

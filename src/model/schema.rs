@@ -224,7 +224,8 @@ pub(super) mod tests {
 
     #[test]
     fn the_component_schema_agrees_with_the_parser() {
-        let (schema, name) = (Component::json_schema(), "api".parse().expect("a name"));
+        let schema = Component::json_schema();
+        let name = "api".parse().expect("a name");
         for (field, valid, invalid) in [
             ("port", json!(80), json!(65_536)),
             ("max", json!(3), json!(0)),

@@ -237,9 +237,11 @@ impl Merge {
             return Self::blocked(Obstacle::HiddenFiles, hidden);
         }
         let skipped = &local.excluded | &local.mount_points;
-        let (mut merge, is_empty) = (Self::default(), undo.is_none() && local.is_empty());
+        let mut merge = Self::default();
+        let is_empty = undo.is_none() && local.is_empty();
         for path in base.changes(local) {
-            let (new, current) = (local.content(path), live.content(path));
+            let new = local.content(path);
+            let current = live.content(path);
             if new == current
                 || undo.is_some_and(|paths| !paths.contains(path))
                 || (current.is_some() && is_within(path, &skipped))
@@ -367,7 +369,8 @@ mod tests {
             for dir in ancestors(path.as_ref()) {
                 index.entries.insert(dir.into(), entry(Content::Directory));
             }
-            let (size, is_binary) = (version.parse().expect("a number"), word.contains('#'));
+            let size = version.parse().expect("a number");
+            let is_binary = word.contains('#');
             index.entries.insert(
                 path.into(),
                 entry(Content::File {
@@ -430,7 +433,8 @@ mod tests {
 
     #[test]
     fn a_rollback_reverts_only_what_the_release_wrote() {
-        let (release, written) = (tree("added=1 downloaded=1 ?added"), ["added".into()].into());
+        let release = tree("added=1 downloaded=1 ?added");
+        let written = ["added".into()].into();
         assert_eq!(
             Merge::new(&release, &tree(""), &release, Some(&written)).updates,
             written

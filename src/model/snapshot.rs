@@ -299,9 +299,12 @@ impl SnapshotHistory {
     pub fn expire(&mut self, policy: &SnapshotPolicy, now: Wall) {
         let newest = self.latest().map_or(now, |snapshot| snapshot.taken);
         let days_max = policy.keep.as_secs().div_ceil(DAY.as_secs()) as usize;
-        let (mut count, mut unscheduled) = (0, 0);
-        let (mut hours, mut days) = (BTreeSet::new(), BTreeSet::new());
-        let (mut most_copies, mut has_offsite) = (0, false);
+        let mut count = 0;
+        let mut unscheduled = 0;
+        let mut hours = BTreeSet::new();
+        let mut days = BTreeSet::new();
+        let mut most_copies = 0;
+        let mut has_offsite = false;
         self.snapshots.retain(|snapshot| {
             if snapshot.replicas.is_empty() {
                 return false;
@@ -309,7 +312,8 @@ impl SnapshotHistory {
             if let Some(retired) = snapshot.retired {
                 return now.since(retired) < RETIRED_RETENTION;
             }
-            let (age, seconds) = (newest.since(snapshot.verified), snapshot.taken.0 / 1000);
+            let age = newest.since(snapshot.verified);
+            let seconds = snapshot.taken.0 / 1000;
             let mut keep = false;
             if snapshot.trigger != Trigger::Scheduled {
                 unscheduled += 1;
@@ -325,10 +329,8 @@ impl SnapshotHistory {
             keep |= days.len() <= days_max && days.insert(seconds / DAY.as_secs());
             // A snapshot is never displaced by less durable ones.
             let copies = snapshot.locations_outside(snapshot.node).count();
-            let (copies, is_offsite) = (
-                copies.min(REPLICAS),
-                snapshot.replica(Location::Offsite).is_some(),
-            );
+            let copies = copies.min(REPLICAS);
+            let is_offsite = snapshot.replica(Location::Offsite).is_some();
             keep |= copies > most_copies || is_offsite && !has_offsite;
             most_copies = most_copies.max(copies);
             has_offsite |= is_offsite;

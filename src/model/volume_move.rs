@@ -280,7 +280,8 @@ mod tests {
     #[test]
     fn only_the_node_with_the_data_may_mount_the_volume_or_move_it() {
         use VolumeAccess::{Open, Paused, Stale};
-        let (done, failed) = (copying().advanced(), copying().failed("no room"));
+        let done = copying().advanced();
+        let failed = copying().failed("no room");
         for (last, access) in [
             (copying(), [Paused, Stale]),
             (done.failed("too late"), [Stale, Open]),
@@ -294,7 +295,8 @@ mod tests {
 
     #[test]
     fn completed_move_wins_over_a_concurrent_abort() {
-        let (done, failed) = (copying().advanced(), copying().failed("node removed"));
+        let done = copying().advanced();
+        let failed = copying().failed("node removed");
         let rows = [&failed, &done, &copying()]
             .map(|volume_move| serde_json::to_vec(volume_move).expect("JSON"));
         assert_eq!(VolumeMove::read(rows.iter().map(Vec::as_slice)), Some(done));

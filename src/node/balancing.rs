@@ -45,7 +45,8 @@ impl Node {
     }
 
     fn detect_outliers(&self, name: &ComponentName, now: Mono) {
-        let (status, placement) = (self.view.status(), self.view.placement());
+        let status = self.view.status();
+        let placement = self.view.placement();
         let endpoints = self.instances.endpoint_sets().get(name);
         let live = endpoints.live();
         let local: Vec<_> = live

@@ -219,7 +219,8 @@ mod tests {
     impl TestCluster {
         /// Each entry of `nodes` is (name, volume if any, is alive).
         fn new(nodes: &[(&str, &str, bool)]) -> Self {
-            let (mut status, mut names) = (StatusView::default(), BTreeMap::new());
+            let mut status = StatusView::default();
+            let mut names = BTreeMap::new();
             for (id, (name, volume, is_alive)) in (1..).map(NodeId).zip(nodes) {
                 names.insert(id, (*name).to_owned());
                 let info = NodeInfo {

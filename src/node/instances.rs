@@ -249,7 +249,8 @@ impl InstanceManager {
         };
         let before = ResourceTotals::of(activation);
         activation.handle(input, now, headroom, &mut self.rng, &mut self.scratch);
-        let (after, short) = (ResourceTotals::of(activation), activation.missing_memory());
+        let after = ResourceTotals::of(activation);
+        let short = activation.missing_memory();
         self.totals.replace(before, after);
         self.record(&name, now);
         if after.reserved < before.reserved || has_exited {
@@ -452,7 +453,8 @@ mod tests {
     }
 
     fn effects(node: &mut InstanceManager) -> (Vec<InstanceId>, usize) {
-        let (mut stops, mut rejections) = (Vec::new(), 0);
+        let mut stops = Vec::new();
+        let mut rejections = 0;
         while let Some((_, effect)) = node.poll_effect() {
             match effect {
                 Effect::Stop(id, _) => stops.push(id),

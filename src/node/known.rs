@@ -65,7 +65,8 @@ impl KnownNodes {
         let mut next = None;
         self.voters.insert(membership.me().node);
         for member in membership.members() {
-            let (node, expires) = (member.peer.node, member.since.after(VOTE_DURATION));
+            let node = member.peer.node;
+            let expires = member.since.after(VOTE_DURATION);
             if member.state != State::Left {
                 self.others.insert(node);
                 self.stopped.remove(&node);
@@ -190,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_clock_that_was_far_ahead_when_a_node_returned_does_not_keep_it_from_granting() {
-        let (now, tomorrow) = (Wall(5), Wall(24 * 3_600_000));
+        let now = Wall(5);
+        let tomorrow = Wall(24 * 3_600_000);
         let known = KnownNodes {
             grants_after: tomorrow,
             ..KnownNodes::default()

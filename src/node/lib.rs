@@ -507,7 +507,8 @@ impl Node {
     fn step_leases<T>(&mut self, now: Now, step: impl FnOnce(&mut SingletonLeases) -> T) -> T {
         let was_joining = self.leases.is_joining();
         if was_joining {
-            let (membership, known) = (&self.membership, &self.known);
+            let membership = &self.membership;
+            let known = &self.known;
             let is_any_away = membership.members().any(|member| {
                 member.state == State::Left && !membership.is_banned(member.peer.node)
             });

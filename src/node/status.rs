@@ -199,7 +199,8 @@ impl LoadSample {
     /// The load of a component, from its instances and its waiting events. `None` if there is
     /// nothing to report.
     pub(super) fn of(activation: &Activation, now: Mono) -> Option<Self> {
-        let (waiting, waits_for) = (activation.waiting(), activation.waits_for(now));
+        let waiting = activation.waiting();
+        let waits_for = activation.waits_for(now);
         let bake_report = activation.bake_report();
         let is_quiet = activation.problem().is_none() && waits_for.is_none();
         if activation.instance_count() == 0 && waiting == 0 && is_quiet {
@@ -620,7 +621,9 @@ impl StatusView {
         avoid: &[NodeId],
         now: Mono,
     ) -> Option<Vec<PeerLoad>> {
-        let (mut local, mut peers, mut last) = (0, Vec::new(), Vec::new());
+        let mut local = 0;
+        let mut peers = Vec::new();
+        let mut last = Vec::new();
         for (&node, load) in self.loads.get(&component.name).into_iter().flatten() {
             if node == me {
                 local = load.ready + load.starting;
@@ -855,7 +858,8 @@ mod tests {
 
     #[test]
     fn revision_is_not_evaluated_until_all_reports_arrive() {
-        let (mut status, name) = (status(1..=2), "api".parse().expect("a name"));
+        let mut status = status(1..=2);
+        let name = "api".parse().expect("a name");
         let nodes = [NodeId(1), NodeId(2)];
         for node in nodes {
             let load = ComponentLoad {
@@ -972,7 +976,8 @@ mod tests {
 
     #[test]
     fn before_its_first_plan_a_node_takes_only_events_that_it_could_serve() {
-        let (status, no_plan) = (status(1..=2), PlacementSnapshot::default());
+        let status = status(1..=2);
+        let no_plan = PlacementSnapshot::default();
         let name = "db".parse().expect("a name");
         let parse = |doc| Component::parse(&name, &doc).expect("a component");
         let takers = |component: &Component| {
@@ -1043,7 +1048,8 @@ mod tests {
 
     #[test]
     fn node_is_unknown_until_it_reports_its_info() {
-        let (none, members) = (BTreeMap::new(), members(&[State::Alive]));
+        let none = BTreeMap::new();
+        let members = members(&[State::Alive]);
         let all = status(1..=1).placement_nodes(&none, &members, NodeId(1), false);
         assert_eq!(all.len(), 1);
     }

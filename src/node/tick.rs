@@ -247,7 +247,8 @@ impl Node {
             return false;
         }
         if std::mem::take(&mut self.changes.nodes) {
-            let (members, is_frozen) = (self.membership.members(), self.membership.is_frozen());
+            let members = self.membership.members();
+            let is_frozen = self.membership.is_frozen();
             let status = self.view.status();
             self.nodes = status.placement_nodes(&self.nodes, members, self.me, is_frozen);
             let has_majority = status.has_quorum(&self.nodes, self.known.others.len());

@@ -46,7 +46,8 @@ impl ClusterView {
 
     /// The view of node 1 in a cluster of idle nodes, which are numbered from 1. For tests.
     pub fn of_idle_nodes(nodes: impl IntoIterator<Item = NodeInfo>) -> Self {
-        let (view, mut planner) = (Self::new(NodeId(1)), Planner::of(&PlannerInput::default()));
+        let view = Self::new(NodeId(1));
+        let mut planner = Planner::of(&PlannerInput::default());
         for (id, info) in (1..).map(NodeId).zip(nodes) {
             planner.handle_node(id, super::status::node_of(id, &info));
             view.status_mut().nodes.insert(id, info);

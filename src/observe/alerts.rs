@@ -350,7 +350,8 @@ impl Notifier {
     /// Adds new problems to the notification log. The alert's owner does so immediately; other
     /// nodes add those that the owner missed, e.g. while restarting.
     fn begin(&mut self, now: Now) {
-        let (acts, missed_after) = (self.acts(now.mono), self.takeover() * 2);
+        let acts = self.acts(now.mono);
+        let missed_after = self.takeover() * 2;
         for observation in self
             .observations
             .values_mut()

@@ -181,7 +181,8 @@ fn dependencies(
     uses: &impl Fn(&ComponentName) -> Vec<ComponentName>,
 ) -> Vec<ComponentName> {
     let mut seen = BTreeSet::from([component.clone()]);
-    let (mut found, mut next) = (vec![component.clone()], 0);
+    let mut found = vec![component.clone()];
+    let mut next = 0;
     while let Some(direct) = found.get(next).map(uses) {
         found.extend(direct.into_iter().filter(|name| seen.insert(name.clone())));
         next += 1;

@@ -110,7 +110,8 @@ mod tests {
     fn gauges_sum_across_nodes_but_not_across_time() {
         let mut sample = sums(2, 5, 1);
         sample.peak.instances = 3;
-        let (mut nodes, mut minutes) = (sample.clone(), sample.clone());
+        let mut nodes = sample.clone();
+        let mut minutes = sample.clone();
         nodes.add(&sample);
         minutes.append(&sample);
         assert_eq!((nodes.peak.instances, minutes.peak.instances), (6, 3));

@@ -252,7 +252,8 @@ impl History {
 /// One-sided two-proportion z-test of `bad / all > others_bad / others_all`.
 fn is_significant(counts: [usize; 4]) -> bool {
     let [bad, all, others_bad, others_all] = counts.map(|count| count as u64);
-    let (total_bad, total) = (bad + others_bad, all + others_all);
+    let total_bad = bad + others_bad;
+    let total = all + others_all;
     let excess = (bad * others_all).saturating_sub(others_bad * all);
     excess.pow(2) * total > Z_SCORE.pow(2) * all * others_all * total_bad * (total - total_bad)
 }
@@ -420,7 +421,8 @@ mod tests {
             (SLOW, 20),
             (SLOW, 50),
         ] {
-            let (mut backends, mut received) = (Backends::default(), 0);
+            let mut backends = Backends::default();
+            let mut received = 0;
             for _ in 0..600 {
                 let counts = backends.run(1, |_| if rng.below(100) < percent { bad } else { GOOD });
                 received += counts.iter().sum::<u32>();

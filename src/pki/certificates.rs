@@ -426,7 +426,8 @@ mod tests {
 
     #[test]
     fn certificate_renews_at_two_thirds_and_unused_one_is_kept_until_expiry() {
-        let (record, day) = (certificate(0, false), |day| Wall(day * DAY));
+        let record = certificate(0, false);
+        let day = |day| Wall(day * DAY);
         assert_eq!(
             [59, 60].map(|at| record.step(true, day(at))),
             [None, Some(AcmeAction::Order)]
@@ -446,14 +447,16 @@ mod tests {
 
     #[test]
     fn clock_a_year_ahead_causes_no_renewal_loop() {
-        let (mut record, now) = (certificate(0, false), Wall(365 * DAY));
+        let mut record = certificate(0, false);
+        let now = Wall(365 * DAY);
         record.certificate.as_mut().expect("a certificate").stored = now;
         assert_eq!(record.step(true, now.after(HOUR)), None);
     }
 
     #[test]
     fn rejected_name_is_validated_at_most_five_times_per_hour() {
-        let (mut record, mut now) = (CertificateRecord::default(), Wall(0));
+        let mut record = CertificateRecord::default();
+        let mut now = Wall(0);
         for _ in 0..5 {
             let refused = AcmeOutcome::Failed(OrderErrorKind::Rejected, "no".to_owned());
             record = record.after(refused, CA, now, 0).expect("a record");
@@ -496,7 +499,9 @@ mod tests {
 
     #[test]
     fn unanimous_ca_change_replaces_certificates_without_the_old_backoff() {
-        let (name, new, now) = ("shop.example".to_owned(), CaId(2), Wall(0));
+        let name = "shop.example".to_owned();
+        let new = CaId(2);
+        let now = Wall(0);
         let step = |record: &CertificateRecord, nodes: [CaId; 2]| {
             let records = BTreeMap::from([(name.clone(), record.clone())]);
             let ca = CaId::unanimous(nodes.into_iter());
@@ -516,7 +521,8 @@ mod tests {
 
     #[test]
     fn forced_orders_are_rate_limited_and_do_not_delay_self_checks() {
-        let (mut record, mut now) = (CertificateRecord::default(), Wall(0));
+        let mut record = CertificateRecord::default();
+        let mut now = Wall(0);
         while now < Wall(0).after(HOUR) {
             let kind = if record.may_force_order(now) {
                 OrderErrorKind::ForcedRejected

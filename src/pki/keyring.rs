@@ -283,7 +283,8 @@ mod tests {
     #[test]
     fn a_repeated_rejection_does_not_stop_a_majority_node_while_another_restarts() {
         let [first, second] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let (start, late) = (Mono(0), Mono(0).after(MAJORITY_TIMEOUT));
+        let start = Mono(0);
+        let late = Mono(0).after(MAJORITY_TIMEOUT);
         let mut lockout = LockoutDetector::default();
         lockout.handle_rejected(first, start);
         assert_eq!(lockout.poll(&[], 2, start), None);
@@ -319,7 +320,8 @@ mod tests {
     #[test]
     fn demoted_secrets_do_not_affect_a_rotation_in_progress() {
         let rotated = |secret| Keyring::new([0; 32], []).rotated([secret; 32], Wall(0), GRACE);
-        let (cluster, fork) = (rotated(1), rotated(2));
+        let cluster = rotated(1);
+        let fork = rotated(2);
         let row = demoted([1; 32], fork.all()).expect("a row");
         assert_eq!(demoted([1; 32], &row), None);
         let merged = Keyring::new([0; 32], [&row[..], cluster.all()].concat());

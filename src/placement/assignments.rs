@@ -365,10 +365,8 @@ impl Assignments {
                 .filter(move |(_, local)| **local == wanted)
                 .map(|(partition, _)| *partition)
         };
-        let (held, leaving): (BTreeSet<u32>, _) = (
-            of(LocalPartitionState::Held).collect(),
-            of(LocalPartitionState::Leaving).collect(),
-        );
+        let held: BTreeSet<u32> = of(LocalPartitionState::Held).collect();
+        let leaving = of(LocalPartitionState::Leaving).collect();
         let partition_count = held.contains(&0).then_some(source.measured).flatten();
         let claim = Some(PartitionClaim {
             held,

@@ -213,7 +213,8 @@ mod tests {
 
     #[test]
     fn a_writable_disk_outranks_an_active_node_and_there_is_always_a_leader() {
-        let (scope, mut view) = (Scope::Leader(key()), view());
+        let scope = Scope::Leader(key());
+        let mut view = view();
         assert_eq!(acting(&scope, &view), [0]);
         view.candidates[0].lacks_disk = true;
         assert_eq!(acting(&scope, &view), [1]);
@@ -252,7 +253,8 @@ mod tests {
 
     #[test]
     fn a_failing_key_backs_off_without_delaying_others() {
-        let (mut queue, view) = (WorkQueue::<u8>::new(DEFAULT_BACKOFF), view());
+        let mut queue = WorkQueue::<u8>::new(DEFAULT_BACKOFF);
+        let view = view();
         let mut now = Mono(0);
         for delay in [250, 500, 1000] {
             queue.handle_failure(&0, now, 0);
@@ -275,7 +277,8 @@ mod tests {
             *state += 1;
             Some(*state)
         };
-        let (mut stale, mut full) = (view(), view());
+        let mut stale = view();
+        let mut full = view();
         stale.is_stale = true;
         full.candidates[0].lacks_disk = true;
         let counts = [view(), stale, view(), full, view()].map(|view| count(&view));

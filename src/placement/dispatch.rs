@@ -549,10 +549,8 @@ mod tests {
             DispatchState::redirected,
         ];
         for setback in setbacks {
-            let (mut any, mut only) = (
-                returning(DispatchScope::Cluster),
-                returning(DispatchScope::Instance),
-            );
+            let mut any = returning(DispatchScope::Cluster);
+            let mut only = returning(DispatchScope::Instance);
             setback(&mut any);
             assert_eq!((any.instance(), any.is_exhausted()), (None, false));
             assert_eq!(next(&mut any, &[]), QUEUE_LOCALLY);
@@ -662,7 +660,8 @@ mod tests {
 
     #[test]
     fn peers_are_asked_if_they_may_have_what_this_node_lacks_and_then_the_reason_is_reported() {
-        let (me, failure) = (Some(NodeId(1)), not_started(Phase::Start));
+        let me = Some(NodeId(1));
+        let failure = not_started(Phase::Start);
         let mut dispatch = DispatchState::default();
         assert_eq!(dispatch.handle_rejection(me, failure.clone()), Ok(()));
         assert_eq!(

@@ -532,7 +532,8 @@ mod tests {
                             continue;
                         };
                         let response = voter.handle_request(id, &request, now);
-                        let (number, now) = (request.number.1, self.clock(id));
+                        let number = request.number.1;
+                        let now = self.clock(id);
                         let requester = self.nodes.get_mut(&id).expect("there");
                         requester.handle_response(other, number, &response, now);
                     }

@@ -331,7 +331,8 @@ impl Planner {
 
     fn change_host(&mut self, host: u32, node: Node) {
         let this = &mut self.hosts[host as usize];
-        let (was_open, weight) = (this.is_open(), u64::from(node.weight.get()));
+        let was_open = this.is_open();
+        let weight = u64::from(node.weight.get());
         let was = std::mem::replace(&mut this.node, node);
         let is_open = this.is_open();
         if was_open != is_open {
@@ -341,7 +342,8 @@ impl Planner {
                 self.weights - weight
             };
         }
-        let (was, is) = (&was, &this.node);
+        let was = &was;
+        let is = &this.node;
         let same =
             was.capacity == is.capacity && was.labels == is.labels && was.engines == is.engines;
         if was_open == is_open && same {

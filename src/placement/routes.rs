@@ -154,7 +154,9 @@ mod tests {
 
     #[test]
     fn own_requests_count_once_and_a_piggybacked_load_expires() {
-        let (routes, api, node) = (PeerRoutes::default(), name(1), NodeId(2));
+        let routes = PeerRoutes::default();
+        let api = name(1);
+        let node = NodeId(2);
         let at = |millis| Mono(0).after(Duration::from_millis(millis));
         let load = |load, millis| {
             let reported = PeerLoad {

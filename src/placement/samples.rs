@@ -4,8 +4,7 @@ use std::num::NonZeroU32;
 
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::rng::Rng;
-use maelstrom_model::constraint::Constraint;
-use maelstrom_model::constraint::NODE_LABEL;
+use maelstrom_model::constraint::{Constraint, NODE_LABEL};
 
 use super::scale::ScaleReason;
 use super::view::{

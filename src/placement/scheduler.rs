@@ -611,7 +611,8 @@ impl Scheduler {
         let Some(definition) = &observed.definition else {
             return targets;
         };
-        let (running, min) = (&observed.running, definition.rule.min);
+        let running = &observed.running;
+        let min = definition.rule.min;
         if running.is_empty() && min == 0 && definition.may_stay() {
             // The owner's desired count has overtaken the report of the node that has the event.
             return Targets::new();

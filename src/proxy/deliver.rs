@@ -268,7 +268,8 @@ impl<'a> Delivery<'a> {
     /// Tries to acquire a local permit without waiting: from `instance` if given, else from any
     /// instance that has not failed this event.
     fn try_acquire(&self, instance: Option<&InstanceId>) -> Option<Permit> {
-        let (admission, endpoints) = (self.admission, self.endpoints);
+        let admission = self.admission;
+        let endpoints = self.endpoints;
         let connections = self.is_connection.then(|| self.component.connections.get());
         if let Some(instance) = instance {
             return Permit::try_return(admission, endpoints, instance, connections);
@@ -280,7 +281,8 @@ impl<'a> Delivery<'a> {
 
     /// Returns the next step when no permit is free, or `None` to retry acquisition.
     fn next_step(&self, dispatch: &mut DispatchState) -> Option<DispatchAction> {
-        let (admission, name) = (self.admission, &self.component.name);
+        let admission = self.admission;
+        let name = &self.component.name;
         match dispatch.instance() {
             Some(instance) => dispatch.next_return(admission.node(), admission.host_of(instance)),
             None => Some(dispatch.next(|tried| admission.destination(name, tried))),
@@ -431,8 +433,8 @@ mod tests {
         let admission: Arc<dyn Admission> = Arc::new(RedirectingAdmission);
         let mut delivery =
             Delivery::new(&admission, &live, Duration::from_secs(60), Duration::ZERO);
-        let (mut sender, mut dispatch) =
-            (RecordingSender::default(), DispatchState::new(scope, None));
+        let mut sender = RecordingSender::default();
+        let mut dispatch = DispatchState::new(scope, None);
         let outcome = delivery.run(&mut sender, &mut dispatch, connection).await;
         assert_eq!(endpoint.in_flight(), 0, "the permit was released");
         (sender.0, outcome.expect("no failure"))

@@ -191,7 +191,8 @@ impl Forwarder {
     /// instance alive. Run it once per forwarder.
     pub async fn maintain(self: Arc<Self>, shutdown: CancellationToken) {
         let period = self.options.idle_timeout.max(SWEEP_MIN);
-        let (mut tick, mut now) = (tokio::time::interval(period), Mono::default());
+        let mut tick = tokio::time::interval(period);
+        let mut now = Mono::default();
         while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
             self.pool.sweep();
             now = now.after(period);

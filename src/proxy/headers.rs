@@ -223,7 +223,8 @@ pub(crate) fn ids(random: u64) -> (HeaderValue, HeaderValue) {
         std::array::from_fn(digit)
     };
     // W3C Trace Context forbids an all-zero ID.
-    let (id, mut text) = (hex(random.max(1)), [b'-'; 55]);
+    let id = hex(random.max(1));
+    let mut text = [b'-'; 55];
     text[..2].copy_from_slice(b"00");
     for at in [3, 19, 36] {
         text[at..at + 16].copy_from_slice(&id);
@@ -381,7 +382,8 @@ fn is_hop_by_hop(name: &str) -> bool {
 /// Whether only Maelstrom may set this header. All punctuation counts as `-`: handlers behind CGI
 /// or WSGI cannot tell the difference.
 pub(super) fn is_reserved(name: &str) -> bool {
-    let (name, prefix) = (name.as_bytes(), b"maelstrom-");
+    let name = name.as_bytes();
+    let prefix = b"maelstrom-";
     name.len() >= prefix.len()
         && name[0] == prefix[0]
         && name.iter().zip(prefix).all(|(&found, &wanted)| {

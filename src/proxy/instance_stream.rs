@@ -52,7 +52,8 @@ impl AsyncRead for InstanceStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (before, remaining) = (buf.filled().len(), buf.remaining());
+        let before = buf.filled().len();
+        let remaining = buf.remaining();
         let result = match ready!(Pin::new(&mut self.stream).poll_read(cx, buf)) {
             // Many TLS servers close without `close_notify`.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),

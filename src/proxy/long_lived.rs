@@ -109,10 +109,8 @@ impl LongLivedTracker {
         endpoint: &Arc<Endpoint>,
         frames: Option<Arc<AtomicU64>>,
     ) -> LongLivedGuard {
-        let (number, end) = (
-            self.next.fetch_add(1, Ordering::Relaxed),
-            CancellationToken::new(),
-        );
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let end = CancellationToken::new();
         let open = TrackedConnection {
             endpoint: Arc::clone(endpoint),
             frames: frames.clone(),
@@ -159,8 +157,10 @@ mod tests {
 
     #[test]
     fn connections_to_a_running_instance_stay_open() {
-        let (all, endpoint) = (Arc::<LongLivedTracker>::default(), endpoint());
-        let (socket, events) = (all.tunnel(&endpoint), all.events(&endpoint));
+        let all = Arc::<LongLivedTracker>::default();
+        let endpoint = endpoint();
+        let socket = all.tunnel(&endpoint);
+        let events = all.events(&endpoint);
         (0..1000).for_each(|second| all.sweep(at(second)));
         assert!(!socket.end.is_cancelled() && !events.end.is_cancelled());
         drop((socket, events));
@@ -169,8 +169,10 @@ mod tests {
 
     #[test]
     fn websocket_closes_after_grace_period_and_sse_when_idle() {
-        let (all, endpoint) = (Arc::<LongLivedTracker>::default(), endpoint());
-        let (socket, events) = (all.tunnel(&endpoint), all.events(&endpoint));
+        let all = Arc::<LongLivedTracker>::default();
+        let endpoint = endpoint();
+        let socket = all.tunnel(&endpoint);
+        let events = all.events(&endpoint);
         endpoint.close();
         for second in 0..30 {
             all.sweep(at(second));
@@ -184,8 +186,10 @@ mod tests {
 
     #[test]
     fn waiting_successor_closes_websocket_immediately_and_sse_after_grace_period() {
-        let (all, endpoint) = (Arc::<LongLivedTracker>::default(), endpoint());
-        let (socket, events) = (all.tunnel(&endpoint), all.events(&endpoint));
+        let all = Arc::<LongLivedTracker>::default();
+        let endpoint = endpoint();
+        let socket = all.tunnel(&endpoint);
+        let events = all.events(&endpoint);
         endpoint.close_and_disconnect();
         for second in 0..12 {
             all.sweep(at(second));

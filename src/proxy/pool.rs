@@ -322,10 +322,8 @@ impl InstancePool {
         {
             return Ok(sender.clone());
         }
-        let (stream, address) = (
-            upstream_tls::connect(to, tls, "h2", limit).await?,
-            to.address(),
-        );
+        let stream = upstream_tls::connect(to, tls, "h2", limit).await?;
+        let address = to.address();
         let (sender, connection) = http2::Builder::new(Http2Executor)
             .initial_stream_window_size(FLOW_CONTROL_WINDOWS.0)
             .initial_connection_window_size(FLOW_CONTROL_WINDOWS.1)

@@ -86,7 +86,8 @@ enum TunnelError {
 
 async fn copy(client: OnUpgrade, instance: OnUpgrade) -> Result<(u64, u64), TunnelError> {
     let (client, instance) = tokio::try_join!(client, instance).map_err(TunnelError::Upgrade)?;
-    let (mut client, mut instance) = (TokioIo::new(client), TokioIo::new(instance));
+    let mut client = TokioIo::new(client);
+    let mut instance = TokioIo::new(instance);
     copy_bidirectional(&mut client, &mut instance)
         .await
         .map_err(TunnelError::Copy)

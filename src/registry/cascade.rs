@@ -98,7 +98,8 @@ mod tests {
     }
 
     fn component(command: &str) -> Edit {
-        let (name, doc) = ("shop".parse(), serde_json::json!({ "command": command }));
+        let name = "shop".parse();
+        let doc = serde_json::json!({ "command": command });
         Edit::from(components::PutComponent {
             component: Component::parse(&name.expect("a name"), &doc).expect("valid"),
             has_explicit_kind: false,

@@ -266,7 +266,8 @@ mod tests {
     async fn an_upload_stays_pinned_until_a_registry_has_the_tag() {
         let upload = json!({"image": "app:1", "pinned": format!("app:1@{ONE}"), "pull": "cluster"});
         let before = Component::parse(&name(), &upload).expect("a component");
-        let (catalog, doc) = (catalog(Some(&before)), json!({"image": "app:1"}));
+        let catalog = catalog(Some(&before));
+        let doc = json!({"image": "app:1"});
 
         let (again, note) = put(Err("no such image"), &catalog, doc.clone()).await;
         assert_eq!(again, before);

@@ -69,11 +69,9 @@ pub fn status(
     drop(view);
     shown.sort_by(|a, b| a.node.cmp(&b.node));
     let sum = |count: fn(&RolloutNode) -> u32| shown.iter().map(count).sum();
-    let (ready, starting, old) = (
-        sum(|node| node.ready),
-        sum(|node| node.coming),
-        sum(|node| node.old),
-    );
+    let ready = sum(|node| node.ready);
+    let starting = sum(|node| node.coming);
+    let old = sum(|node| node.old);
     let problem = problem(&revision, &shown);
     if revision.has_errors() && state != State::Stopped {
         state = State::Failed;

@@ -162,7 +162,8 @@ impl ClusterKey {
             StoredValue::Sealed { nonce, bytes } => (nonce, bytes),
         };
         let open = |secret: &SecretGeneration| {
-            let (nonce, mut bytes) = (Nonce::assume_unique_for_key(nonce), sealed.clone());
+            let nonce = Nonce::assume_unique_for_key(nonce);
+            let mut bytes = sealed.clone();
             let value =
                 self.key(secret)?
                     .open_in_place(nonce, Aad::from(key.to_bytes()), &mut bytes);

@@ -202,10 +202,8 @@ impl Store {
     /// Another process uses the data directory, or the file cannot be renamed.
     pub fn quarantine_database(dir: &Path, why: &str, now: Wall) -> Result<PathBuf, StoreError> {
         let _lock = lock(dir)?;
-        let (path, quarantine_path) = (
-            dir.join(DATABASE),
-            dir.join(format!("{DATABASE}.{why}-{}", now.0)),
-        );
+        let path = dir.join(DATABASE);
+        let quarantine_path = dir.join(format!("{DATABASE}.{why}-{}", now.0));
         fs::rename(&path, &quarantine_path)
             .map_err(|source| StoreError::from_io(&path, "rename", source))?;
         Ok(quarantine_path)
@@ -485,7 +483,8 @@ fn create(dir: &Path, path: &Path, seed: u64) -> Result<(), StoreError> {
     let new = dir.join("registry.redb.new");
     create_private(&new)?;
     let mut rng = Rng::from_seed(seed);
-    let (node, cluster) = (NodeId(rng.next_u64()), ClusterId(rng.next_u64()));
+    let node = NodeId(rng.next_u64());
+    let cluster = ClusterId(rng.next_u64());
     catch_panic(&new, "create", || file::create(&new, node, cluster))?;
     durable_rename(dir, &new, path)
 }

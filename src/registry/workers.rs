@@ -25,7 +25,8 @@ pub fn checked(
     let sources = definitions.sources.of(&new.name);
     let sources: Vec<&str> = sources.map(SourceName::as_str).collect();
     if new.kind == Kind::Worker && !sources.is_empty() {
-        let (name, sources) = (&new.name, sources.join(" "));
+        let name = &new.name;
+        let sources = sources.join(" ");
         return Err(EditError::Rejected(format!(
             "a worker cannot receive events, but component {name} has event sources; remove the \
              event sources first: `maelctl es rm {sources}`"

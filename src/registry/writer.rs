@@ -363,9 +363,11 @@ impl WriterThread {
         // about as long.
         let is_replicated = commit.edits().len() == 0;
         let keys: Vec<Key> = commit.keys().filter(|_| is_replicated).cloned().collect();
-        let (registry, mut stored) = (self.writer.replica().registry(), Ok(()));
+        let registry = self.writer.replica().registry();
+        let mut stored = Ok(());
         let saved = commit.saved.as_ref().map(SyncState::encode);
-        let (changes, forgotten) = (&commit.changes, &commit.forgotten);
+        let changes = &commit.changes;
+        let forgotten = &commit.forgotten;
         self.parsed = run_both(
             keys.len() > PARALLEL_THRESHOLD,
             || read(registry, &keys),
@@ -498,7 +500,8 @@ mod tests {
 
     #[test]
     fn stalled_write_marks_disk_unhealthy_but_fast_writes_do_not() {
-        let (steps, (disk, is_healthy)) = (AtomicU64::new(0), watch::channel(true));
+        let steps = AtomicU64::new(0);
+        let (disk, is_healthy) = watch::channel(true);
         let mut seen = 0;
         for step in [0, 0, 1, 3, 3 + 2, 6, 6] {
             steps.store(step, Ordering::Relaxed);

@@ -230,7 +230,8 @@ impl Table {
             if !source.enabled && !http.guards.restricts_access() {
                 continue;
             }
-            let (prefix, method) = (http.literal_prefix(), http.template_method());
+            let prefix = http.literal_prefix();
+            let method = http.template_method();
             let target = RouteTarget::of(source, http, live);
             let key = (
                 host,
@@ -481,7 +482,8 @@ impl Table {
         let host = &self.hosts[at as usize];
         let mut best = host.root.as_ref();
         let path = path.as_bytes();
-        let (mut sum, mut start) = (path_seed(at), 1);
+        let mut sum = path_seed(at);
+        let mut start = 1;
         for _ in 0..host.depth {
             let rest = &path[start..path.len().min(host.longest as usize + 1)];
             let end = start

@@ -146,7 +146,8 @@ impl BlobStore {
     /// There is not enough free disk space.
     pub fn create(&self, size: u64) -> Result<BlobWriter, BlobError> {
         self.check_free_space(size)?;
-        let (file, hash) = (NamedTempFile::new_in(&self.0)?, Context::new(&SHA256));
+        let file = NamedTempFile::new_in(&self.0)?;
+        let hash = Context::new(&SHA256);
         Ok(BlobWriter { file, hash })
     }
 
@@ -295,7 +296,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let store = BlobStore::new(dir.path());
         let files = put_private_file(&store);
-        let (named, begun) = (put(&store, b"named"), Wall(1_000_000));
+        let named = put(&store, b"named");
+        let begun = Wall(1_000_000);
         assert!(store.touch(files, begun) && store.touch(named, begun));
         let content = store.unpacked(files).expect("unpacked");
         assert_eq!(fs::read(&content).expect("a file"), b"hi");
@@ -317,7 +319,8 @@ mod tests {
     fn only_a_damaged_blob_is_removed_as_damaged() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = BlobStore::new(dir.path());
-        let (whole, damaged) = (put(&store, b"one"), put(&store, b"two"));
+        let whole = put(&store, b"one");
+        let damaged = put(&store, b"two");
         fs::write(store.path(damaged), "tw0").expect("written");
         let is_left = |digest| {
             store.remove_if_damaged(digest);

@@ -368,7 +368,8 @@ impl Runtime for DockerRuntime {
         spec: &'a InstanceSpec,
         progress: ProgressCallback,
     ) -> BoxFuture<'a, Result<RunningInstance, RuntimeError>> {
-        let (shared, spec) = (Arc::clone(&self.0), spec.clone());
+        let shared = Arc::clone(&self.0);
+        let spec = spec.clone();
         // Spawned for cancellation safety: anything created is cleaned up even if the caller is
         // canceled.
         let (reply, result) = oneshot::channel();
@@ -402,7 +403,9 @@ impl Runtime for DockerRuntime {
         signal: &'a str,
         grace: Duration,
     ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        let (shared, id, signal) = (Arc::clone(&self.0), id.clone(), signal.to_owned());
+        let shared = Arc::clone(&self.0);
+        let id = id.clone();
+        let signal = signal.to_owned();
         // Spawned so that the stop completes even if the caller is canceled.
         let task = maelstrom_io::telemetry::spawn("docker-stop", async move {
             termination::stop(&shared, &id, &signal, grace).await
@@ -448,7 +451,8 @@ impl Runtime for DockerRuntime {
             // Inspecting a container's sockets requires root and the same PID namespace as the
             // engine.
             let pid = instance.and_then(|instance| {
-                let (pid, container) = (i32::try_from(instance.pid()).ok()?, instance.container()?);
+                let pid = i32::try_from(instance.pid()).ok()?;
+                let container = instance.container()?;
                 // Unlike its environment, a process cannot change its cgroup.
                 let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
                 let is_inspectable = std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok();

@@ -168,10 +168,8 @@ impl InstanceFiles {
             FileAccess::Anyone => (0o755, 0o444),
         };
         let instance_dir = root.join(spec.id.as_str());
-        let (named, placed) = (
-            instance_dir.join(NAMED_SETTINGS_DIR),
-            instance_dir.join("placed"),
-        );
+        let named = instance_dir.join(NAMED_SETTINGS_DIR);
+        let placed = instance_dir.join("placed");
         {
             let _changing = self.changing.lock();
             create_root(root)?;
@@ -442,7 +440,8 @@ mod tests {
     fn a_root_that_another_user_prepared_is_not_used() {
         let dir = tempfile::tempdir().expect("a directory");
         let files = files(dir.path());
-        let (root, elsewhere) = (dir.path().join("root"), dir.path().join("elsewhere"));
+        let root = dir.path().join("root");
+        let elsewhere = dir.path().join("elsewhere");
         fs::create_dir(&elsewhere).expect("a directory");
         std::os::unix::fs::symlink(&elsewhere, &root).expect("a link");
         let error = files

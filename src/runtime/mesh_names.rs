@@ -112,7 +112,8 @@ pub fn host_address(subnet: Ipv4Addr, number: u8) -> Ipv4Addr {
 /// # Errors
 /// The instance has exited, or the file system is full.
 pub fn write_dns_table(dir: &Path, table: &DnsTable) -> io::Result<()> {
-    let (path, bytes) = (dir.join(TABLE_FILE), serde_json::to_vec(table)?);
+    let path = dir.join(TABLE_FILE);
+    let bytes = serde_json::to_vec(table)?;
     let file = atomic_file::stage(&path)?;
     file.as_file().write_all(&bytes)?;
     // The container may run as any user.
@@ -145,7 +146,8 @@ impl MeshNames {
 
     /// Deterministically computes an instance's mesh names. `None` if it calls nothing.
     pub(super) fn of(spec: &InstanceSpec) -> Option<Self> {
-        let (component, variables) = (&*spec.component, spec.variables());
+        let component = &*spec.component;
+        let variables = spec.variables();
         let is_on_host = component.uses_host_network();
         let address = |number: usize| {
             if is_on_host {
@@ -225,7 +227,8 @@ impl MeshNames {
                 _ => CALL_PORT,
             };
             let prefix = dependency.variable_prefix();
-            let (host, set) = (format!("{prefix}_HOST"), spec.variables());
+            let host = format!("{prefix}_HOST");
+            let set = spec.variables();
             // Set the `_PORT` variable only if the user has not pointed `_HOST` elsewhere, where
             // the mesh port would be wrong.
             if set.get(&*host).is_none_or(|host| *host == dependency.name) {

@@ -95,13 +95,18 @@ pub async fn wait_ready(
     warn_after: Duration,
     on_warning: impl Fn(&ProbeError),
 ) -> Result<(), ProbeError> {
-    let (mut delay, mut tries, begun) = (BACKOFF_INITIAL, 0, now());
-    let (mut last, mut has_warned, mut closed_until) = (None, false, Duration::ZERO);
+    let mut delay = BACKOFF_INITIAL;
+    let mut tries = 0;
+    let begun = now();
+    let mut last = None;
+    let mut has_warned = false;
+    let mut closed_until = Duration::ZERO;
     loop {
         tries += 1;
         let subject = subject();
         let left = limit.saturating_sub(begun.elapsed());
-        let (allowed, started) = (left.min(subject.health.timeout), now());
+        let allowed = left.min(subject.health.timeout);
+        let started = now();
         let Err(new) = subject.attempt(allowed).await else {
             return Ok(());
         };

@@ -215,7 +215,8 @@ impl Runtime for ProcessRuntime {
             // has found nothing and the caller has assumed that it is gone.
             let is_abandoned = CancellationToken::new();
             let _abandon = is_abandoned.clone().drop_guard();
-            let (inner, wanted) = (Arc::clone(&self.0), spec.clone());
+            let inner = Arc::clone(&self.0);
+            let wanted = spec.clone();
             let start = move || {
                 let started = inner.start(&wanted, files.as_deref());
                 if is_abandoned.is_cancelled()
@@ -306,7 +307,8 @@ impl Runtime for ProcessRuntime {
             let Some(running) = self.0.get(id) else {
                 return;
             };
-            let (inner, port) = (Arc::clone(&self.0), running.record.address.port());
+            let inner = Arc::clone(&self.0);
+            let port = running.record.address.port();
             let restrict =
                 move || listening::restrict_to_loopback(port, || inner.tree_of(&running).members());
             if let Ok(Err(error)) = tokio::task::spawn_blocking(restrict).await {
@@ -344,7 +346,8 @@ mod tests {
             command.env("MAELSTROM_CLUSTER_ID", owner.cluster.to_string());
             command.spawn().expect("a process")
         };
-        let (mut killed, mut other) = (spawn("db-00000001"), spawn("db-00000002"));
+        let mut killed = spawn("db-00000001");
+        let mut other = spawn("db-00000002");
         kill(&"db-00000001".parse().expect("an id"), &owner);
         // `kill` may already have reaped the child.
         assert!(!matches!(killed.try_wait(), Ok(None)), "it was killed");

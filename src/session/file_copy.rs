@@ -36,7 +36,8 @@ pub fn pack(source: &str, follow: bool, output: impl Write) -> io::Result<()> {
     let mut pending = vec![(path.clone(), Path::new(".").join(root_name(source)))];
     while let Some((next, name)) = pending.pop() {
         let mut append = || {
-            let (metadata, mut header) = (next.symlink_metadata()?, Header::new_gnu());
+            let metadata = next.symlink_metadata()?;
+            let mut header = Header::new_gnu();
             header.set_metadata(&metadata);
             if metadata.is_dir() {
                 for child in next.read_dir()? {
@@ -321,7 +322,8 @@ mod tests {
         use EntryType::{Char, Directory, GNULongName, Link, Regular, Symlink};
 
         let dir = tempfile::tempdir().expect("a directory");
-        let (dir, victim) = (dir.path(), dir.path().join("victim"));
+        let dir = dir.path();
+        let victim = dir.join("victim");
         fs::write(&victim, "intact").expect("written");
         let huge = format!("a/{}b", "./".repeat(1 << 20));
         for entries in [

@@ -11,7 +11,8 @@ pub fn frames(data: &[u8]) {
 
 /// Decodes a session that arrives in reads of `size` bytes. Every frame must round-trip.
 fn decode(data: &[u8], size: usize) -> Result<Vec<Frame>, MalformedFrame> {
-    let (mut received, mut frames) = (BytesMut::new(), Vec::new());
+    let mut received = BytesMut::new();
+    let mut frames = Vec::new();
     for chunk in data.chunks(size) {
         received.extend_from_slice(chunk);
         while let Some(frame) = Frame::take(&mut received)? {

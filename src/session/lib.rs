@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn frames_decode_when_received_byte_by_byte() {
-        let (rows, columns) = (300, 80);
+        let rows = 300;
+        let columns = 80;
         let sent = [
             Frame::Started,
             Frame::Input(Bytes::new()),
@@ -181,7 +182,8 @@ mod tests {
             Frame::Exit(200),
             Frame::Failed("why".into()),
         ];
-        let (mut received, mut taken) = (BytesMut::new(), Vec::new());
+        let mut received = BytesMut::new();
+        let mut taken = Vec::new();
         for byte in sent.iter().flat_map(Frame::encode) {
             received.extend_from_slice(&[byte]);
             taken.extend(Frame::take(&mut received).expect("frames"));

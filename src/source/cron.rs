@@ -248,7 +248,8 @@ impl ScheduleTask {
         while let Some(output) = self.worker.poll_output() {
             match output {
                 Output::Call(call) => {
-                    let (records, source) = (Arc::clone(&self.records), Arc::clone(&self.source));
+                    let records = Arc::clone(&self.records);
+                    let source = Arc::clone(&self.source);
                     self.tasks.spawn(records.call(source, call));
                 }
                 Output::Send(run) => self.send(&run, context.kind),
@@ -272,11 +273,14 @@ impl ScheduleTask {
         let Trigger::Cron(cron) = &self.source.trigger else {
             return;
         };
-        let (key, event) = (run.key(), event(&self.source, cron, run));
+        let key = run.key();
+        let event = event(&self.source, cron, run);
         let event_sender = self.event_sender.clone();
         let is_last = !self.worker.will_retry(run, kind);
-        let (records, source) = (Arc::clone(&self.records), Arc::clone(&self.source));
-        let (run, sent) = (run.clone(), cron.request.body.clone());
+        let records = Arc::clone(&self.records);
+        let source = Arc::clone(&self.source);
+        let run = run.clone();
+        let sent = cron.request.body.clone();
         let start_deadline = Duration::from_secs(cron.start_deadline.as_secs());
         let start_by = event_sender.now().after(start_deadline);
         let request = self.tasks.spawn(async move {
@@ -324,8 +328,10 @@ impl ScheduleTask {
 
     /// Waits for the result of a run whose request another process has sent.
     fn wait_for(&mut self, run: &Run) {
-        let (key, id) = (run.key(), delivery(&self.source, run.key()));
-        let (event_sender, component) = (self.event_sender.clone(), self.source.component.clone());
+        let key = run.key();
+        let id = delivery(&self.source, run.key());
+        let event_sender = self.event_sender.clone();
+        let component = self.source.component.clone();
         let request = self.tasks.spawn(async move {
             let outcome = match event_sender.result(&component, &id).await {
                 Ok(Some(response)) => outcome(&response),
@@ -348,7 +354,8 @@ impl ScheduleTask {
         };
         request.abort();
         let id = delivery(&self.source, key);
-        let (event_sender, component) = (self.event_sender.clone(), self.source.component.clone());
+        let event_sender = self.event_sender.clone();
+        let component = self.source.component.clone();
         self.tasks.spawn(async move {
             event_sender.end(&component, &id).await;
             Input::Tick

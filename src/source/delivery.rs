@@ -56,7 +56,9 @@ pub(super) async fn result(
     id: &str,
     now: impl Fn() -> Mono,
 ) -> Result<Option<EventResponse>, Failure> {
-    let (mut last_seen, mut has_logged, mut is_stopped) = (now(), false, false);
+    let mut last_seen = now();
+    let mut has_logged = false;
+    let mut is_stopped = false;
     loop {
         match deliveries.find(component, id).await {
             DeliveryStatus::Ended(answer) => return Ok(Some(*answer)),

@@ -348,7 +348,8 @@ impl EventSender {
     /// # Errors
     /// The response was missing or incomplete; see [`Failure`].
     pub async fn send(&self, event: Event, keep: usize) -> Result<EventResponse, Failure> {
-        let (component, delivery) = (event.component.clone(), event.delivery.clone());
+        let component = event.component.clone();
+        let delivery = event.delivery.clone();
         let sent = self.unless_detached(self.exchange(event, keep)).await;
         let (Err(failure), Some(delivery)) = (&sent, delivery) else {
             return sent;
@@ -480,7 +481,8 @@ impl EventSender {
 
 /// Reads a body to its end and keeps the first `keep` bytes. Also returns whether it was longer.
 async fn read(mut body: Body, keep: usize) -> Result<(Bytes, bool), BodyError> {
-    let (mut kept, mut is_cut) = (BytesMut::new(), false);
+    let mut kept = BytesMut::new();
+    let mut is_cut = false;
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame?.into_data() else {
             continue;

@@ -34,7 +34,8 @@ impl Timestamp {
     fn date(self) -> (u64, usize, u64) {
         // Years begin in March here, so that a leap day is the last day of its year.
         let days = self.0 / 1000 / 86_400 + 719_468;
-        let (era, day) = (days / 146_097, days % 146_097);
+        let era = days / 146_097;
+        let day = days % 146_097;
         let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
         let day = day - (365 * year + year / 4 - year / 100);
         let month = (5 * day + 2) / 153;
@@ -47,7 +48,9 @@ impl Timestamp {
     /// The time of day in UTC, such as `19:19:06`.
     fn time(self) -> String {
         let seconds = self.0 / 1000;
-        let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+        let hour = seconds / 3600 % 24;
+        let minute = seconds / 60 % 60;
+        let second = seconds % 60;
         format!("{hour:02}:{minute:02}:{second:02}")
     }
 

@@ -78,7 +78,8 @@ impl DnsTable {
         let [query] = &request.queries[..] else {
             return Some(response(request, ResponseCode::FormErr));
         };
-        let (name, kind) = (key(&query.name), query.query_type);
+        let name = key(&query.name);
+        let kind = query.query_type;
         let records = if let Some(addresses) = self.names.get(&name) {
             // Other types get an empty answer: NXDOMAIN for AAAA would make musl discard the name.
             let addresses = addresses
@@ -206,12 +207,11 @@ impl Responder {
             if let Some(answer) = self.table().answer(&request) {
                 let _ = socket.send_to(&encode(&answer, size_max), client).await;
             } else if let Ok(permit) = Arc::clone(&limit).try_acquire_owned() {
-                let (this, socket) = (Rc::clone(&self), Rc::clone(&socket));
+                let this = Rc::clone(&self);
+                let socket = Rc::clone(&socket);
                 // Keep only the question: parsed records can be much larger than their bytes.
-                let (query, request) = (
-                    buffer[..size].to_vec(),
-                    response(&request, ResponseCode::NoError),
-                );
+                let query = buffer[..size].to_vec();
+                let request = response(&request, ResponseCode::NoError);
                 spawn_local(async move {
                     if let Ok(result) = timeout(TIMEOUT, forward_udp(&query, size_max)).await {
                         let _ = socket.send_to(&this.filter(&request, result), client).await;
@@ -329,7 +329,9 @@ fn subnets() -> Option<Vec<(Ipv4Addr, Ipv4Addr)>> {
             let number = u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok()?;
             Some(Ipv4Addr::from(number.to_ne_bytes()))
         };
-        let (destination, gateway, mask) = (column(1)?, column(2)?, column(7)?);
+        let destination = column(1)?;
+        let gateway = column(2)?;
+        let mask = column(7)?;
         gateway.is_unspecified().then_some((destination, mask))
     };
     let routes = fs::read_to_string("/proc/net/route").ok()?;
@@ -368,10 +370,8 @@ mod tests {
             shared_network: Some("maelstrom".to_owned()),
             ..DnsTable::default()
         };
-        let (name, mut message) = (
-            Name::from_ascii("nas.").expect("a name"),
-            Message::response(1, hickory_proto::op::OpCode::Query),
-        );
+        let name = Name::from_ascii("nas.").expect("a name");
+        let mut message = Message::response(1, hickory_proto::op::OpCode::Query);
         message
             .queries
             .push(Query::query(name.clone(), RecordType::A));

@@ -147,7 +147,8 @@ fn serve(exec: &Exec) -> io::Result<()> {
     }));
     spawn_reporting(Box::new(move || SessionEvent::Exited(wait_for(child))));
 
-    let (mut code, mut is_drained) = (None, false);
+    let mut code = None;
+    let mut is_drained = false;
     loop {
         match event_rx.recv() {
             Ok(SessionEvent::Exited(exited)) => {
@@ -196,7 +197,9 @@ fn start(exec: &Exec) -> io::Result<(Pid, ChildStdio)> {
             terminal: Some(ours),
         }
     } else {
-        let (input, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+        let input = io::pipe()?;
+        let stdout = io::pipe()?;
+        let stderr = io::pipe()?;
         command.stdin(input.0).stdout(stdout.1).stderr(stderr.1);
         ChildStdio {
             input: file(input.1.into()),
@@ -257,7 +260,8 @@ fn send(frame: &Frame) {
 
 /// Reads client frames until the client disconnects.
 fn read_client(input: &SyncSender<Bytes>, terminal: Option<&OwnedFd>) {
-    let (mut received, mut buffer) = (BytesMut::new(), vec![0; CHUNK]);
+    let mut received = BytesMut::new();
+    let mut buffer = vec![0; CHUNK];
     loop {
         match Frame::take(&mut received) {
             // On a flow control violation, end the session rather than drop input.

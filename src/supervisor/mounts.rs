@@ -19,7 +19,8 @@ pub(super) fn replace_hosts(file: &Path) -> io::Result<()> {
 }
 
 fn separate_mounts() -> io::Result<()> {
-    let (user, group) = (getuid().as_raw(), getgid().as_raw());
+    let user = getuid().as_raw();
+    let group = getgid().as_raw();
     match unshare(UnshareFlags::NEWNS) {
         // Fall back to an unprivileged user namespace.
         Err(Errno::PERM) => {

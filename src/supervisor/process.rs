@@ -73,7 +73,9 @@ fn is_ending(stat: &str) -> bool {
     let fields: Vec<&str> = fields.split_whitespace().collect();
     // `fields` starts at the state, which is field 3 in proc(5).
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    let (flags, pending, exit_code) = (field(9), field(31), field(52));
+    let flags = field(9);
+    let pending = field(31);
+    let exit_code = field(52);
     let stops = Signal::STOP.as_raw() as u64..=Signal::TTOU.as_raw() as u64;
     flags.is_some_and(|flags| flags & EXITING != 0)
         || pending.is_some_and(|pending| pending & KILLED != 0)
@@ -296,7 +298,9 @@ mod tests {
     /// Builds a `/proc/PID/stat` line.
     fn stat(flags: u64, pending: u64, exit_code: u64) -> String {
         let zeros = |count| "0 ".repeat(count);
-        let (first, second, third) = (zeros(5), zeros(21), zeros(20));
+        let first = zeros(5);
+        let second = zeros(21);
+        let third = zeros(20);
         format!("7 (a) b) R {first}{flags} {second}{pending} {third}{exit_code}\n")
     }
 

@@ -67,7 +67,8 @@ pub(super) fn start_thread(dir: &Path, mesh: &MeshSettings) -> io::Result<()> {
     dns::start(dir)?;
     let invoke_api = mesh.invoke_api.map(TcpListener::bind).transpose()?;
     let held = invoke_api.into_iter().map(OwnedFd::from).collect();
-    let (dir, (ready, ready_rx)) = (dir.to_owned(), std::sync::mpsc::sync_channel(1));
+    let dir = dir.to_owned();
+    let (ready, ready_rx) = std::sync::mpsc::sync_channel(1);
     let thread = std::thread::Builder::new().stack_size(STACK);
     thread.spawn(move || keep(&dir, held, || _ = ready.try_send(())))?;
     if mesh.has_names {

@@ -76,7 +76,8 @@ mod tests {
     fn a_replacement_is_private_and_a_failure_leaves_no_temporary_file() {
         for durability in [Durability::Buffered, Durability::Synced] {
             let dir = tempfile::tempdir().unwrap();
-            let (file, occupied) = (dir.path().join("file"), dir.path().join("dir"));
+            let file = dir.path().join("file");
+            let occupied = dir.path().join("dir");
             fs::write(&file, "old").unwrap();
             fs::create_dir(&occupied).unwrap();
             let reader = File::open(&file).unwrap();

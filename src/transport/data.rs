@@ -47,7 +47,8 @@ impl DataStream {
     #[must_use]
     pub fn into_halves(self) -> (DataReader, Box<dyn AsyncWrite + Send + Unpin>) {
         // The closures only keep the usage guard alive while either half exists.
-        let (read_guard, write_guard) = (Arc::clone(&self.usage), self.usage);
+        let read_guard = Arc::clone(&self.usage);
+        let write_guard = self.usage;
         (
             Box::new(InspectReader::new(self.receive, move |_: &[u8]| {
                 _ = &read_guard;
@@ -175,7 +176,8 @@ fn dial_in_background(
     if dials.is_dialling.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (inner, dials) = (Arc::clone(inner), Arc::clone(dials));
+    let inner = Arc::clone(inner);
+    let dials = Arc::clone(dials);
     telemetry::spawn("peer data dial", async move {
         let dialled = tokio::time::timeout(
             settings::DATA_LIVENESS_TIMEOUT,
@@ -334,7 +336,8 @@ pub(super) fn register(
             Weak::clone(&inner.reader),
         ),
     );
-    let (inner, own) = (Arc::clone(inner), Arc::clone(&usage));
+    let inner = Arc::clone(inner);
+    let own = Arc::clone(&usage);
     telemetry::spawn("peer data", async move {
         while let Ok(halves) = connection.accept_bi().await {
             let stream = DataStream::new(halves, &own);

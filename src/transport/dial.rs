@@ -285,7 +285,8 @@ impl Inner {
     }
 
     async fn serve(self: Arc<Self>, link: Arc<Link>) {
-        let (inner, seen) = (Arc::clone(&self), link.peer.seen);
+        let inner = Arc::clone(&self);
+        let seen = link.peer.seen;
         telemetry::spawn(
             "peer probe",
             async move { inner.port_prober.learn(seen).await },

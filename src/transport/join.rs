@@ -236,7 +236,8 @@ pub(super) async fn handle_join(
     let (mut send, mut receive) = connection.accept_bi().await.ok()?;
     let ticket = frame::read_unshared(&mut receive, TICKET_LEN, RESPONSE_TIMEOUT).await;
     let ticket = JoinTicket::from_bytes(&ticket.ok()?)?;
-    let (from, (reply, response)) = (super::hello::seen(connection), oneshot::channel());
+    let from = super::hello::seen(connection);
+    let (reply, response) = oneshot::channel();
     requests
         .try_send(JoinRequest {
             ticket,

@@ -124,7 +124,8 @@ pub struct ConnectionView {
 impl ConnectionView {
     pub(super) fn new(node: NodeId, connection: &quinn::Connection, kind: ConnectionKind) -> Self {
         let stats = connection.stats();
-        let (bytes_out, bytes_in) = (stats.udp_tx.bytes, stats.udp_rx.bytes);
+        let bytes_out = stats.udp_tx.bytes;
+        let bytes_in = stats.udp_rx.bytes;
         Self {
             node,
             address: hello::seen(connection),

@@ -179,7 +179,8 @@ fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
 }
 
 fn data_transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
-    let (mut discovery, mut cubic) = (MtuDiscoveryConfig::default(), CubicConfig::default());
+    let mut discovery = MtuDiscoveryConfig::default();
+    let mut cubic = CubicConfig::default();
     discovery.upper_bound(DATA_MTU_MAX);
     cubic.initial_window(DATA_INITIAL_WINDOW);
     let mut config = transport(idle, keep_alive);

@@ -67,7 +67,8 @@ fn noise(round: usize, length: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn unreadable_version_string_is_rejected_on_both_sides() {
-    let ((one, _one), (two, mut reports)) = (node(1), node(2));
+    let (one, _one) = node(1);
+    let (two, mut reports) = node(2);
     for version in ["", "1.0\n\u{1b}[2J", &"9".repeat(65)] {
         one.0.hello.lock().version = version.to_owned();
         let error = one
@@ -88,7 +89,8 @@ async fn unreadable_version_string_is_rejected_on_both_sides() {
 
 #[tokio::test]
 async fn random_or_truncated_hello_closes_the_connection() {
-    let ((one, _one), (two, mut reports)) = (node(1), node(2));
+    let (one, _one) = node(1);
+    let (two, mut reports) = node(2);
     let hello = maelstrom_base::wire::encode(&one.0.hello()).expect("a hello");
     for round in 0..30 {
         let bytes = match round % 3 {
@@ -116,7 +118,8 @@ async fn random_or_truncated_hello_closes_the_connection() {
 
 #[tokio::test]
 async fn wrong_length_prefix_closes_the_connection_with_a_reason() {
-    let ((one, _one), (two, mut reports)) = (node(1), node(2));
+    let (one, _one) = node(1);
+    let (two, mut reports) = node(2);
     let head = |length: usize| u32::try_from(length).expect("fits").to_be_bytes();
     let cases = [
         (head(MESSAGE_MAX + 1).to_vec(), "the limit is"),
@@ -153,7 +156,8 @@ async fn wrong_length_prefix_closes_the_connection_with_a_reason() {
 
 #[tokio::test]
 async fn random_bytes_on_any_stream_do_not_affect_other_peers() {
-    let ((one, _one), (two, mut reports)) = (node(1), node(2));
+    let (one, _one) = node(1);
+    let (two, mut reports) = node(2);
     telemetry::spawn(
         "reports",
         async move { while reports.recv().await.is_some() {} },
@@ -180,7 +184,8 @@ async fn random_bytes_on_any_stream_do_not_affect_other_peers() {
 
 #[tokio::test]
 async fn unfinished_message_releases_its_slot() {
-    let ((one, _one), (two, _two)) = (node(1), node(2));
+    let (one, _one) = node(1);
+    let (two, _two) = node(2);
     let connection = introduced(&one, &two).await;
     let mut send = connection.open_uni().await.expect("a stream");
     send.write_all(&[0, 0, 1, 0, 7]).await.expect("written");
@@ -190,7 +195,8 @@ async fn unfinished_message_releases_its_slot() {
 
 #[tokio::test]
 async fn stream_limit_does_not_mark_peer_unreachable() {
-    let ((one, _one), (two, _two)) = (node(1), node(2));
+    let (one, _one) = node(1);
+    let (two, _two) = node(2);
     let open = |deadline| one.open_data(NodeId(2), two.local_addr(), deadline);
     let mut streams = vec![open(TEST_TIMEOUT).await.expect("a stream")];
     let refused = loop {
@@ -206,7 +212,8 @@ async fn stream_limit_does_not_mark_peer_unreachable() {
 
 #[tokio::test]
 async fn data_connections_discover_jumbo_frames_in_both_directions() {
-    let ((one, _one), (two, _two)) = (node(1), node(2));
+    let (one, _one) = node(1);
+    let (two, _two) = node(2);
     let opened = one.open_data(NodeId(2), two.local_addr(), TEST_TIMEOUT);
     let _stream = opened.await.expect("a stream");
     let is_jumbo = |node: &Transport| {
@@ -228,10 +235,12 @@ async fn data_connections_discover_jumbo_frames_in_both_directions() {
 /// The worker dials both connections, takes over the socket, and then never yields again.
 #[tokio::test]
 async fn blocked_worker_does_not_hold_back_gossip() {
-    let ((one, mut events), (two, _two)) = (node(1), node(2));
+    let (one, mut events) = node(1);
+    let (two, _two) = node(2);
     let (blocking, is_blocked) = tokio::sync::oneshot::channel();
     let (_unblock, blocked) = std::sync::mpsc::sync_channel::<()>(0);
-    let (client, at) = (one.clone(), two.local_addr());
+    let client = one.clone();
+    let at = two.local_addr();
     let download = async move {
         client.0.link(NodeId(2), at).await.expect("connected");
         let opened = client.open_data(NodeId(2), at, TEST_TIMEOUT).await;
@@ -293,7 +302,9 @@ async fn accept(node: &Transport) -> (NodeId, DataReader, impl AsyncWrite + Unpi
 
 #[tokio::test]
 async fn stream_to_unreachable_peer_is_relayed_until_direct_route_exists() {
-    let ((one, _one), (two, _two), (three, _three)) = (node(1), node(2), node(3));
+    let (one, _one) = node(1);
+    let (two, _two) = node(2);
+    let (three, _three) = node(3);
     let at = unused_address();
     one.dial(three.local_addr(), TEST_TIMEOUT)
         .await
@@ -363,7 +374,9 @@ async fn a_stream_is_relayed_only_once() {
 
 #[tokio::test]
 async fn relayed_call_preserves_caller_identity() {
-    let ((one, _one), (two, mut reports), (three, _three)) = (node(1), node(2), node(3));
+    let (one, _one) = node(1);
+    let (two, mut reports) = node(2);
+    let (three, _three) = node(3);
     one.dial(three.local_addr(), TEST_TIMEOUT)
         .await
         .expect("connected");

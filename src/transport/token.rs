@@ -194,7 +194,8 @@ fn encode(bytes: &[u8]) -> String {
 /// The inverse of [`encode`]. Rejects invalid characters and non-zero padding.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
-    let (mut value, mut bits) = (0_u32, 0_u32);
+    let mut value = 0_u32;
+    let mut bits = 0_u32;
     for letter in text.bytes() {
         let digit = DIGITS.iter().position(|digit| *digit == letter)?;
         value = value << 5 | u32::try_from(digit).ok()?;

@@ -161,7 +161,8 @@ impl TlsIdentity {
             let (leaf, signed) = live.split_first()?;
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(self.roots().ok()?, provider());
-            let (name, now) = (SERVER_NAME.try_into().ok()?, Duration::from_millis(wall.0));
+            let name = SERVER_NAME.try_into().ok()?;
+            let now = Duration::from_millis(wall.0);
             let now = UnixTime::since_unix_epoch(now);
             Some(
                 verifier

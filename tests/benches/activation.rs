@@ -49,7 +49,8 @@ fn main() {
     }
     println!("\n| Response time, ms | p50 | p90 | Rounds |\n| --- | ---: | ---: | ---: |");
     for (name, values) in &mut measurements {
-        let (p50, p90) = (quantile(values, 0.5), quantile(values, 0.9));
+        let p50 = quantile(values, 0.5);
+        let p90 = quantile(values, 0.9);
         println!("| {name} | {p50:.2} | {p90:.2} | {} |", values.len());
     }
 }
@@ -73,7 +74,8 @@ fn process(measurements: &mut Measurements) {
         "cold",
         &json!({"command": [this, "--backend"], "idle": idle}),
     );
-    let (mut raw, mut ours) = (Vec::new(), Vec::new());
+    let mut raw = Vec::new();
+    let mut ours = Vec::new();
     for round in 0..=PROCESS_ROUNDS {
         let port = free_port();
         let start = Instant::now();
@@ -108,7 +110,8 @@ const JOB: &str = "the same command as a job";
 fn job(measurements: &mut Measurements) {
     let daemon = Daemon::start("process");
     daemon.deploy("job", &json!({"kind": "job", "command": ["/bin/true"]}));
-    let (mut raw, mut ours) = (Vec::new(), Vec::new());
+    let mut raw = Vec::new();
+    let mut ours = Vec::new();
     for round in 0..=PROCESS_ROUNDS {
         let start = Instant::now();
         assert!(
@@ -162,7 +165,8 @@ fn events(measurements: &mut Measurements) {
          maelstrom-supervisor-secret: {}\r\n\r\n",
         hex::encode(secret)
     );
-    let (mut raw, mut ours) = (Vec::new(), Vec::new());
+    let mut raw = Vec::new();
+    let mut ours = Vec::new();
     for round in 0..=EVENT_ROUNDS {
         let start = Instant::now();
         let stream = std::net::TcpStream::connect(instance).expect("accepted");
@@ -232,7 +236,9 @@ fn across_nodes(measurements: &mut Measurements) {
     // Wait for node status to propagate between the nodes.
     std::thread::sleep(Duration::from_secs(1));
     let runs = |node: &Daemon| !node.own_instances().is_empty();
-    let (mut local, mut remote, mut other) = (Vec::new(), Vec::new(), 0);
+    let mut local = Vec::new();
+    let mut remote = Vec::new();
+    let mut other = 0;
     for round in 0..PROCESS_ROUNDS * 2 {
         let node = &cluster.nodes[round % 3];
         let start = Instant::now();
@@ -311,7 +317,8 @@ fn thread_cpu_time() -> Duration {
 
 /// Reads a Runtime API response and returns its request id, if any.
 fn read_response(responses: &mut impl std::io::BufRead) -> std::io::Result<String> {
-    let (mut id, mut length) = (String::new(), 0);
+    let mut id = String::new();
+    let mut length = 0;
     loop {
         let mut line = String::new();
         if responses.read_line(&mut line)? == 0 {

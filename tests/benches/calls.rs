@@ -79,7 +79,8 @@ fn serve() -> anyhow::Result<()> {
     let listener = TcpListener::bind(format!("127.0.0.1:{}", std::env::var("PORT")?))?;
     for mut stream in listener.incoming().flatten() {
         std::thread::spawn(move || -> std::io::Result<()> {
-            let (mut asked, chunk) = ([0], vec![0; 128 * 1024]);
+            let mut asked = [0];
+            let chunk = vec![0; 128 * 1024];
             while asked != [STREAM] {
                 stream.read_exact(&mut asked)?;
                 stream.write_all(&asked)?;
@@ -104,7 +105,8 @@ fn ping(address: SocketAddr) -> anyhow::Result<TcpStream> {
 /// Measures single-stream throughput in MB/s and round-trip time in microseconds.
 fn measure(address: SocketAddr, time: Duration) -> anyhow::Result<[f64; 2]> {
     let mut stream = ping(address)?;
-    let (started_at, mut trips) = (Instant::now(), 0.0);
+    let started_at = Instant::now();
+    let mut trips = 0.0;
     while started_at.elapsed() < time / 2 {
         stream.write_all(&[PING])?;
         stream.read_exact(&mut [0])?;
@@ -112,7 +114,9 @@ fn measure(address: SocketAddr, time: Duration) -> anyhow::Result<[f64; 2]> {
     }
     let round_trip = started_at.elapsed().as_secs_f64() * 1e6 / trips;
     stream.write_all(&[STREAM])?;
-    let (started_at, mut bytes, mut buffer) = (Instant::now(), 0, vec![0; 128 * 1024]);
+    let started_at = Instant::now();
+    let mut bytes = 0;
+    let mut buffer = vec![0; 128 * 1024];
     while started_at.elapsed() < time {
         let read = stream.read(&mut buffer)?;
         ensure!(read > 0, "the stream has ended");
@@ -136,7 +140,8 @@ fn start_ours(dir: &Path, server: SocketAddr) -> anyhow::Result<(Daemon, SocketA
 }
 
 fn start_haproxy(dir: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
-    let (address, file) = (free_address()?, dir.join("haproxy.cfg"));
+    let address = free_address()?;
+    let file = dir.join("haproxy.cfg");
     let config = format!(
         "listen bench\n mode tcp\n timeout connect 5s\n timeout client 1m\n timeout server 1m\n \
          bind {address}\n server one {server}\n"

@@ -107,7 +107,8 @@ trait Cluster {
 
 /// Starts a node, and returns whether all others saw it in time.
 fn join(cluster: &mut dyn Cluster, logs: &mut BTreeMap<usize, Log>, index: usize) -> bool {
-    let (from, (log, output)) = (Instant::now(), Log::follow());
+    let from = Instant::now();
+    let (log, output) = Log::follow();
     cluster.start(index, output);
     let is_seen = logs.is_empty() || convergence_ms(logs, from, &cluster.up(index)).is_some();
     logs.insert(index, log);
@@ -140,7 +141,8 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
         "{name}: {} of {changes} changes were seen by all",
         times.len()
     );
-    let (change_p50, change_p99) = (quantile(&mut times, 0.5), quantile(&mut times, 0.99));
+    let change_p50 = quantile(&mut times, 0.5);
+    let change_p99 = quantile(&mut times, 0.99);
     let mut crashes = Vec::new();
     let mut leaves = Vec::new();
     let mut tried = [0, 0];
@@ -255,7 +257,8 @@ impl Cluster for MaelstromCluster {
     }
 
     fn leave(&mut self, index: usize, log: &Log) -> Instant {
-        let (from, parts) = (Instant::now(), ["leaving the cluster".to_owned()]);
+        let from = Instant::now();
+        let parts = ["leaving the cluster".to_owned()];
         self.nodes[&index].request_stop();
         loop {
             if let Some(at) = log.seen(from, &parts) {

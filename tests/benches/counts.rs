@@ -68,7 +68,8 @@ fn run(arguments: &[String]) -> anyhow::Result<ExitCode> {
         fs::write(BASELINE_PATH, text)?;
     }
     let code = compare(&counts, &compiler)?;
-    let (one, many) = (with_routes(&daemon, 1)?, with_routes(&daemon, ROUTES)?);
+    let one = with_routes(&daemon, 1)?;
+    let many = with_routes(&daemon, ROUTES)?;
     println!("instructions with 1 route: {one}, with {ROUTES} routes: {many}");
     ensure!(
         many <= one * REGRESSION_RATIO_MAX,
@@ -109,7 +110,8 @@ fn compare(counts: &[(String, f64)], compiler: &str) -> anyhow::Result<ExitCode>
         is_worse |= !mark.is_empty();
         println!("{name:<24} {count:>10} {before:>10} {change:>+7.1}%{mark}");
     }
-    let (theirs, renew) = (recorded("compiler")?, "./scripts/bench counts --write");
+    let theirs = recorded("compiler")?;
+    let renew = "./scripts/bench counts --write";
     ensure!(
         *theirs == compiler,
         "the baseline was recorded with {theirs}, not {compiler}: use that toolchain, or run {renew}"
@@ -195,7 +197,8 @@ fn with_routes(daemon: &Path, routes: usize) -> anyhow::Result<f64> {
     let mut node = Node::start(daemon, dir.path(), "home", &[])?;
     let path = format!("/r{:04}/7", routes - 1);
     until_ok(node.daemon.http, &path)?;
-    let (mut stream, head) = (connect(node.daemon.http)?, format!("GET {path} HTTP/1.1"));
+    let mut stream = connect(node.daemon.http)?;
+    let head = format!("GET {path} HTTP/1.1");
     let client = Box::new(move || send_request(&mut stream, &head, "200", "\r\n\r\n0"));
     let [(_, instructions), _] = count("routes", &mut [&mut node], client, 40)?;
     Ok(instructions)
@@ -223,7 +226,8 @@ fn count(
     // Warm up first: a connection's first 250 requests allocate less, until its initial buffers are
     // used up.
     series(10 * short)?;
-    let (mut few, mut many) = (Vec::new(), Vec::new());
+    let mut few = Vec::new();
+    let mut many = Vec::new();
     for _ in 0..ROUNDS {
         few.push(series(short)?);
         many.push(series(4 * short)?);
@@ -252,7 +256,9 @@ impl Cost {
     /// (`https://valgrind.org/docs/manual/cl-format.html`).
     fn add(&mut self, daemon: &Path, dump: &str) -> Option<()> {
         let cost = |line: &str| line.split(' ').nth(1)?.parse::<u64>().ok();
-        let (mut is_ours, mut calls_libc, mut callee) = (false, false, "");
+        let mut is_ours = false;
+        let mut calls_libc = false;
+        let mut callee = "";
         let mut lines = dump.lines();
         while let Some(line) = lines.next() {
             match line.split_once('=') {
@@ -335,7 +341,8 @@ impl Node {
     fn collect(&mut self, cost: &mut Cost) -> anyhow::Result<()> {
         // Open a new connection, which makes callgrind write a dump before the response is sent.
         until_ok(self.daemon.http, maelstrom_proxy::ingress::HEALTH)?;
-        let (before, data) = (self.dumps, self.daemon.dir.display());
+        let before = self.dumps;
+        let data = self.daemon.dir.display();
         while let Ok(dump) = fs::read_to_string(format!("{data}.out.{}", self.dumps + 1)) {
             self.dumps += 1;
             cost.add(&self.binary, &dump)
@@ -380,7 +387,8 @@ fn connect(address: SocketAddr) -> anyhow::Result<TcpStream> {
 /// Sends the head of a request, and reads a response with this status until `end`.
 fn send_request(stream: &mut TcpStream, head: &str, status: &str, end: &str) -> anyhow::Result<()> {
     stream.write_all(format!("{head}\r\nHost: localhost\r\n\r\n").as_bytes())?;
-    let (mut text, mut buffer) = (String::new(), [0; 1024]);
+    let mut text = String::new();
+    let mut buffer = [0; 1024];
     while !text.ends_with(end) {
         let count = stream.read(&mut buffer)?;
         text.push_str(&String::from_utf8_lossy(&buffer[..count]));
@@ -450,7 +458,8 @@ fn websocket(address: SocketAddr) -> anyhow::Result<RequestFn> {
 /// Returns a client that sends a 1 MiB request body and reads it back as the response.
 fn mebibyte(address: SocketAddr) -> anyhow::Result<RequestFn> {
     const LENGTH: usize = 1 << 20;
-    let (mut stream, mut piece) = (connect(address)?, vec![0; PIECE]);
+    let mut stream = connect(address)?;
+    let mut piece = vec![0; PIECE];
     let head = format!("POST /echo HTTP/1.1\r\nContent-Length: {LENGTH}");
     Ok(Box::new(move || {
         send_request(&mut stream, &head, "200", "\r\n\r\n")?;

@@ -155,7 +155,8 @@ impl Harness {
     }
 
     fn all_entrances(&self, requests: u64, lines: &mut MetricLines) -> bool {
-        let (ingresses, get) = (self.cluster.ingresses(), load::get(HOST, "/"));
+        let ingresses = self.cluster.ingresses();
+        let get = load::get(HOST, "/");
         let all = load::closed(&ingresses, CONNECTIONS, requests, &get, is_hello);
         println!(
             "{} requests at three entrances: {} failed {:?}",
@@ -290,7 +291,8 @@ impl Harness {
             return Ok(());
         }
         stream.write_all(format!("GET /bytes?n={LARGE_BODY_BYTES} {common}\r\n").as_bytes())?;
-        let (mut total, mut head) = (0, 0);
+        let mut total = 0;
+        let mut head = 0;
         loop {
             let count = stream.read(&mut part)?;
             if head == 0 {
@@ -485,8 +487,9 @@ struct NginxChain {
 impl NginxChain {
     fn start(dir: &Path) -> anyhow::Result<Self> {
         let (backend_process, backend) = bench::start_backend(HOST)?;
-        let (front_address, back_plain, back_tls) =
-            (free_address()?, free_address()?, free_address()?);
+        let front_address = free_address()?;
+        let back_plain = free_address()?;
+        let back_tls = free_address()?;
         let [back_home, front_home] = ["back", "front"].map(|name| dir.join(name));
         fs::create_dir_all(&back_home)?;
         let mut certificate = Command::new("openssl");

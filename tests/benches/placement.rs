@@ -48,7 +48,8 @@ fn main() {
     println!("{:<44}{:>12.1}", "a plan from nothing", millis(whole));
 
     let ids: Vec<NodeId> = view.nodes.keys().copied().collect();
-    let (mut lost, mut back) = (ChurnStats::default(), ChurnStats::default());
+    let mut lost = ChurnStats::default();
+    let mut back = ChurnStats::default();
     for _ in 0..NODE_CHURN_SAMPLES {
         let id = ids[rng.below(ids.len() as u64) as usize];
         let node = view.nodes[&id].clone();
@@ -143,11 +144,9 @@ impl ChurnStats {
         } else {
             String::new()
         };
-        let (p50, p99, max) = (
-            self.percentile(50),
-            self.percentile(99),
-            self.percentile(100),
-        );
+        let p50 = self.percentile(50);
+        let p99 = self.percentile(99);
+        let max = self.percentile(100);
         println!("{what:<44}{p50:>12.2}{p99:>12.2}{max:>12.2}{moves}");
     }
 }

@@ -168,16 +168,15 @@ impl Harness {
             .first()
             .map_or(f64::NAN, |at| (*at - asked) as f64 / 1e3);
 
-        let (over, peak) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicUsize::new(0)),
-        );
+        let over = Arc::new(AtomicBool::new(false));
+        let peak = Arc::new(AtomicUsize::new(0));
         let total = CONCURRENCY * TARGET_INSTANCES;
         let connections = [total - total / 3 * 2, total / 3, total / 3];
         let requests = total as u64 * (LOAD_DURATION.as_millis() as u64 / WORK_MS);
         let asked = micros();
         let step = std::thread::scope(|scope| {
-            let (is_over, seen) = (Arc::clone(&over), Arc::clone(&peak));
+            let is_over = Arc::clone(&over);
+            let seen = Arc::clone(&peak);
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     seen.fetch_max(self.living(), Ordering::Relaxed);

@@ -127,14 +127,18 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
         wait_for_response(node.http, HOST)?;
     }
     let ingresses = cluster.ingresses();
-    let (started_at, mut failed, mut samples) = (Instant::now(), 0, Vec::new());
+    let started_at = Instant::now();
+    let mut failed = 0;
+    let mut samples = Vec::new();
     println!(
         "minute, and for each node: MiB memory, without files, descriptors, threads, KiB on disk"
     );
     for minute in 0..=minutes {
         let sample: Vec<ResourceUsage> = cluster.nodes.iter().map(ResourceUsage::of).collect();
         let texts = sample.iter().map(|usage| {
-            let (memory, own, disk) = (usage.memory_mib, usage.anon_mib, usage.disk_kib);
+            let memory = usage.memory_mib;
+            let own = usage.anon_mib;
+            let disk = usage.disk_kib;
             format!(
                 "{memory:>6.1} {own:>5.1} {:>4} {:>3} {disk:>6}",
                 usage.descriptors, usage.threads

@@ -126,7 +126,8 @@ async fn rate(setup: &BenchConfig, rounds: u64, server: &Server, lines: &mut Met
         "{:<7} {:>12} {:>14} {:>14} {:>12}",
         "round", "consumer", "messages/s", "calls/message", "node us/msg"
     );
-    let (mut plain, mut ours) = (Vec::new(), Vec::new());
+    let mut plain = Vec::new();
+    let mut ours = Vec::new();
     for round in 0..=rounds {
         // Each consumer's first round is an uncounted warm-up. The consumers alternate in going
         // first.
@@ -280,11 +281,9 @@ async fn finished(messages: u64, proxy: &Proxy, cpu: impl Fn() -> Option<f64>) -
         let deleted =
             proxy.count("DeleteMessage").entries + proxy.count("DeleteMessageBatch").entries;
         if deleted >= messages {
-            let (started_at, now, calls) = (
-                proxy.began().expect("messages"),
-                Instant::now(),
-                proxy.calls(),
-            );
+            let started_at = proxy.began().expect("messages");
+            let now = Instant::now();
+            let calls = proxy.calls();
             let messages = messages as f64;
             let rate = messages / now.duration_since(started_at).as_secs_f64();
             return RoundResult {
@@ -361,7 +360,8 @@ async fn post(stream: &mut TcpStream, path: &str, body: &str) -> bool {
         body.len()
     );
     stream.write_all(request.as_bytes()).await.expect("sent");
-    let (mut response, mut part) = (Vec::new(), [0; 1024]);
+    let mut response = Vec::new();
+    let mut part = [0; 1024];
     loop {
         let count = stream.read(&mut part).await.expect("an answer");
         assert!(count > 0, "the component closed");

@@ -249,7 +249,8 @@ fn a_removed_node_that_restarts_says_why_it_cannot_join_and_exits_without_any_wo
 fn first_signal_to_a_removed_node_does_not_abort_its_drain() {
     let mut cluster = Cluster::start_with("dismissed", 3, &["--label", "place=n{index}"]);
     let files = tempfile::tempdir().expect("a directory");
-    let (started_at, may_end) = (files.path().join("begun"), files.path().join("may-end"));
+    let started_at = files.path().join("begun");
+    let may_end = files.path().join("may-end");
     let script = format!(
         "touch {}; until [ -e {} ]; do sleep 0.05; done; echo done",
         started_at.display(),

@@ -435,7 +435,8 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(targets: &[String]) -> Self {
-        let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+        let dir = tempfile::tempdir().expect("a directory");
+        let port = free_port();
         let job = json!({"job_name": "maelstrom", "static_configs": [{"targets": targets}]});
         let config = json!({"global": {"scrape_interval": "1s"}, "scrape_configs": [job]});
         std::fs::write(dir.path().join("config.yml"), config.to_string()).expect("written");
@@ -507,7 +508,8 @@ async fn prometheus_scrapes_three_nodes_and_has_data_for_the_dashboard_and_the_r
     let targets: Vec<String> = (0..3)
         .map(|index| format!("127.0.0.1{index}:{port}"))
         .collect();
-    let (node, prometheus) = (&cluster.nodes[0], Prometheus::start(&targets));
+    let node = &cluster.nodes[0];
+    let prometheus = Prometheus::start(&targets);
     put(node, 200, json!({"min": 0}));
     for (name, section) in [
         ("http", json!({"host": "api.localhost"})),

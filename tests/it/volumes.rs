@@ -104,11 +104,10 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     put(&cluster.nodes[0], "web", &web);
     assert_eq!(together(&cluster, 3), from);
     let to = 1 - from;
-    let (source, target) = (format!("n{from}"), format!("n{to}"));
-    let (old, new) = (
-        machines.volume_dir(from, "files"),
-        machines.volume_dir(to, "files"),
-    );
+    let source = format!("n{from}");
+    let target = format!("n{to}");
+    let old = machines.volume_dir(from, "files");
+    let new = machines.volume_dir(to, "files");
     fill(&old);
     let move_it = ["volume", "move", "data", &target, "--yes"];
 
@@ -155,7 +154,8 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     assert!(!before.is_empty() && after.starts_with(&before));
 
     // The old copy is never used.
-    let (node, there) = (&cluster.nodes[from], format!("node={source}"));
+    let node = &cluster.nodes[from];
+    let there = format!("node={source}");
     let back = ["volume", "move", "files", &source, "--yes"];
     let bind = ["comp", "set", "db", "--constraint", &there];
     check(node, &bind, 1, "volume move data");

@@ -170,7 +170,8 @@ pub async fn both_streams_are_logged_and_kept_after_the_end(fixture: impl Runtim
             .filter(|line| line.stream.to_string() == stream);
         lines.map(|line| line.text.clone()).collect::<Vec<_>>()
     };
-    let (out, err) = (of("stdout"), of("stderr"));
+    let out = of("stdout");
+    let err = of("stderr");
     assert_eq!(
         (
             out.first().map(String::as_str),
@@ -561,7 +562,8 @@ pub async fn settings_are_variables_and_files_in_memory_that_are_removed_with_th
         ("of the setting".to_owned(), None),
         "a setting wins, and is there once"
     );
-    let (dir, key) = (variable("MAELSTROM_CFG").0, variable("TLS_KEY_FILE").0);
+    let dir = variable("MAELSTROM_CFG").0;
+    let key = variable("TLS_KEY_FILE").0;
     assert_eq!(key, format!("{dir}/tls.key"));
     assert_eq!(
         get(started.address, &format!("/read?path={key}")).await,
@@ -571,7 +573,8 @@ pub async fn settings_are_variables_and_files_in_memory_that_are_removed_with_th
         get(started.address, &format!("/read?path={dir}/plain.txt")).await,
         "of the file\n"
     );
-    let (files, data) = (files_of(&node, &spec.id), node.dir.path().to_owned());
+    let files = files_of(&node, &spec.id);
+    let data = node.dir.path().to_owned();
     assert!(files.join("named/tls.key").exists());
     let found = std::process::Command::new("grep")
         .args(["-rlF", "of the key"])

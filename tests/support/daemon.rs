@@ -283,7 +283,8 @@ impl Daemon {
         let child = command.spawn()?;
         let NetworkLocation { ports, host, .. } = site;
         let api = (Ipv4Addr::LOCALHOST, ports.api).into();
-        let (http, peer) = ((host, ports.http).into(), (host, ports.peer).into());
+        let http = (host, ports.http).into();
+        let peer = (host, ports.peer).into();
         Ok(Self {
             child,
             stop_requested: false.into(),
@@ -495,7 +496,8 @@ impl Daemon {
     /// Connects to the proxy as a client that may ask for `host`. A `.localhost` route needs a
     /// loopback address in the node's own network namespace.
     pub fn connect(&self, host: &str) -> TcpStream {
-        let (http, netns) = (self.http, self.site.netns.as_deref());
+        let http = self.http;
+        let netns = self.site.netns.as_deref();
         let Some(netns) = netns.filter(|_| host.ends_with(".localhost")) else {
             return TcpStream::connect(http).expect("the proxy accepts");
         };

@@ -39,10 +39,8 @@ pub enum Store {
 impl Store {
     /// The `PATH` on which `dockerd` and its helpers are found.
     fn path(self) -> OsString {
-        let (path, tools) = (
-            std::env::var_os("PATH").unwrap_or_default(),
-            sample::tools_dir(),
-        );
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let tools = sample::tools_dir();
         let dirs = std::env::split_paths(&path)
             .filter(|dir| self == Self::Containerd || !dir.starts_with(&tools));
         std::env::join_paths(dirs).expect("the parts of a PATH")
@@ -161,10 +159,8 @@ impl Engine {
 
     /// Calls the Docker API with an optional JSON body. Panics unless the call succeeds.
     pub fn call(&self, method: &str, path: &str, body: Option<&Value>) {
-        let (socket, body) = (
-            self.socket(),
-            body.map(Value::to_string).unwrap_or_default(),
-        );
+        let socket = self.socket();
+        let body = body.map(Value::to_string).unwrap_or_default();
         let response = image::call_at(&socket, method, path, "application/json", body.as_bytes());
         let (status, response) = response.expect("Docker answers");
         let response = String::from_utf8_lossy(&response);

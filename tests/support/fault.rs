@@ -265,7 +265,8 @@ fn serve(client: &TcpStream, server: SocketAddr, state: &ProxyState) -> io::Resu
             (&*client).write_all(&whole[..whole.len() - response.body.len().div_ceil(2).max(1)])?;
             return client.shutdown(Shutdown::Both);
         }
-        let (messages, entries) = (response.messages(), call.messages());
+        let messages = response.messages();
+        let entries = call.messages();
         if messages > 0 {
             state.begin();
         }

@@ -226,17 +226,21 @@ impl Load {
     /// Sends a request every `interval`. IDs count up from `first`. A request is among the results,
     /// as a failure, from the moment that it is sent.
     pub fn open_loop(client: Client, interval: Duration, first: u64) -> Self {
-        let (client, progress) = (Arc::new(client), Arc::<Progress>::default());
+        let client = Arc::new(client);
+        let progress = Arc::<Progress>::default();
         Self::start(Arc::clone(&progress), async move {
-            let (started_at, mut requests) = (Instant::now(), JoinSet::new());
+            let started_at = Instant::now();
+            let mut requests = JoinSet::new();
             for number in 0_u32.. {
-                let (id, planned) = (first + u64::from(number), started_at + interval * number);
+                let id = first + u64::from(number);
+                let planned = started_at + interval * number;
                 tokio::time::sleep_until(planned.into()).await;
                 if progress.is_over.load(Ordering::Relaxed) {
                     break;
                 }
                 lock(&progress.results).push(RequestResult::unanswered(id, planned));
-                let (client, progress) = (Arc::clone(&client), Arc::clone(&progress));
+                let client = Arc::clone(&client);
+                let progress = Arc::clone(&progress);
                 requests.spawn(async move {
                     let result = client.send(id, planned).await;
                     lock(&progress.results)[number as usize] = result;
@@ -308,7 +312,8 @@ pub fn closed(
     request: &str,
     is_expected: fn(&str) -> bool,
 ) -> ClosedLoopResult {
-    let (mut clients, count) = (Vec::new(), ingresses.len() as u64);
+    let mut clients = Vec::new();
+    let count = ingresses.len() as u64;
     for (index, &ingress) in ingresses.iter().enumerate() {
         let quota = total / count + u64::from((index as u64) < total % count);
         let quota = Arc::new(AtomicU64::new(quota));
@@ -363,7 +368,8 @@ pub fn under_load_at(
     });
     let load = Load::closed_loop(clients, Duration::ZERO);
     let await_responses = || {
-        let (start, before) = (Instant::now(), load.results().len());
+        let start = Instant::now();
+        let before = load.results().len();
         while load.results().len() < before + MIN_RESPONSES {
             assert!(
                 start.elapsed() < TEST_TIMEOUT,

@@ -37,7 +37,8 @@ impl DockerHosts {
         };
         let image = super::image::tarball().expect("the files of the image");
         for (index, site) in machines.hosts.sites().into_iter().enumerate() {
-            let (dir, netns) = (machines.dir.join(index.to_string()), site.netns);
+            let dir = machines.dir.join(index.to_string());
+            let netns = site.netns;
             let engine =
                 Engine::start(dir, netns.expect("a namespace"), stores[index]).expect("an engine");
             engine.import(&image).expect("the image");

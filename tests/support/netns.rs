@@ -55,7 +55,8 @@ impl Hosts {
         ip(&format!("-n {switch} link add bridge up type bridge"))?;
         ip(&format!("-n {switch} address add {SWITCH}/24 dev bridge"))?;
         for index in 0..usize::from(count) {
-            let (host, port) = (format!("{group}-{index}"), format!("port{index}"));
+            let host = format!("{group}-{index}");
+            let port = format!("port{index}");
             ip(&format!("netns add {host}"))?;
             made.hosts.push(host.clone());
             let peer = format!("peer name {port} netns {switch}");

@@ -117,7 +117,8 @@ impl Relay {
         let front = UdpSocket::bind(front).expect("a relay");
         let address = front.local_addr().expect("its address");
         let stop = Arc::new(AtomicBool::new(false));
-        let (faults, ended) = (Arc::clone(faults), Arc::clone(&stop));
+        let faults = Arc::clone(faults);
+        let ended = Arc::clone(&stop);
         std::thread::spawn(move || serve(&front, node, &faults, &ended));
         Self { address, stop }
     }
@@ -143,8 +144,10 @@ fn serve(front: &UdpSocket, node: SocketAddr, faults: &Arc<NetworkFaults>, stop:
             let back = Arc::new(UdpSocket::bind((node.ip(), 0)).expect("a socket for the flow"));
             back.set_read_timeout(Some(Duration::from_millis(100)))
                 .expect("a timeout");
-            let (reader, front) = (Arc::clone(&back), front.try_clone().expect("a handle"));
-            let (faults, stop) = (Arc::clone(faults), Arc::clone(stop));
+            let reader = Arc::clone(&back);
+            let front = front.try_clone().expect("a handle");
+            let faults = Arc::clone(faults);
+            let stop = Arc::clone(stop);
             std::thread::spawn(move || {
                 let mut packet = [0; 65_536];
                 while !stop.load(Ordering::Relaxed) {

@@ -184,8 +184,10 @@ fn forward(stream: TcpStream, to: &str) -> io::Result<()> {
     let other = TcpStream::connect(to)?;
     stream.set_nodelay(true)?;
     other.set_nodelay(true)?;
-    let (mut there, mut back) = (stream.try_clone()?, other.try_clone()?);
-    let (mut into, mut out) = (other, stream);
+    let mut there = stream.try_clone()?;
+    let mut back = other.try_clone()?;
+    let mut into = other;
+    let mut out = stream;
     std::thread::spawn(move || {
         _ = io::copy(&mut there, &mut into);
         into.shutdown(Shutdown::Write)
@@ -302,7 +304,8 @@ fn work(request: &Request, status: &mut u64) -> String {
         *status = 500;
         return id;
     }
-    let (now, mut busy_until) = (Instant::now(), BUSY_UNTIL.lock().unwrap());
+    let now = Instant::now();
+    let mut busy_until = BUSY_UNTIL.lock().unwrap();
     let end = busy_until.unwrap_or(now).max(now) + Duration::from_millis(request.number("ms", 0));
     *busy_until = Some(end);
     drop(busy_until);
@@ -347,7 +350,8 @@ fn handle_request(
         } else {
             401
         };
-        let (body, length) = (&request.text, request.text.len());
+        let body = &request.text;
+        let length = request.text.len();
         write!(
             writer,
             "HTTP/1.1 {status} Status\r\nremote-user: ann\r\ncontent-length: {length}\r\n\r\n{body}"
@@ -593,10 +597,8 @@ fn record_event(
     let body = String::from_utf8_lossy(&body);
     let version = std::env::var("VERSION").unwrap_or_default();
     let mut head = request.text.split(' ');
-    let (method, target) = (
-        head.next().unwrap_or_default(),
-        head.next().unwrap_or_default(),
-    );
+    let method = head.next().unwrap_or_default();
+    let target = head.next().unwrap_or_default();
     let note = EventRecord {
         method,
         query: target.split_once('?').map_or("", |(_, query)| query),
@@ -643,7 +645,9 @@ fn job(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) ->
     std::thread::sleep(Duration::from_millis(delay_ms));
     let first = count == "1";
     let fails = first && hash / 1000 % 100 < request.number("fail", 0);
-    let (mut status, mut response, mut retry) = (200, String::new(), "");
+    let mut status = 200;
+    let mut response = String::new();
+    let mut retry = "";
     if body.starts_with("{\"Records\"") {
         let failed = body.split("\"body\":\"").skip(1).filter_map(|record| {
             let (text, rest) = record.split_once('"')?;

@@ -139,7 +139,8 @@ fn post(event: &str) -> String {
         url = url.replace(&format!("${name}"), &value);
     }
     let (host, path) = url["http://".len()..].split_once('/').unwrap();
-    let (kind, ping) = (field(event, "type").unwrap(), r#"{"do": "ping"}"#);
+    let kind = field(event, "type").unwrap();
+    let ping = r#"{"do": "ping"}"#;
     let request = format!(
         "POST /{path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\
          x-amz-invocation-type: {kind}\r\ncontent-length: {}\r\n\r\n{ping}",
@@ -150,7 +151,8 @@ fn post(event: &str) -> String {
     } else {
         TcpStream::connect((host, 80))
     };
-    let (mut stream, mut response) = (stream.unwrap(), String::new());
+    let mut stream = stream.unwrap();
+    let mut response = String::new();
     stream.write_all(request.as_bytes()).unwrap();
     stream.read_to_string(&mut response).unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();

@@ -45,7 +45,8 @@ const TEMPLATE: &str = "{about}{after-help}\n\n{usage-heading} {usage}\n\n{befor
 pub(super) fn command() -> Command {
     let command = with_short_help(Cli::command(), "maelctl");
     let styles = command.get_styles();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let mut page = "{about}\n\n{usage-heading} ".to_owned();
     page += "maelctl [--context NAME | --node URL] [-o FORMAT] COMMAND\n\n";
     for (heading, names) in GROUPS {
@@ -160,7 +161,8 @@ mod tests {
     #[test]
     fn short_help_fits_one_screen_and_long_help_has_every_flag() {
         for (path, command) in commands().iter().filter(|(path, _)| *path != "maelctl") {
-            let (short, long) = (help(path, "-h"), help(path, "--help"));
+            let short = help(path, "-h");
+            let long = help(path, "--help");
             assert!(short.lines().count() <= 40, "{short}");
             let visible = command.get_arguments().filter(|arg| !arg.is_hide_set());
             for flag in visible.filter_map(Arg::get_long).chain(["context"]) {

@@ -83,7 +83,8 @@ async fn rotate(spec: &RotationSpec, context: &Context) -> Result<(), Failure> {
 }
 
 pub(super) fn describe_rotation(view: &RotationView, context: &Context) -> String {
-    let (number, pending_nodes) = (view.number, view.waiting_for.join(", "));
+    let number = view.number;
+    let pending_nodes = view.waiting_for.join(", ");
     let mut text = match &view.deadline {
         None if pending_nodes.is_empty() => {
             format!("cluster key version {number} is active, and all previous keys have expired")

@@ -71,7 +71,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     };
     let failed = |error: io::Error| Failure::other(format!("copy failed: {error}"));
     let (reader, writer) = io::pipe().map_err(failed)?;
-    let (mut from, mut to) = (remote(&source), remote(&destination));
+    let mut from = remote(&source);
+    let mut to = remote(&destination);
     for (name, _) in from.iter_mut().chain(&mut to) {
         targets::expand([name], context).await?;
     }

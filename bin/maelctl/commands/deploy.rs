@@ -195,7 +195,8 @@ impl DeployArgs {
         notes: &mut Notes,
         context: &Context,
     ) -> Result<(ComposeFiles, Project), Failure> {
-        let (diagnostics, client) = (Diagnostics::default(), &context.client);
+        let diagnostics = Diagnostics::default();
+        let client = &context.client;
         let Some(mut files) = ComposeFiles::open(&source.options, &diagnostics) else {
             return report_diagnostics(None, &diagnostics, context);
         };

@@ -114,7 +114,10 @@ fn describe_event(event: &EventView) -> String {
 
 /// Formats an entry for `--follow`, in fixed-width columns.
 fn line(event: &EventView) -> String {
-    let (at, node, kind, text) = (&event.at, &event.node, &event.kind, describe_event(event));
+    let at = &event.at;
+    let node = &event.node;
+    let kind = &event.kind;
+    let text = describe_event(event);
     let text = format!("{at}  {node:<8}  {kind:<9}  {:<24}  {text}", subject(event));
     sanitized(&text).into_owned()
 }

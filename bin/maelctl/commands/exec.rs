@@ -119,7 +119,8 @@ pub(super) async fn session(
     output: impl Write + Send + 'static,
     context: &Context,
 ) -> Result<u8, Failure> {
-    let (has_input, has_terminal) = (input.is_some(), exec.terminal.is_some());
+    let has_input = input.is_some();
+    let has_terminal = exec.terminal.is_some();
     // Read the size again after subscribing, so that no resize is missed.
     let resized = listen(SignalKind::window_change())?;
     exec.terminal = has_terminal.then(terminal::size);

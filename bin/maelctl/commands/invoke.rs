@@ -112,11 +112,13 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         return context.show(&queued, &queued.id, text);
     }
     let response = context.client.invoke(&args.name, &event).await?;
-    let (status, timing) = (response.status, response.timing);
+    let status = response.status;
+    let timing = response.timing;
     if context.format.is_for_scripts() {
         structured(response, context).await?;
     } else {
-        let (mut body, mut last) = (response.body, None);
+        let mut body = response.body;
+        let mut last = None;
         while let Some(part) = body.next().await? {
             context.data(&part)?;
             last = part.last().copied().or(last);
@@ -170,7 +172,8 @@ async fn structured(mut response: InvokeResponse, context: &Context) -> Result<(
             return Err(Failure::other(problem).hint(hint));
         }
     }
-    let (headers, mut shown) = (response.headers, serde_json::Map::new());
+    let headers = response.headers;
+    let mut shown = serde_json::Map::new();
     for name in headers.keys() {
         let values: Vec<_> = headers
             .get_all(name)

@@ -89,7 +89,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .or_else(|| args.access.then(|| "access".to_owned())),
     };
     let mut lines = context.client.all_logs(&query).await?;
-    let (mut count, mut partial) = (0, false);
+    let mut count = 0;
+    let mut partial = false;
     while let Some(line) = lines.next().await? {
         partial |= line.missing;
         // Access logs are machine-parsed, so notices go to stderr.

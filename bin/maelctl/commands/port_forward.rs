@@ -50,7 +50,8 @@ fn ports(text: &str) -> anyhow::Result<(u16, NonZeroU16)> {
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     targets::expand([&mut args.name], context).await?;
-    let (name, (local, port)) = (args.name, args.ports);
+    let name = args.name;
+    let (local, port) = args.ports;
     // Fail early on an unknown component.
     context.client.component(&name).await?;
     let failed = |error| {

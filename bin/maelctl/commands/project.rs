@@ -195,7 +195,9 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
 }
 
 pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<(), Failure> {
-    let (name, yes, time) = (&args.which.resolve()?, args.confirm.yes, args.time);
+    let name = &args.which.resolve()?;
+    let yes = args.confirm.yes;
+    let time = args.time;
     let query = ReleaseQuery {
         dry_run: true,
         to: args.to,

@@ -119,7 +119,8 @@ pub(super) async fn follow(
          {name} --wait`, or roll it back with `maelctl rollback {name}`"
     );
     let problem = format!("the release of {name} is still in progress");
-    let (mut is_lost, mut watched) = (false, None);
+    let mut is_lost = false;
+    let mut watched = None;
     let view = time.until(&problem, &hint, async || {
         let view = match context.client.project(name).await {
             Err(error @ ClientError::Api(_)) => return Err(error.into()),

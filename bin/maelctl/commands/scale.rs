@@ -27,7 +27,8 @@ pub(crate) struct Args {
 fn changes(text: &str) -> anyhow::Result<Value> {
     let invalid = |_| anyhow::anyhow!("must be a number such as 3, or a range such as 1-10");
     let (min, max) = text.split_once('-').unwrap_or((text, text));
-    let (min, max): (u32, u32) = (min.parse().map_err(invalid)?, max.parse().map_err(invalid)?);
+    let min: u32 = min.parse().map_err(invalid)?;
+    let max: u32 = max.parse().map_err(invalid)?;
     Ok(if (min, max) == (0, 0) {
         scale_to_zero_patch()
     } else {
@@ -42,7 +43,8 @@ fn scale_to_zero_patch() -> Value {
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     targets::expand([&mut args.name], context).await?;
-    let (name, changes) = (&args.name, &args.changes);
+    let name = &args.name;
+    let changes = &args.changes;
     let query = PutQuery {
         end_instances: *changes == scale_to_zero_patch(),
         ..PutQuery::default()

@@ -44,7 +44,8 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         usize::MAX
     };
     let screen = Screen::new(&overview, context.style, columns);
-    let (health, problems) = (&overview.health, &screen.problems);
+    let health = &overview.health;
+    let problems = &screen.problems;
     if context.format == Format::Name {
         problems
             .iter()

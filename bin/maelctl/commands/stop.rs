@@ -121,7 +121,8 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
 /// its dependents, or fail on a stopped job and remove the components that are being stopped.
 async fn check_no_release(names: &[String], context: &Context) -> Result<(), Failure> {
     for project in context.client.projects().await?.items {
-        let (number, name) = (project.number, &project.name);
+        let number = project.number;
+        let name = &project.name;
         if project.state == ReleaseState::Rolling
             && names.contains(name)
             && context.client.component(name).await.is_err()

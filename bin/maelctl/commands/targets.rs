@@ -65,7 +65,8 @@ async fn exists(component: &str, context: &Context) -> Result<bool, Failure> {
 /// Replaces each project with its components, dependencies first. A component takes precedence over
 /// a project of the same name.
 pub(super) async fn resolve(names: &[String], context: &Context) -> Result<Vec<Target>, Failure> {
-    let (client, mut targets) = (&context.client, Vec::new());
+    let client = &context.client;
+    let mut targets = Vec::new();
     if names.is_empty() {
         return Ok(targets);
     }

@@ -84,7 +84,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
-    let (key, ticket) = (random_key()?, random_key()?);
+    let key = random_key()?;
+    let ticket = random_key()?;
     let url = |key: &str| format!("http://{address}/{key}/#{}", args.path);
     context.print(url(&key))?;
     let is_opened = !args.no_open && open_browser(&url(&ticket));

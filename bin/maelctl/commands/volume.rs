@@ -161,7 +161,8 @@ fn latest(volume: &VolumeView) -> Option<&SnapshotView> {
 
 /// Prints the snapshot errors and warnings, each only once, and how to restore lost ones.
 fn explain_protection(volumes: &[VolumeView], context: &Context) {
-    let (mut reasons, mut lost) = (BTreeMap::<String, BTreeSet<&str>>::new(), Vec::new());
+    let mut reasons = BTreeMap::<String, BTreeSet<&str>>::new();
+    let mut lost = Vec::new();
     for volume in volumes {
         let Some(protection) = &volume.protection else {
             continue;

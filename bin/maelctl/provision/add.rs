@@ -70,7 +70,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     if packages.is_empty() && !hosts.iter().all(is_set_up) {
         packages.push(Package::copy_from(&member).await?);
     }
-    let (mut plans, mut names) = (Vec::new(), BTreeSet::new());
+    let mut plans = Vec::new();
+    let mut names = BTreeSet::new();
     for host in &hosts {
         let mut config = NodeConfig::new(&args.set);
         let name = config
@@ -151,7 +152,8 @@ fn name_in_use(host: &Host, name: &str) -> Failure {
 
 /// Adds a host to every context that contains `member`.
 fn save_address(member: &Target, host: &Target) -> Result<(), Failure> {
-    let (member, host) = (member.to_string(), host.to_string());
+    let member = member.to_string();
+    let host = host.to_string();
     let mut all = Contexts::read()?;
     for addresses in all.contexts.values_mut() {
         if addresses.contains(&member) && !addresses.contains(&host) {

@@ -28,10 +28,13 @@ impl<'a> EventRecord<'a> {
     fn read(line: &'a str) -> Option<Self> {
         let mut parts = line.splitn(10, '\t');
         let received_ms = parts.next()?.parse().ok()?;
-        let (_version, _instance) = (parts.next()?, parts.next()?);
+        let _version = parts.next()?;
+        let _instance = parts.next()?;
         let is_good = parts.next()? == "200";
         let _method = parts.next()?;
-        let (query, count, source) = (parts.next()?, parts.next()?, parts.next()?);
+        let query = parts.next()?;
+        let count = parts.next()?;
+        let source = parts.next()?;
         Some(Self {
             received_ms,
             is_good,

@@ -33,7 +33,8 @@ pub fn silence() -> ClientOutcome {
 }
 
 pub fn request(method: &str, due_ms: u64, response: ClientOutcome, handled: u32) -> Request {
-    let (method, component) = (method.to_owned(), "api".to_owned());
+    let method = method.to_owned();
+    let component = "api".to_owned();
     Request {
         id: due_ms,
         due_ms,
@@ -75,11 +76,9 @@ pub fn ends(values: [&str; 3]) -> BTreeMap<usize, BTreeMap<String, String>> {
 }
 
 pub fn fire(at_most_once: bool, second: u64, handled: bool) -> CronFiring {
-    let (source, planned, at_ms) = (
-        "tick".to_owned(),
-        3_600_000 + second * 1000,
-        second * 1000 + 3,
-    );
+    let source = "tick".to_owned();
+    let planned = 3_600_000 + second * 1000;
+    let at_ms = second * 1000 + 3;
     CronFiring {
         source,
         at_most_once,
@@ -90,7 +89,8 @@ pub fn fire(at_most_once: bool, second: u64, handled: bool) -> CronFiring {
 }
 
 pub fn message(place: u64, handled: &[(u64, bool)]) -> Message {
-    let (id, queue) = (format!("m{place}"), "jobs.fifo".to_owned());
+    let id = format!("m{place}");
+    let queue = "jobs.fifo".to_owned();
     let group = Some(("g".to_owned(), place));
     Message {
         id,

@@ -47,7 +47,8 @@ pub fn run(
             Prober::start(&testbed.network.http(), name, Traffic::default()),
         )
     });
-    let (mut healthy, mut next_outage) = (VICTIMS.into_iter(), Instant::now() + WARM_UP);
+    let mut healthy = VICTIMS.into_iter();
+    let mut next_outage = Instant::now() + WARM_UP;
     for node in testbed.nodes.iter().cycle().take_while(|_| !is_over()) {
         if Instant::now() >= next_outage
             && let Some((name, fault)) = healthy.next()
@@ -81,7 +82,8 @@ pub fn run(
 
 /// Records the open problems, and the alerts that are not yet in the history.
 fn record(testbed: &Testbed, overview: &Value, alerts: &[Value]) {
-    let (at_ms, mut history) = (testbed.clock.ms(), testbed.history());
+    let at_ms = testbed.clock.ms();
+    let mut history = testbed.history();
     let problems = overview["problems"].as_object().into_iter().flatten();
     let components: BTreeSet<&str> = problems
         .filter(|(_, problem)| problem["until"].is_null())

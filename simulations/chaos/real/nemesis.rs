@@ -365,7 +365,8 @@ fn rolling_restart(testbed: &Testbed, duration: Duration) -> anyhow::Result<()> 
         if clock::is_interrupted() {
             break;
         }
-        let (lifecycle_lock, from_ms) = (lock(&node.lifecycle_lock), testbed.clock.ms());
+        let lifecycle_lock = lock(&node.lifecycle_lock);
+        let from_ms = testbed.clock.ms();
         stop(testbed, node);
         node.state().binary.clone_from(&testbed.binary);
         wait(duration);

@@ -41,14 +41,13 @@ impl TestNetwork {
         hosts
             .enter_switch()
             .context("entering the network namespace of the switch")?;
-        let (sites, faults) = (hosts.sites(), Arc::default());
+        let sites = hosts.sites();
+        let faults = Arc::default();
         // Put a UDP relay in front of every second node, because the kernel's netem is often
         // unavailable. A relay can delay packets and, like a NAT, hides that a port is closed.
         let relay = |(index, site): (usize, &NetworkLocation)| {
-            let (front, node) = (
-                (site.host, RELAY_PORT).into(),
-                (site.host, site.ports.peer).into(),
-            );
+            let front = (site.host, RELAY_PORT).into();
+            let node = (site.host, site.ports.peer).into();
             let relay = || Relay::start_at(front, node, &faults);
             (index % 2 == 1).then(|| hosts.on(index, relay)).transpose()
         };

@@ -70,7 +70,8 @@ impl Node {
             join: Vec::new(),
             token: None,
         };
-        let (dir, log) = (root.join(&name), root.join(format!("{name}.log")));
+        let dir = root.join(&name);
+        let log = root.join(format!("{name}.log"));
         Self {
             index,
             name,
@@ -93,7 +94,9 @@ impl Node {
     pub fn start(&self) -> anyhow::Result<()> {
         // The log is outside the data directory, which faults fill and erase.
         let log = File::options().append(true).create(true).open(&self.log)?;
-        let (state, dir, site) = (self.state(), self.dir.clone(), self.site.clone());
+        let state = self.state();
+        let dir = self.dir.clone();
+        let site = self.site.clone();
         let launched = Daemon::try_launch(&[&state.binary], dir, self.runtime, site, |command| {
             command
                 .args(["--name", &self.name])
@@ -134,7 +137,8 @@ impl Node {
 
     /// Runs a `maelstromd` subcommand on this node's host and returns its output.
     fn run(&self, command: &str, input: &str) -> anyhow::Result<String> {
-        let (binary, netns) = (self.state().binary.clone(), self.site.netns.as_deref());
+        let binary = self.state().binary.clone();
+        let netns = self.site.netns.as_deref();
         daemon::subcommand(&binary, netns, command, &self.dir, input).map_err(Into::into)
     }
 

@@ -46,11 +46,9 @@ fn verdict(out: &mut String, history: &History, violations: &[Violation]) {
             )
         }
     };
-    let (nodes, faults, length) = (
-        history.nodes.len(),
-        history.faults.len(),
-        duration(history.length_ms),
-    );
+    let nodes = history.nodes.len();
+    let faults = history.faults.len();
+    let length = duration(history.length_ms);
     let _ = writeln!(
         out,
         "# {verdict}\n\n{nodes} real nodes were broken {faults} times in {length}, under load.\n"
@@ -214,8 +212,9 @@ fn faults(out: &mut String, history: &History) {
         } else {
             format!("{} ({percent:.1} %)", row.failed)
         };
-        let (kind, impact_median, upper) =
-            (escape_cell(&row.kind), &row.impact_median, &row.impact_max);
+        let kind = escape_cell(&row.kind);
+        let impact_median = &row.impact_median;
+        let upper = &row.impact_max;
         let _ = writeln!(
             out,
             "| {kind} | {} | {} | {failed} | {p50} | {p99} | {longest} | {impact_median} | {upper} |",

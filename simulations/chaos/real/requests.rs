@@ -78,7 +78,8 @@ impl LoadGenerator {
 }
 
 fn request(id: u64) -> String {
-    let (method, host) = (method(id), component(id));
+    let method = method(id);
+    let host = component(id);
     let length = if method == "POST" {
         "Content-Length: 0\r\n"
     } else {

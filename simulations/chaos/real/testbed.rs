@@ -252,10 +252,8 @@ impl Testbed {
             Ok((status @ 200..=299, _)) => {
                 if let Some(name) = path.strip_prefix("components/") {
                     let value = document["env"]["VERSION"].as_str().map(str::to_owned);
-                    let (ended_ms, response) = (
-                        self.clock.ms(),
-                        ClientOutcome::Status(status, String::new()),
-                    );
+                    let ended_ms = self.clock.ms();
+                    let response = ClientOutcome::Status(status, String::new());
                     let key = format!("component {name}");
                     self.history().writes.push(Write {
                         at_ms,

@@ -20,12 +20,14 @@ pub fn move_repeatedly(testbed: &Testbed, is_over: impl Fn() -> bool) {
         Some((node, volumes.join(VOLUME).join("_data/lines")))
     });
     let places: Vec<_> = places.collect();
-    let (mut longest, mut moves) = (Vec::new(), 0);
+    let mut longest = Vec::new();
+    let mut moves = 0;
     for (node, _) in places.iter().cycle().take_while(|_| !is_over()) {
         // Delete this node's stale copy, then move the volume here. Both calls are safe for any
         // target: a node refuses to delete the live copy or to move a volume to its current
         // location.
-        let (name, path) = (&node.name, format!("/v1/volumes/{VOLUME}"));
+        let name = &node.name;
+        let path = format!("/v1/volumes/{VOLUME}");
         let removed = node.call("DELETE", &format!("{path}?node={name}"), "", API_TIMEOUT);
         moves += u32::from(matches!(removed, Ok((200, _))));
         let _ = node.call("POST", &format!("{path}/move?node={name}"), "", API_TIMEOUT);

@@ -64,7 +64,8 @@ fn draw(testbed: &Testbed, rng: &mut Rng, mark: String) -> PlannedWrite {
             put,
         };
     }
-    let (number, is_delete) = (rng.below(DUMMY_KEYS), rng.below(4) == 0);
+    let number = rng.below(DUMMY_KEYS);
+    let is_delete = rng.below(4) == 0;
     let put = |document: String| (!is_delete).then(|| (mark.clone(), document));
     match rng.below(2) {
         0 => {

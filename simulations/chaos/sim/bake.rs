@@ -21,7 +21,8 @@ impl Simulation {
         let Some(flight) = self.machines[host].flights.get(&flight) else {
             return false;
         };
-        let (request, meter) = (&flight.request, &flight.permit.endpoint.meter);
+        let request = &flight.request;
+        let meter = &flight.permit.endpoint.meter;
         if self.watched().map(component).as_ref() != Some(&request.component) {
             return false;
         }

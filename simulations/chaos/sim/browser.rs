@@ -101,11 +101,13 @@ impl Simulation {
 
     /// Reopens a browser's WebSocket if closed, or sends a burst of requests.
     pub fn browse(&mut self, index: usize) {
-        let (now, browser) = (self.net.now(), &self.browsers[index]);
+        let now = self.net.now();
+        let browser = &self.browsers[index];
         if now >= browser.until {
             return;
         }
-        let (name, cookie) = (browser.component.clone(), browser.cookie.clone());
+        let name = browser.component.clone();
+        let cookie = browser.cookie.clone();
         let mut websockets = self.machines.iter().flat_map(|machine| &machine.websockets);
         let opens_websocket = browser.has_websocket
             && now >= browser.connects_until
@@ -319,11 +321,10 @@ impl Simulation {
     /// Checks that the node closes a WebSocket if and only if its instance is draining.
     fn check_websocket(&mut self, host: Host, websocket: &mut WebSocket, is_over: bool) {
         let endpoint = &websocket.permit.endpoint;
-        let (id, state) = (
-            &endpoint.instance,
-            self.process(host)
-                .and_then(|process| process.state_of(&endpoint.instance)),
-        );
+        let id = &endpoint.instance;
+        let state = self
+            .process(host)
+            .and_then(|process| process.state_of(&endpoint.instance));
         let stays = state == Some(InstanceState::Ready);
         websocket.sweeps += u32::from(!stays);
         if is_over && stays {
@@ -354,7 +355,8 @@ impl Simulation {
 
     fn close_websockets(&mut self, host: Host, closed: Vec<WebSocket>) {
         for WebSocket { permit, .. } in closed {
-            let (now, id) = (self.net.now(), &permit.endpoint.instance);
+            let now = self.net.now();
+            let id = &permit.endpoint.instance;
             self.note(host, || format!("a WebSocket to {id} is closed"));
             permit.release(now);
             self.later(

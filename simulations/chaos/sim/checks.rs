@@ -402,7 +402,8 @@ impl Simulation {
                 let Some(other) = &self.machines[self.at[id]].process else {
                     continue;
                 };
-                let (mut sent, mut received) = (other.status_of(*id), process.status_of(*id));
+                let mut sent = other.status_of(*id);
+                let mut received = process.status_of(*id);
                 if self.has_schedules {
                     // Exclude the first component from the comparison: it serves the event sources,
                     // so its load changes constantly.
@@ -458,14 +459,12 @@ impl Simulation {
                     .values()
                     .map(|flight| (&flight.permit.endpoint.instance, flight.runs))
                     .collect();
-                let (waiting, forwarded) = (
-                    machine
-                        .waiting
-                        .values()
-                        .map(|request| &request.component)
-                        .collect::<Vec<_>>(),
-                    &process.forwarded,
-                );
+                let waiting = machine
+                    .waiting
+                    .values()
+                    .map(|request| &request.component)
+                    .collect::<Vec<_>>();
+                let forwarded = &process.forwarded;
                 return Err(format!(
                     "at host {host} requests are under way {flights:?}, wait {waiting:?}, are away {forwarded:?}"
                 ));
@@ -593,14 +592,12 @@ impl Simulation {
             }
         }
         for (name, (component, version)) in components.iter() {
-            let (count, min) = (
-                count.get(name).copied().unwrap_or(0),
-                if component.overrides.is_stopped {
-                    0
-                } else {
-                    component.min_instances
-                },
-            );
+            let count = count.get(name).copied().unwrap_or(0);
+            let min = if component.overrides.is_stopped {
+                0
+            } else {
+                component.min_instances
+            };
             // Allow extra instances of the first component, which event sources keep busy. Allow
             // fewer than the minimum if memory is scarce.
             let is_busy = *name == self::component(0) && self.has_schedules;

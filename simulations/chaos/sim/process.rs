@@ -139,7 +139,8 @@ impl Process {
             mut rng,
             name,
         } = state;
-        let (components, endpoint_sets) = (Arc::<ComponentCatalog>::default(), Arc::default());
+        let components = Arc::<ComponentCatalog>::default();
+        let endpoint_sets = Arc::default();
         let initial_members = known.members(me.node).len();
         let start = NodeParams {
             me,
@@ -202,7 +203,8 @@ impl Process {
         self.losses
             .retain(|_, at| now.since(*at) <= Duration::from_secs(5));
         let membership = self.node.membership();
-        let (lost, left) = (self.losses.len(), membership.alive_count() + 1);
+        let lost = self.losses.len();
+        let left = membership.alive_count() + 1;
         // Allow for one more live member, because the remaining members (`left`) are counted only
         // at the end of the tick.
         self.shortfall = if lost >= 2 && !membership.is_frozen() {
@@ -287,11 +289,9 @@ impl Process {
             .map(|instance| (instance.id.to_string(), instance.state, instance.in_flight))
             .collect();
         let status = self.node.view().status();
-        let (owner, wanted, loads) = (
-            self.node.owner(name),
-            status.desired.get(name),
-            status.loads.get(name),
-        );
+        let owner = self.node.owner(name);
+        let wanted = status.desired.get(name);
+        let loads = status.loads.get(name);
         format!(
             "{}: {target:?} owner {owner:?} wanted {wanted:?} loads {loads:?} instances {shown:?}",
             self.id

@@ -32,7 +32,8 @@ impl Simulation {
         let Some(first) = members.first() else {
             return;
         };
-        let (view, name): (_, &ComponentName) = (process.node.view(), &first.name);
+        let view = process.node.view();
+        let name: &ComponentName = &first.name;
         let election = view.election_view(|_| true, now);
         let scope = Scope::owner(name);
         if process

@@ -346,7 +346,9 @@ impl Simulation {
         // An abandoned attempt may bring the same request here twice, so each attempt gets its own
         // id.
         self.count += 1;
-        let (id, ingress, hop) = (self.count, request.ingress.0, request.hop);
+        let id = self.count;
+        let ingress = request.ingress.0;
+        let hop = request.hop;
         let has_body =
             host == ingress || matches!(request.kind, RequestKind::Client { once: false });
         let runs = self.machines[host]
@@ -371,10 +373,8 @@ impl Simulation {
         if has_body {
             self.run(host, id);
         } else {
-            let (at, node) = (
-                self.net.now().after(BODY_TIMEOUT),
-                self.machines[ingress].id,
-            );
+            let at = self.net.now().after(BODY_TIMEOUT);
+            let node = self.machines[ingress].id;
             self.stream(host, node, Message::Continue(hop, id));
             self.later(host, at, SimTask::NoBody(id));
         }
@@ -451,7 +451,8 @@ impl Simulation {
                 sent: flight.request.sent,
                 result: None,
             };
-            let (source, run) = (source.clone(), run.clone());
+            let source = source.clone();
+            let run = run.clone();
             self.check_job_rerun(&source, &run);
             self.jobs.insert((source, run.key()), job);
         }
@@ -588,7 +589,8 @@ impl Simulation {
         let Some(mut forwarded) = process.forwarded.remove(&id) else {
             return;
         };
-        let (now, outstanding) = (self.now(host), forwarded.outstanding);
+        let now = self.now(host);
+        let outstanding = forwarded.outstanding;
         if let (Some(load), Ok(end)) = (load, &end) {
             outstanding.complete(load, now.mono);
             if self.is_balanced(host, &forwarded.request)
@@ -701,7 +703,9 @@ impl Simulation {
         }
         self.note(host, || format!("{}: waits here", request.id));
         self.count += 1;
-        let (ticket, name, deadline) = (self.count, request.component.clone(), request.deadline);
+        let ticket = self.count;
+        let name = request.component.clone();
+        let deadline = request.deadline;
         let instance = request.dispatch.instance().cloned();
         let is_internal = !matches!(request.kind, RequestKind::Client { .. });
         let client = request.visit.as_ref().map(BrowserRequestState::client);
@@ -799,7 +803,8 @@ impl Simulation {
 
     /// Handles a rejection. The ingress node tries another node or fails the request.
     fn handle_rejection(&mut self, by: Host, mut request: Request, failure: Failure) {
-        let (ingress, node) = (request.ingress.0, self.machines[by].id);
+        let ingress = request.ingress.0;
+        let node = self.machines[by].id;
         if by == ingress {
             return match request.dispatch.handle_rejection(Some(node), failure) {
                 Ok(()) => self.later(by, self.net.now(), SimTask::RequestArrival(request)),

@@ -64,7 +64,8 @@ impl Simulation {
         downloaded_at: Mono,
         is_forced: bool,
     ) {
-        let (base, hosts) = (self.epochs(host, name), self.machines.len());
+        let base = self.epochs(host, name);
+        let hosts = self.machines.len();
         let is_up = self.responds(host, host);
         let Some(process) = self.process(host).filter(|_| is_up) else {
             return;
@@ -172,7 +173,8 @@ impl Simulation {
         restore: &mut Restore,
     ) -> Option<bool> {
         for peer in 0..self.machines.len() {
-            let (node, epochs) = (self.machines[peer].id, self.epochs(peer, name));
+            let node = self.machines[peer].id;
+            let epochs = self.epochs(peer, name);
             if self.responds(host, peer) && restore.quorum.handle_response(node, &epochs).is_err() {
                 self.coverage.note("restore superseded");
                 return None;
@@ -191,7 +193,8 @@ impl Simulation {
         download: Option<(Mono, Mono)>,
     ) -> Option<()> {
         let process = self.machines[host].process.as_ref()?;
-        let (from, last) = (process.bindings.get(name)?.node, process.moves.get(name));
+        let from = process.bindings.get(name)?.node;
+        let last = process.moves.get(name);
         let is_reachable = self.responds(host, self.at[&from]);
         let next = VolumeMove::restored(
             last.map(|last| &**last),

@@ -34,10 +34,8 @@ const FAILED_STARTS: u32 = 3;
 
 /// The revisions of a component on one node, and the current one.
 pub fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, Revision)> {
-    let (registry, (_, version)) = (
-        process.writer.replica().registry(),
-        process.components.component(name)?,
-    );
+    let registry = process.writer.replica().registry();
+    let (_, version) = process.components.component(name)?;
     let updated = registry
         .get(Kind::COMPONENT, name.as_str())?
         .latest()
@@ -53,10 +51,8 @@ pub fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, 
 }
 
 fn revisions_row(name: &ComponentName, all: &Revisions) -> (Key, Option<Row>) {
-    let (key, bytes) = (
-        Key::new(Kind::REVISIONS, name.as_str()).expect("a name"),
-        all.encode(ROW_MAX).into(),
-    );
+    let key = Key::new(Kind::REVISIONS, name.as_str()).expect("a name");
+    let bytes = all.encode(ROW_MAX).into();
     (key, Some(Row { format: 1, bytes }))
 }
 
@@ -107,7 +103,8 @@ impl Simulation {
 
     /// Simulates an instance that never becomes ready.
     pub fn hangs_at_start(&mut self, host: Host, id: InstanceId) {
-        let (name, at) = (id.component(), self.net.now().after(START_TIMEOUT));
+        let name = id.component();
+        let at = self.net.now().after(START_TIMEOUT);
         let input = ActivationInput::StartFailed {
             id,
             phase: Phase::Ready,
@@ -171,7 +168,8 @@ impl Simulation {
                 (coverage_point, vec![revisions_row(&name, &all)])
             }
         };
-        let (is_written, now) = (self.write(host, rows), self.net.now());
+        let is_written = self.write(host, rows);
+        let now = self.net.now();
         if is_written {
             self.coverage.note(coverage_point);
         }
@@ -203,7 +201,8 @@ impl Simulation {
             .poll(name, &Scope::owner(name), &election, now.mono)?;
         let (all, current) = revisions(process, name)?;
         let status = view.status();
-        let (instances, failures) = (status.instance_reports(name), status.start_failures(name));
+        let instances = status.instance_reports(name);
+        let failures = status.start_failures(name);
         let observed = process.rollout_tracker.observe(
             name,
             &current.fingerprint,
@@ -212,10 +211,8 @@ impl Simulation {
             now.mono,
         );
         let component = process.components.component(name)?.0;
-        let (bake, age) = (
-            status.bake(name, &current.fingerprint),
-            now.wall.since(current.at()),
-        );
+        let bake = status.bake(name, &current.fingerprint);
+        let age = now.wall.since(current.at());
         // Pass a predicate that accepts every revision, because settings are not simulated.
         let revision = (current.number, age);
         let decision = decide(
@@ -239,7 +236,8 @@ impl Simulation {
         current: &Revision,
         decision: &RolloutDecision,
     ) {
-        let (now, version) = (self.net.now(), &current.fingerprint);
+        let now = self.net.now();
+        let version = &current.fingerprint;
         let works = |revision: &Revision| !self.defects.contains_key(&revision.fingerprint);
         let has_served = |revision: &Revision| {
             let process = self.machines[host].process.as_ref();

@@ -368,7 +368,8 @@ impl Script {
             .map(|_| rng.below(3) * (1 + rng.below(8)))
             .collect();
         let end = FAULTS_START_MS + 15_000 + rng.below(30_000);
-        let (mut at, mut steps) = (FAULTS_START_MS, Vec::new());
+        let mut at = FAULTS_START_MS;
+        let mut steps = Vec::new();
         for component in 0..config.components.len() {
             steps.push(Step {
                 at_ms: 1_500 + component as u64 * 40,
@@ -492,10 +493,8 @@ impl Script {
     /// # Errors
     /// The first step with an index out of range.
     pub fn check(&self) -> Result<(), String> {
-        let (components, queues) = (
-            self.mix.components.len() as u64,
-            self.mix.queues.len() as u64,
-        );
+        let components = self.mix.components.len() as u64;
+        let queues = self.mix.queues.len() as u64;
         for (nth, step) in self.steps.iter().enumerate() {
             let doc = serde_json::to_value(step).map_err(|error| error.to_string())?;
             let is_within =
@@ -778,7 +777,8 @@ fn draw_project(
 
 /// Adds a node-bound component and generates host renames.
 fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let (component, bound_host) = (config.components.len(), rng.below(hosts as u64) as usize);
+    let component = config.components.len();
+    let bound_host = rng.below(hosts as u64) as usize;
     config.components.push(ComponentProfile {
         kind: Kind::Service,
         min: 1,
@@ -870,10 +870,12 @@ fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
     else {
         return Vec::new();
     };
-    let (mut steps, mut at_ms) = (Vec::new(), FAULTS_START_MS + rng.below(8_000));
+    let mut steps = Vec::new();
+    let mut at_ms = FAULTS_START_MS + rng.below(8_000);
     while at_ms < end_ms {
         let [to, other] = [(); 2].map(|()| rng.below(hosts as u64) as usize);
-        let (takes_ms, is_forced) = (rng.below(3_000), rng.below(4) == 0);
+        let takes_ms = rng.below(3_000);
+        let is_forced = rng.below(4) == 0;
         let restore = |to| ScriptAction::RestoreVolume {
             component,
             to,
@@ -924,10 +926,8 @@ fn draw_visits(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng
         return Vec::new();
     };
     let draw = |rng: &mut Rng| {
-        let (host, at_ms) = (
-            rng.below(hosts as u64) as usize,
-            FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS),
-        );
+        let host = rng.below(hosts as u64) as usize;
+        let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         let action = match rng.below(8) {
             0 => ScriptAction::Put { host, component },
             1..=3 => ScriptAction::Ask {
@@ -991,7 +991,8 @@ fn draw_rollouts(
     end_ms: u64,
     rng: &mut Rng,
 ) -> Vec<Step> {
-    let (component, min) = (config.components.len(), rng.below(4) as u32);
+    let component = config.components.len();
+    let min = rng.below(4) as u32;
     config.components.push(ComponentProfile {
         kind: Kind::Service,
         min,
@@ -1039,10 +1040,8 @@ fn draw_rollouts(
 
 /// Generates traffic around a deploy whose revision often returns errors.
 fn draw_bake(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let (mut at_ms, is_erring) = (
-        FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS),
-        rng.below(3) > 0,
-    );
+    let mut at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
+    let is_erring = rng.below(3) > 0;
     let step = |index| {
         let host = rng.below(hosts as u64) as usize;
         at_ms = (at_ms + rng.below(1_500)).min(end_ms);
@@ -1127,7 +1126,8 @@ fn draw_turnover(
     for nth in 0..hosts * (1 + rng.below(2) as usize) {
         let host = (first + nth) % hosts;
         let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
-        let (is_graceful, back_ms) = (rng.below(3) < graceful, 50 + rng.below(8_000));
+        let is_graceful = rng.below(3) < graceful;
+        let back_ms = 50 + rng.below(8_000);
         if is_graceful && rng.below(2) == 0 {
             add(at_ms, ScriptAction::Drain { host, of: host });
             at_ms += rng.below(3_000);

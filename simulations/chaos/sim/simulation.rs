@@ -673,10 +673,8 @@ impl Simulation {
         if let Some(other) = dial
             && !self.machines[other].is_powered_off
         {
-            let (node, is_present) = (
-                self.machines[other].id,
-                self.process(host).is_some_and(|process| process.stops),
-            );
+            let node = self.machines[other].id;
+            let is_present = self.process(host).is_some_and(|process| process.stops);
             if !is_present {
                 self.stream(host, node, Message::Hello);
             }

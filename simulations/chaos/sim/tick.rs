@@ -246,12 +246,14 @@ impl Simulation {
                     busy_until: now,
                 };
                 self.started(host, instance);
-                let (started, ready) = (ms(self, 1, 50), ms(self, 50, 900));
+                let started = ms(self, 1, 50);
+                let ready = ms(self, 50, 900);
                 let bad = self.shape(name).map_or(0, |profile| profile.bad_starts);
                 if defect == Some(StartupDefect::Hangs) {
                     self.hangs_at_start(host, id);
                 } else if defect.is_some() || (!self.is_fault_free && self.rng.below(100) < bad) {
-                    let (phase, reason) = (Phase::Start, "it does not start".to_owned());
+                    let phase = Phase::Start;
+                    let reason = "it does not start".to_owned();
                     // Schedule the exit on the host rather than the daemon process, so that a
                     // restarted daemon also observes it.
                     let exits = SimTask::InstanceExit(id.clone(), false);

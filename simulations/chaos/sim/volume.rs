@@ -94,7 +94,8 @@ impl Simulation {
         let Some(receiver) = self.process(to).map(|process| process.start) else {
             return;
         };
-        let (target, now) = (self.machines[to].id, self.net.now());
+        let target = self.machines[to].id;
+        let now = self.net.now();
         for host in (0..self.machines.len()).filter(|host| *host != to) {
             let is_paused = self.machines[host].paused.is_some();
             let Some(process) = self.process(host).filter(|_| !is_paused) else {

@@ -110,7 +110,8 @@ impl Simulation {
         let Message::Stream(envelope, inner) = &mut message else {
             return;
         };
-        let (until, node) = (envelope.until, envelope.to);
+        let until = envelope.until;
+        let node = envelope.to;
         if self.goes_directly(host, to, inner) {
             self.net.send_stream(host, to, message);
         } else if let Some(relay) = self.relay(host, to, inner) {
@@ -255,7 +256,8 @@ impl Simulation {
     }
 
     pub fn datagram(&mut self, host: Host, from: NodeId, to: NodeId, bytes: &[u8]) {
-        let (now, sender) = (self.now(host), self.at[&from]);
+        let now = self.now(host);
+        let sender = self.at[&from];
         self.learn_address(host, sender);
         let machine = &self.machines[host];
         if machine
@@ -287,7 +289,8 @@ impl Simulation {
         else {
             return;
         };
-        let (start, me) = (theirs.start, *theirs.node.membership().me());
+        let start = theirs.start;
+        let me = *theirs.node.membership().me();
         let now = self.now(host);
         let latency = self.net.extra_latency(host, other) * 2 + Duration::from_micros(500);
         let Some(process) = self.process(host) else {
@@ -347,7 +350,8 @@ impl Simulation {
 
     pub fn streamed(&mut self, host: Host, envelope: StreamEnvelope, message: Message) {
         let now = self.now(host);
-        let (from, sender) = (envelope.from.0, self.at[&envelope.from.0]);
+        let from = envelope.from.0;
+        let sender = self.at[&envelope.from.0];
         if !envelope.is_relayed {
             self.learn_address(host, sender);
         }

@@ -34,7 +34,8 @@ impl Simulation {
 
     /// Executes the writer's outputs. Returns whether there were any.
     pub fn run_writer(&mut self, host: Host) -> bool {
-        let (now, mut has_worked) = (self.now(host), false);
+        let now = self.now(host);
+        let mut has_worked = false;
         let machine = &self.machines[host];
         let disk_works = !machine.disk.rows.fails_writes && machine.hangs.is_none();
         while let Some(process) = self.process(host)
@@ -92,7 +93,8 @@ impl Simulation {
         let Some(process) = &machine.process else {
             return;
         };
-        let (memory, disk) = (process.writer.replica().registry(), &machine.disk.rows.rows);
+        let memory = process.writer.replica().registry();
+        let disk = &machine.disk.rows.rows;
         if let Some(key) = keys
             .iter()
             .find(|key| memory.register(key) != disk.get(key))

@@ -34,10 +34,8 @@ impl GracePeriod {
         if std::mem::replace(&mut self.frames, frames) != frames {
             self.since = None;
         }
-        let (since, stops_since) = (
-            *self.since.get_or_insert(now),
-            *self.stops_since.get_or_insert(now),
-        );
+        let since = *self.since.get_or_insert(now);
+        let stops_since = *self.stops_since.get_or_insert(now);
         if endpoint.disconnects_now() {
             frames.is_none() || now.since(stops_since) >= GRACE_PERIOD
         } else {

@@ -166,7 +166,8 @@ fn cpu_activity_defers_idle_stop_for_up_to_a_day() {
         (component.freeze_after, component.idle_timeout) = (None, Some(seconds(60)));
     });
     harness.target(0, 0);
-    let (mut spent, mut stopped_after) = (seconds(0), None);
+    let mut spent = seconds(0);
+    let mut stopped_after = None;
     for step in 1..20_000_u32 {
         harness.pass(seconds(10));
         spent += seconds(if step < 30 { 2 } else { 0 });

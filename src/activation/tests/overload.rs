@@ -78,7 +78,8 @@ impl Load {
     }
 
     fn send(&mut self, is_internal: bool) -> WaiterId {
-        let (ticket, now) = (self.arrivals.len() as WaiterId, self.harness.now.mono);
+        let ticket = self.arrivals.len() as WaiterId;
+        let now = self.harness.now.mono;
         self.arrivals.push(now);
         self.queued.insert(ticket);
         self.input(ActivationInput::Wait(Waiter {

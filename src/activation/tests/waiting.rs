@@ -208,10 +208,8 @@ fn last_resort_instance_is_retained_while_other_nodes_serve() {
     ] {
         let mut harness = Harness::new(|_| {});
         harness.handle_input(target(before));
-        let (since, deadline) = (
-            harness.now.mono,
-            harness.now.mono.after(Duration::from_secs(60)),
-        );
+        let since = harness.now.mono;
+        let deadline = harness.now.mono.after(Duration::from_secs(60));
         harness.handle_input(ActivationInput::Wait(Waiter {
             ticket: 1,
             since,

@@ -106,7 +106,8 @@ async fn log_in(mut command: Command) -> io::Result<(SendRequest<Empty<Bytes>>, 
     else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
-    let (mut output, mut printed) = (BufReader::new(output).take(CAPTURED_OUTPUT_MAX), Vec::new());
+    let mut output = BufReader::new(output).take(CAPTURED_OUTPUT_MAX);
+    let mut printed = Vec::new();
     while !printed.ends_with(GREETING.as_bytes()) {
         if output.read_until(b'\n', &mut printed).await? == 0 {
             drop((input, output));

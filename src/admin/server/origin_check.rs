@@ -87,10 +87,8 @@ mod tests {
 
     #[test]
     fn public_api_allows_clients_and_navigation_but_rejects_scripts() {
-        let (site, mode) = (
-            ("sec-fetch-site", "cross-site"),
-            ("sec-fetch-mode", "navigate"),
-        );
+        let site = ("sec-fetch-site", "cross-site");
+        let mode = ("sec-fetch-mode", "navigate");
         for (method, sent, is_allowed) in [
             (Method::POST, &[("host", "lambda.internal")][..], true),
             (Method::GET, &[site, mode], true),
@@ -116,7 +114,8 @@ mod tests {
 
     fn verdict(headers: &[(&str, &str)]) -> Option<ErrorCode> {
         let header = |(name, value): &(&str, &str)| {
-            let (name, value) = (name.parse(), value.parse());
+            let name = name.parse();
+            let value = value.parse();
             (name.expect("a name"), value.expect("a value"))
         };
         let headers: HeaderMap = headers.iter().map(header).collect();

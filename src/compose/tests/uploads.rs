@@ -40,7 +40,8 @@ fn chmod(path: &Path, mode: u32) {
 #[test]
 fn private_files_stay_private_in_a_mount_but_not_as_code_or_config() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (app, options) = (dir.path().join("app"), Options::default);
+    let app = dir.path().join("app");
+    let options = Options::default;
     fs::create_dir_all(app.join("keys")).unwrap();
     for (name, mode) in [("key", 0o600), ("shared", 0o640), ("page", 0o664)] {
         fs::write(app.join(name), name).unwrap();
@@ -107,7 +108,8 @@ fn code_and_previews_omit_the_same_secrets_and_mounts_keep_build_output() {
         };
         names(&translate(dir.path(), &files, options)).join(" ")
     };
-    let (code, mount) = ("x-maelstrom: {code: app}", "volumes: ['./app:/app:ro']");
+    let code = "x-maelstrom: {code: app}";
+    let mount = "volumes: ['./app:/app:ro']";
     assert_eq!(upload(mount, None, "main"), ".env .npmrc built password");
     assert_eq!(upload(mount, Some("pr"), "!.env"), "built main");
     assert_eq!(upload(code, None, ""), "main");

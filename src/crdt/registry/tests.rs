@@ -158,7 +158,8 @@ fn a_deleted_row_is_gone_can_be_deleted_again_and_made_again() {
 fn a_batch_with_one_stale_write_changes_nothing() {
     let mut registry = registry(1);
     put(&mut registry, "api", "v1", WritePrecondition::Any).expect("a put");
-    let (root, hlc) = (registry.root(), registry.hlc());
+    let root = registry.root();
+    let hlc = registry.hlc();
     let good = Write {
         key: key(Kind::SOURCE, "web"),
         row: Some(row("s")),
@@ -240,7 +241,8 @@ fn a_write_that_could_not_be_made_durable_is_reverted() {
 
 #[test]
 fn concurrent_puts_are_a_conflict_on_both_nodes_until_a_re_put_settles_it() {
-    let (mut a, mut b) = (registry(1), registry(2));
+    let mut a = registry(1);
+    let mut b = registry(2);
     put(&mut a, "api", "from a", WritePrecondition::Any).expect("a put");
     put(&mut b, "api", "from b", WritePrecondition::Any).expect("a put");
     sync(&a.clone(), &mut b);
@@ -266,7 +268,8 @@ fn concurrent_puts_are_a_conflict_on_both_nodes_until_a_re_put_settles_it() {
 
 #[test]
 fn a_put_at_the_same_time_as_a_delete_is_not_lost() {
-    let (mut a, mut b) = (registry(1), registry(2));
+    let mut a = registry(1);
+    let mut b = registry(2);
     put(&mut a, "api", "v1", WritePrecondition::Any).expect("a put");
     sync(&a, &mut b);
     put(&mut a, "api", "v2", WritePrecondition::Any).expect("a put");
@@ -288,7 +291,8 @@ fn a_put_at_the_same_time_as_a_delete_is_not_lost() {
 
 #[test]
 fn a_row_from_a_clock_far_ahead_can_be_overwritten_and_does_not_drag_others_along() {
-    let (mut a, mut b) = (registry(1), registry(2));
+    let mut a = registry(1);
+    let mut b = registry(2);
     let ahead = Wall(NOW.0 + 3 * 3_600_000);
     a.put(
         Kind::COMPONENT,
@@ -360,7 +364,8 @@ fn restart_preserves_rows_and_clock_monotonicity() {
 
 #[test]
 fn unknown_kind_is_stored_and_forwarded() {
-    let (mut a, mut b) = (registry(1), registry(2));
+    let mut a = registry(1);
+    let mut b = registry(2);
     a.put(Kind(999), "x", row("?"), WritePrecondition::Any, NOW)
         .expect("a put");
     sync(&a, &mut b);

@@ -92,10 +92,8 @@ impl Replica {
     /// would make them look deleted.
     pub(super) fn cover_own_writes(&mut self) {
         let is_heard = |peer: &NodeId| self.peers.get(peer).is_some_and(|peer| peer.is_heard);
-        let (time, after) = (
-            self.now.mono.since(self.started_at),
-            self.options.own_writes_cover_delay,
-        );
+        let time = self.now.mono.since(self.started_at);
+        let after = self.options.own_writes_cover_delay;
         let is_certain = time >= after
             && (time >= after * UNSYNCED_DELAY_FACTOR || self.known.iter().all(is_heard));
         if !self.covers_own_writes && is_certain {
@@ -126,7 +124,8 @@ impl Replica {
         if let Some(peer) = self.peers.get_mut(&to) {
             peer.check = None;
         }
-        let (root, context) = (self.registry.root(), self.registry.context().digest());
+        let root = self.registry.root();
+        let context = self.registry.context().digest();
         self.send(
             to,
             Frame::Root {
@@ -149,7 +148,8 @@ impl Replica {
     ) {
         let is_equal = root == self.registry.root();
         let is_same = is_equal && context == self.registry.context().digest();
-        let (now, generation) = (self.now, self.generation);
+        let now = self.now;
+        let generation = self.generation;
         let is_fetching = self.pull.as_ref().is_some_and(|pull| pull.peer == from);
         let Some(peer) = self.peers.get(&from) else {
             return;

@@ -116,7 +116,9 @@ impl PullSession {
         if self.in_flight.len() >= window || self.remaining.is_empty() {
             return None;
         }
-        let (mut ranges, mut items, mut covered) = (Vec::new(), Vec::new(), 0_u128);
+        let mut ranges = Vec::new();
+        let mut items = Vec::new();
+        let mut covered = 0_u128;
         while let Some((first, mut last)) = self.remaining.pop_front() {
             let estimate = |last: u64| ((u128::from(last - first) + 1) * self.rows) >> 64;
             let budget = ROWS_PER_WANT - covered.min(ROWS_PER_WANT);

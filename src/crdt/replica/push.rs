@@ -123,7 +123,8 @@ mod tests {
             let members: BTreeSet<NodeId> =
                 (0..count).map(|n| NodeId(n * 7919 % 104_729)).collect();
             let origin = *members.iter().nth(count as usize / 3).expect("a member");
-            let (mut reached, mut steps) = (vec![origin], 0);
+            let mut reached = vec![origin];
+            let mut steps = 0;
             let mut last = vec![origin];
             while !last.is_empty() {
                 last = last

@@ -223,7 +223,8 @@ impl Replica {
     /// Requests the remaining ranges, or completes the fetch.
     fn continue_pull(&mut self) {
         let Some(pull) = &mut self.pull else { return };
-        let (peer, mut wants) = (pull.peer, Vec::new());
+        let peer = pull.peer;
+        let mut wants = Vec::new();
         while let Some(frame) = pull.want(&self.registry, self.options.window) {
             wants.push(frame);
         }
@@ -245,7 +246,8 @@ impl Replica {
         };
         self.stats.repairs += 1;
         let context = pull.context.take().filter(|_| pull.is_clean);
-        let (peer, mut has_changed) = (pull.peer, pull.has_changed);
+        let peer = pull.peer;
+        let mut has_changed = pull.has_changed;
         if let Some(context) = context {
             for (key, gone) in pull.into_overwritten() {
                 match self.registry.drop_values(&key, &gone) {

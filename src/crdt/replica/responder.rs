@@ -38,7 +38,8 @@ pub(super) fn rows(
     chunk: usize,
     process: u64,
 ) -> Frame {
-    let (mut rows, mut next) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut next = None;
     let mut present = Vec::new();
     'ranges: for (first, last) in ranges {
         for (hash, key, register, digest) in registry.range(*first, *last) {

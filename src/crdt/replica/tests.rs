@@ -253,10 +253,8 @@ fn an_empty_node_gets_a_hundred_thousand_rows_in_few_large_commits() {
         (cluster.nodes[1].registry.len(), cluster.is_equal()),
         (100_000, true)
     );
-    let (bytes, largest) = (
-        cluster.bytes(),
-        cluster.frames.iter().map(|(.., frame)| frame.len()).max(),
-    );
+    let bytes = cluster.bytes();
+    let largest = cluster.frames.iter().map(|(.., frame)| frame.len()).max();
     println!(
         "{bytes} bytes in {} frames, {} commits, largest {largest:?}",
         cluster.frames.len(),
@@ -274,7 +272,8 @@ fn rows_are_committed_before_they_are_sent() {
     let Some(Output::Send { frame, .. }) = cluster.nodes[0].poll_output() else {
         panic!("a push")
     };
-    let (now, node) = (at(cluster.now), &mut cluster.nodes[1]);
+    let now = at(cluster.now);
+    let node = &mut cluster.nodes[1];
     node.handle_frame(NodeId(1), &frame, now).expect("a frame");
     node.connected(NodeId(1), now);
     let Some(Output::Commit { changes, .. }) = node.poll_output() else {
@@ -399,7 +398,8 @@ fn undecodable_row_is_counted_skipped_and_refetched_with_backoff() {
     );
 
     // Simulate a peer whose root hash always differs and that offers only the invalid row.
-    let (mut now, mut asks) = (Mono(1), 0);
+    let mut now = Mono(1);
+    let mut asks = 0;
     while now < Mono(0).after(Duration::from_secs(300)) {
         while let Some(output) = node.poll_output() {
             let Output::Send { frame, .. } = output else {
@@ -424,7 +424,8 @@ fn undecodable_row_is_counted_skipped_and_refetched_with_backoff() {
                     }
                 }
                 Frame::Want { session, seq, .. } => {
-                    let (absent, rows) = (Bytes::new(), list.clone().into());
+                    let absent = Bytes::new();
+                    let rows = list.clone().into();
                     Frame::Rows {
                         session,
                         seq,
@@ -478,7 +479,8 @@ fn seen_after_a_fetch(with_push: bool, process: u64) -> Hlc {
             };
             match Frame::decode(&frame).expect("a frame of ours") {
                 Frame::Ask { session, .. } => {
-                    let (context, buckets) = (vec![(99, seen.0)], Bytes::new());
+                    let context = vec![(99, seen.0)];
+                    let buckets = Bytes::new();
                     replies.push((
                         NodeId(1),
                         Frame::Digests {
@@ -492,7 +494,8 @@ fn seen_after_a_fetch(with_push: bool, process: u64) -> Hlc {
                     ));
                 }
                 Frame::Want { session, seq, .. } => {
-                    let (absent, rows) = (Bytes::new(), Bytes::new());
+                    let absent = Bytes::new();
+                    let rows = Bytes::new();
                     replies.push((
                         NodeId(1),
                         Frame::Rows {

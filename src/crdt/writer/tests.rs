@@ -18,10 +18,12 @@ fn at(seconds: u64) -> Now {
 
 fn writer(node: NodeId) -> Writer<&'static str> {
     let registry = Registry::restore(node, Hlc::default(), []);
-    let (saved, rng) = (SyncState::default(), Rng::from_seed(node.0));
+    let saved = SyncState::default();
+    let rng = Rng::from_seed(node.0);
     let replica = Replica::new(registry, node, saved, Options::default(), rng, at(0));
     let mut writer = Writer::new(replica, true, at(0).mono);
-    let (alive, known) = ([ME, PEER].into(), [ME, PEER].into());
+    let alive = [ME, PEER].into();
+    let known = [ME, PEER].into();
     writer.handle_peer(PeerChange::Members { alive, known });
     assert!(writer.poll_output(at(0)).is_none());
     writer

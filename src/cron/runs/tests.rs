@@ -93,7 +93,8 @@ impl Fixture {
             output: None,
             is_stopped: false,
         };
-        let (now, kind) = (Wall(self.now), self.kind);
+        let now = Wall(self.now);
+        let kind = self.kind;
         self.rules
             .end(&mut self.history, &run, now, outcome, kind, u64::MAX);
     }

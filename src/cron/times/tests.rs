@@ -225,7 +225,8 @@ fn reference(zone: &TimeZone, at: &[(i8, i8)], gap: &str, overlap: &str) -> Vec<
             }
         }
     }
-    let (from, until) = (wall("2007-01-01T00:00:00Z"), wall("2037-12-31T00:00:00Z"));
+    let from = wall("2007-01-01T00:00:00Z");
+    let until = wall("2037-12-31T00:00:00Z");
     let span = |second: &i64| {
         (from.0 / 1000..until.0 / 1000).contains(&u64::try_from(*second).expect("after 1970"))
     };
@@ -316,10 +317,8 @@ fn every_hour_follows_elapsed_time_around_each_change_in_each_zone() {
         });
         let mut changes = 0;
         let offset = |minute: i64| offset(&zone, minute * 60).seconds() / 60;
-        let (mut hour, last) = (
-            wall("2007-01-01T00:00:00Z").0 / 3_600_000,
-            wall("2037-12-31T00:00:00Z").0 / 3_600_000,
-        );
+        let mut hour = wall("2007-01-01T00:00:00Z").0 / 3_600_000;
+        let last = wall("2037-12-31T00:00:00Z").0 / 3_600_000;
         while hour < last {
             let minute = (hour * 60).cast_signed();
             if offset(minute + 60) != offset(minute) {

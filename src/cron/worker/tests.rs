@@ -404,7 +404,8 @@ fn the_partition_is_released_after_two_seconds_and_the_end_of_a_run_is_recorded_
     assert_eq!(node.at(61_000, Input::Stop), [""; 0]);
     assert_eq!(node.at(63_000, Input::Tick), ["release"]);
     assert!(!node.worker.is_done());
-    let (run, ok) = (node.run(60), Outcome::with_problem(Status::Ok, ""));
+    let run = node.run(60);
+    let ok = Outcome::with_problem(Status::Ok, "");
     assert_eq!(node.at(70_000, Input::Ended(run.key(), ok)), ["record"]);
     assert_eq!(node.recorded(70_000), [""; 0]);
     assert!(node.worker.is_done());

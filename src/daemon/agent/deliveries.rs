@@ -84,7 +84,8 @@ impl JobSearch {
         if here.is_some() {
             return (here, false);
         }
-        let (members, now) = (self.0.cluster.members.load_full(), self.0.clock.mono());
+        let members = self.0.cluster.members.load_full();
+        let now = self.0.clock.mono();
         let peers = BTreeSet::from_iter(members.all.iter().map(|member| member.peer.node));
         // Shortly after startup, treat the result as inconclusive if some known nodes are not
         // connected yet.

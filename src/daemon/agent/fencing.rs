@@ -215,7 +215,8 @@ pub fn run_watchdog(
 async fn kill(config: &WatchdogConfig, id: &InstanceId) -> std::io::Result<()> {
     let logs = Arc::new(LogStore::open(&config.data_dir)?);
     let (events, _receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENT_CHANNEL_CAPACITY);
-    let (node, cluster) = (config.node, config.cluster);
+    let node = config.node;
+    let cluster = config.cluster;
     let owner = InstanceOwner { node, cluster };
     if config.runtime != "docker" {
         let opened = ProcessRuntime::open(&config.data_dir, owner, logs, events)

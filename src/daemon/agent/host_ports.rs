@@ -82,7 +82,8 @@ pub(crate) async fn inspect(
     }
     let open = listening.iter().filter(|at| at.ip().is_unspecified());
     let open = open.copied().min_by_key(|at| at.port() != address.port());
-    let (ports, name) = (&agent.host_ports, &component.name);
+    let ports = &agent.host_ports;
+    let name = &component.name;
     if open.is_some() && open.map(|at| at.port()) == component.host_port().map(u16::from) {
         ports.wildcard_binders.lock().insert(name.clone());
     } else {

@@ -125,7 +125,8 @@ impl Agent {
 
     /// Reads an instance's log tail for a failure report. Empty if the disk hangs.
     pub(super) async fn last_lines(&self, id: &InstanceId) -> Vec<String> {
-        let (logs, id) = (Arc::clone(&self.logs), id.clone());
+        let logs = Arc::clone(&self.logs);
+        let id = id.clone();
         let read = on_disk(move || logs.last_lines(&id, LOG_TAIL_LINES));
         let lines = tokio::time::timeout(LOG_TAIL_TIMEOUT, read).await;
         lines
@@ -331,7 +332,8 @@ impl InstanceTask {
         self.agent.host_ports.starts(&self.id);
         // Run the start in its own task, so that the node task gets a result even if the runtime
         // panics.
-        let (agent, progress) = (Arc::clone(&self.agent), self.progress());
+        let agent = Arc::clone(&self.agent);
+        let progress = self.progress();
         let mut starting = telemetry::spawn("start", async move {
             agent.volume_guard.check(&spec.component).await?;
             agent.sync_seeds(&spec.component, &progress).await?;
@@ -478,7 +480,8 @@ impl InstanceTask {
     /// Returns a callback that reports start phase changes to the node task. Byte-level pull
     /// progress is not forwarded.
     fn progress(&self) -> ProgressCallback {
-        let (id, agent) = (self.id.clone(), Arc::clone(&self.agent));
+        let id = self.id.clone();
+        let agent = Arc::clone(&self.agent);
         let pulling = AtomicBool::new(false);
         Arc::new(move |progress| {
             let input = match progress {

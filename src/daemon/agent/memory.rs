@@ -49,7 +49,8 @@ mod tests {
     #[test]
     fn lowest_cgroup_limit_applies() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (root, own) = (dir.path(), dir.path().join("own"));
+        let root = dir.path();
+        let own = dir.path().join("own");
         let write = |path: &str, text: &str| {
             let path = root.join(path);
             std::fs::create_dir_all(path.parent().expect("one")).expect("created");

@@ -157,7 +157,8 @@ impl ParkingController {
         let spec = self
             .spec(&id)
             .ok_or("cannot load the component's settings")?;
-        let (fingerprint, since) = (spec.version.clone(), self.agent.context.clock.mono());
+        let fingerprint = spec.version.clone();
+        let since = self.agent.context.clock.mono();
         self.pool.park(spec).await?;
         self.parked.insert(name.clone(), (id.clone(), since));
         self.reserve(name, Some((id.clone(), fingerprint))).await;
@@ -241,7 +242,8 @@ impl RecentlyUsed {
 
     /// Lists the components with the time of their last use, most recent first.
     fn list(&self) -> Vec<(Mono, ComponentName)> {
-        let (mut all, now) = (self.last_used.lock(), self.clock.mono());
+        let mut all = self.last_used.lock();
+        let now = self.clock.mono();
         all.retain(|_, at| now.since(*at) < RETENTION);
         let mut list = Vec::from_iter(all.iter().map(|(name, at)| (*at, name.clone())));
         list.sort_unstable_by(|left, right| right.cmp(left));

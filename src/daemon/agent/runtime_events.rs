@@ -219,7 +219,8 @@ async fn report_exit(agent: &Agent, id: InstanceId, exit: &InstanceExit) {
 /// Reports an exit as a completion, if the runtime confirms that nobody stopped the instance.
 async fn report_final_exit(agent: Arc<Agent>, id: InstanceId, exit: InstanceExit) {
     let context = &agent.context;
-    let (name, own_exit) = (id.component(), context.runtime.own_exit(&id).await);
+    let name = id.component();
+    let own_exit = context.runtime.own_exit(&id).await;
     let Some((version, code)) =
         own_exit.filter(|(version, _)| context.catalog.read().awaits_completion(&name, version))
     else {

@@ -80,7 +80,8 @@ impl Agent {
         let Some(desired) = self.context.catalog.read().seed(name) else {
             return Ok(());
         };
-        let (copier, seed) = (self.copier()?, desired.seed);
+        let copier = self.copier()?;
+        let seed = desired.seed;
         let has_access = copier.check_access().is_ok();
         // An ordinary start waits neither for blobs nor for the move of another volume.
         if matches!(copier.has_seen(name, seed.index).await, Ok(true))

@@ -336,7 +336,8 @@ fn explain(error: RuntimeError, component: &ComponentName) -> SessionError {
 
 /// Peeks at the supervisor's `Started` frame. Any other output is treated as a startup error.
 async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
-    let (started, mut first) = (Frame::Started.encode(), Vec::new());
+    let started = Frame::Started.encode();
+    let mut first = Vec::new();
     let mut read = async |count: usize, into: &mut Vec<u8>| {
         let mut part = (&mut supervisor.receive).take(count as u64);
         let _ = timeout(SESSION_IDLE_TIMEOUT, part.read_to_end(into)).await;

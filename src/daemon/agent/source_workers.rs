@@ -172,7 +172,8 @@ impl SourceWorkers {
         let (partitions, partitions_seen) =
             watch::channel(self.partition_counts.get(&name).copied().unwrap_or(1));
         let (wanted, wanted_seen) = watch::channel(1);
-        let (event_log, seen) = (Arc::clone(&self.context.event_log), source_seen.clone());
+        let event_log = Arc::clone(&self.context.event_log);
+        let seen = source_seen.clone();
         let reporter = EventLogReporter::new(move |what, text| {
             let source = Arc::clone(&seen.borrow());
             let subject = Subject::Source(source.name.to_string());
@@ -189,7 +190,8 @@ impl SourceWorkers {
         });
         let reports = self.reports.0.clone();
         let work = telemetry::spawn("source", self.background.track_future(work));
-        let (of, until) = (name.clone(), stop.clone());
+        let of = name.clone();
+        let until = stop.clone();
         telemetry::spawn_supervised("source worker", async move {
             supervise(work, &of, partition, wanted_seen, until, &reports).await;
             let _ = reports.send(WorkerReport::Ended(of, partition)).await;

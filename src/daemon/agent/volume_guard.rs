@@ -121,7 +121,8 @@ impl VolumeGuard {
         if found >= expected {
             return Ok(());
         }
-        let (volume, node) = (volume.to_owned(), self.0.name.to_string());
+        let volume = volume.to_owned();
+        let node = self.0.name.to_string();
         Err(if found == VolumeState::Absent {
             MountError::Missing { volume, node }
         } else {

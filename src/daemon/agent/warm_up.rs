@@ -27,7 +27,8 @@ impl Agent {
                 ready.map_err(RpcError::remote)
             }
             Destination::Node(node) | Destination::First(node) => {
-                let (cluster, request) = (&self.context.cluster, WarmUp(component.clone()));
+                let cluster = &self.context.cluster;
+                let request = WarmUp(component.clone());
                 let call = async {
                     // Retry once: if two nodes dial each other simultaneously, one connection is
                     // closed and its request is lost.

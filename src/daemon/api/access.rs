@@ -141,14 +141,16 @@ pub(super) async fn check(
         }
         identified => identified?,
     };
-    let (method, uri) = (request.method(), request.uri());
+    let method = request.method();
+    let uri = request.uri();
     let endpoint = endpoints
         .iter()
         .find(|endpoint| endpoint.matches(method, uri.path()));
     let action = authorize(&context, &caller, endpoint, method, uri)?;
     if let Some((name, grant)) = caller.token.clone() {
         request.extensions_mut().insert(StreamOwner(name));
-        let (context, end) = (Arc::clone(&context), remote.end.clone());
+        let context = Arc::clone(&context);
+        let end = remote.end.clone();
         let watch = async move {
             while context
                 .catalog

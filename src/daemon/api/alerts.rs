@@ -108,7 +108,8 @@ pub(super) async fn test_alert(
 impl AlertDefinition {
     fn of(spec: AlertSpec) -> Result<Self, ApiError> {
         let duration = |field: &str, given: Option<u64>, max: u64| {
-            let (min, max) = (Duration::from_secs(1), Duration::from_secs(max));
+            let min = Duration::from_secs(1);
+            let max = Duration::from_secs(max);
             match given.map(Duration::from_millis) {
                 Some(given) if !(min..=max).contains(&given) => Err(ApiError::invalid(format!(
                     "`{field}` is {}, but must be between 1s and {}",

@@ -47,7 +47,8 @@ pub(super) async fn put_certificate(
     let certificate = acme::chain::parse(&context.catalog, &name, &spec.chain, key, None)
         .map_err(|error| ApiError::invalid(error.to_string()))?;
     if !(certificate.not_before..certificate.not_after).contains(&Clock::wall()) {
-        let (from, to) = (certificate.not_before, certificate.not_after);
+        let from = certificate.not_before;
+        let to = certificate.not_after;
         return Err(ApiError::invalid(format!(
             "the certificate is expired or not yet valid (valid from {from} to {to})"
         )));

@@ -150,10 +150,12 @@ fn best_instance(
 
 /// The node that would start the first instance; the bound node, if there is one.
 fn first_node(view: &ClusterView, component: &Component) -> Result<NodeId, ApiError> {
-    let (placement, needs) = (view.placement(), scheduler::needs(component));
+    let placement = view.placement();
+    let needs = scheduler::needs(component);
     let first = placement.first(&component.name, &needs, &[], |_| true);
     first.ok_or_else(|| {
-        let (name, reason) = (&component.name, placement.explain_no_fit(&needs));
+        let name = &component.name;
+        let reason = placement.explain_no_fit(&needs);
         ApiError::new(
             ErrorCode::Unavailable,
             format!("no node can run {name}: {reason}"),
@@ -177,10 +179,8 @@ async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut clie
         Ok(PeerStream { send, receive }) => {
             // This idle timeout is only a backstop: once the command runs, the remote node applies
             // a shorter one.
-            let (idle_timeout, never) = (
-                START_TIMEOUT + SESSION_IDLE_TIMEOUT,
-                CancellationToken::new(),
-            );
+            let idle_timeout = START_TIMEOUT + SESSION_IDLE_TIMEOUT;
+            let never = CancellationToken::new();
             relay(
                 &mut client,
                 &mut Pipes { send, receive },

@@ -195,7 +195,9 @@ fn timing_of<B>(catalog: &Catalog, started_at: Mono, response: &http::Response<B
         .iter()
         .find(|endpoint| endpoint.instance == timing.instance)
         .map(|endpoint| endpoint.timings);
-    let (mut pull, mut start, mut ready) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+    let mut pull = Duration::ZERO;
+    let mut start = Duration::ZERO;
+    let mut ready = Duration::ZERO;
     if let Some(timings) = timings {
         let part = |from: Mono, to: Mono| to.since(from.max(started_at));
         (pull, start, ready) = (

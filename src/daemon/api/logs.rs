@@ -202,7 +202,8 @@ async fn select_run(
     // progress or without a response.
     let runs = schedule.and_then(|name| run_views(context, &name).ok());
     let attempts = runs.into_iter().flatten().filter(|run| run.run == id);
-    let (mut is_known, mut spans) = (false, Vec::new());
+    let mut is_known = false;
+    let mut spans = Vec::new();
     for attempt in attempts {
         is_known = true;
         let at = |time: &Option<String>| time.as_deref().and_then(Wall::parse);

@@ -130,7 +130,8 @@ pub(super) async fn diagnose(State(context): ApiState, _: Query<()>) -> ApiResul
         dns::check(&context.catalog, context.plain_http_port, &nodes)
     );
     checks.extend(hosts);
-    let (certificates, has_https) = (certificate_views(&context), context.https_port.is_some());
+    let certificates = certificate_views(&context);
+    let has_https = context.https_port.is_some();
     checks.extend(cluster::check_certificates(certificates, has_https));
     let samples = context
         .cluster

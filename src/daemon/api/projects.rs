@@ -303,7 +303,8 @@ impl ApiContext {
         query: &ReleaseQuery,
     ) -> Result<ProjectPlan, ApiError> {
         let project = self.catalog.read().projects.get(&name).cloned();
-        let (planner, is_undo) = (ReleasePlanner::of(self), undo_to.is_some());
+        let planner = ReleasePlanner::of(self);
+        let is_undo = undo_to.is_some();
         let (mut plan, before) = planner.plan(
             &name,
             project.as_deref(),
@@ -491,7 +492,8 @@ impl ApiContext {
 
     /// A short status string for a project's component.
     fn component_state(&self, of: &ProjectName, project: &Project, name: &ComponentName) -> String {
-        let (release, definitions) = (&project.release, self.catalog.read());
+        let release = &project.release;
+        let definitions = self.catalog.read();
         let target = definitions
             .releases
             .get(of, release.id, SnapshotKind::Target);
@@ -510,7 +512,9 @@ impl ApiContext {
         let Some((component, view)) = component.zip(view) else {
             return "removed".to_owned();
         };
-        let (ready, starting, old) = (view.ready, view.coming, view.old);
+        let ready = view.ready;
+        let starting = view.coming;
+        let old = view.old;
         let problem = view.nodes.iter().find_map(|node| node.problem.as_ref());
         match (component.kind, problem) {
             _ if component.is_completed() && component.restart_policy == RestartPolicy::No => {

@@ -62,7 +62,8 @@ pub(super) async fn get_move(
 }
 
 fn unanswered(context: &ApiContext, volume: &str, node: NodeId, is_alive: bool) -> ApiError {
-    let (catalog, resolver) = (&context.catalog, context.node_bindings());
+    let catalog = &context.catalog;
+    let resolver = context.node_bindings();
     let binding = catalog.read().node_bindings.having(volume).next();
     let name = binding.map(|(_, binding)| resolver.with(|nodes| nodes.name_of(&binding)));
     let name = name.unwrap_or_else(|| node.to_string());

@@ -144,7 +144,8 @@ fn unreported(
     let users = volume_users(&context.catalog);
     let views = recorded.into_iter().filter_map(|(name, node)| {
         let unresponsive = missing.contains(&node).then_some(NodeOutage::Unresponsive);
-        let (outage, node_id) = (outage(context, node).or(unresponsive)?, node.to_string());
+        let outage = outage(context, node).or(unresponsive)?;
+        let node_id = node.to_string();
         if reported.iter().any(|volume| volume.node_id == node_id) {
             return None;
         }
@@ -194,7 +195,8 @@ async fn find_volume(
         return Err(error.note_missing(&context.cluster.names(&missing)));
     };
     if let Some(other) = found.pop() {
-        let (node, other) = (volume.node, other.node);
+        let node = volume.node;
+        let other = other.node;
         let message = format!("nodes {other} and {node} both have a volume named {name}");
         return Err(conflict(message).hint("select a node with `--on NODE`"));
     }

@@ -124,10 +124,8 @@ impl ClusterBlobs {
         if digests.is_empty() {
             return Vec::new();
         }
-        let (found, eligible) = (
-            self.locate(&Vec::from_iter(digests)).await,
-            self.eligible_nodes(),
-        );
+        let found = self.locate(&Vec::from_iter(digests)).await;
+        let eligible = self.eligible_nodes();
         let deficit = |(artifact, blobs): &(Artifact, Vec<Digest>)| {
             let holders = found.iter();
             let holders = holders.filter(|(_, has)| blobs.iter().all(|blob| has.contains(blob)));
@@ -169,7 +167,8 @@ impl ClusterBlobs {
     /// Requests replicas from each candidate in turn. Returns the last error if the artifact stays
     /// under-replicated.
     async fn copy(&self, artifact: Artifact, deficit: UnderReplication) -> Option<TransferError> {
-        let (mut missing, mut problem) = (deficit.count, None);
+        let mut missing = deficit.count;
+        let mut problem = None;
         for node in deficit.candidates {
             if missing == 0 {
                 break;

@@ -125,7 +125,8 @@ impl Discovery {
                 self.addresses.entry(*addr).or_default();
             }
         }
-        let (me, rng) = (self.me, &mut self.rng);
+        let me = self.me;
+        let rng = &mut self.rng;
         let is_alive = |at: Option<SocketAddr>, seed: &SeedDialState| {
             let is_known = at.is_some_and(|at| at == me || states.get(&at) == Some(&State::Alive));
             is_known
@@ -155,8 +156,9 @@ impl Discovery {
                 .cloned()
                 .or_else(|| Some(at?.to_string()))
                 .unwrap_or_default();
-            let (is_given, found, transport) =
-                (given.is_some(), Arc::clone(&seed.found), transport.clone());
+            let is_given = given.is_some();
+            let found = Arc::clone(&seed.found);
+            let transport = transport.clone();
             let fatal = self.fatal.clone();
             telemetry::spawn("seek", async move {
                 if let Some(node) = dial(&text, is_given, me, &transport, &fatal).await {

@@ -87,7 +87,8 @@ pub(crate) fn replace_secret(
 /// Writes a token file atomically. Skips the write if it is unchanged, because the disk may be
 /// full.
 pub(super) fn write(data_dir: &Path, name: &str, token: &Token) -> std::io::Result<()> {
-    let (path, text) = (data_dir.join(name), format!("{token}\n"));
+    let path = data_dir.join(name);
+    let text = format!("{token}\n");
     if std::fs::read_to_string(&path).is_ok_and(|written| written == text) {
         return Ok(());
     }

@@ -41,14 +41,16 @@ pub(crate) fn start(
 ) -> RegistryHandle {
     let key = ClusterKey::new(saved.cluster, &saved.secret);
     let catalog = Arc::new(Catalog::new(Definitions::of(&saved.registry), key));
-    let (options, now) = (Options::default(), clock.now());
+    let options = Options::default();
+    let now = clock.now();
     let mut replica = Replica::new(saved.registry, saved.node, saved.synced, options, rng, now);
     // Register the persisted known nodes as members immediately, before any of them connects.
     replica.set_members(Default::default(), saved.known.others, now);
     let (works, mut disk) = watch::channel(saved.disk_works);
     // The node assumes a healthy disk until notified, so force a notification.
     disk.mark_changed();
-    let (store, cluster) = (saved.store, cluster.clone());
+    let store = saved.store;
+    let cluster = cluster.clone();
     let push = Box::new(move |to, frame| cluster.push(to, frame));
     let (writer, thread) =
         RegistryWriter::start(replica, store, Arc::clone(&catalog), clock, push, works);

@@ -52,7 +52,8 @@ impl Cluster {
 
     /// The peers that are restarting in place.
     pub(crate) fn restarting(&self, now: Mono) -> BTreeMap<NodeId, RestartPhase> {
-        let (members, announced) = (self.members.load(), self.restarts.lock());
+        let members = self.members.load();
+        let announced = self.restarts.lock();
         let phase = |member: &Member| {
             let node = member.peer.node;
             Some((node, RestartPhase::of(member, *announced.get(&node)?, now)?))

@@ -98,7 +98,8 @@ impl SavedState {
     /// Loads the data directory. If it is unused, joins the token's cluster, or rejoins the cluster
     /// the node belonged to before losing its registry.
     async fn read(config: &Config, rng: &mut Rng) -> Result<Self, DaemonError> {
-        let (data_dir, seed) = (config.data_dir.clone(), rng.next_u64());
+        let data_dir = config.data_dir.clone();
+        let seed = rng.next_u64();
         let opened = tokio::task::spawn_blocking(move || {
             BallastFile::new(&data_dir).release_if_full();
             Store::open(&data_dir, seed, Clock::wall())
@@ -199,7 +200,8 @@ async fn token(
         Some(AnyToken::Secret(given)) => return Ok(Some(given.clone())),
         None => return Ok(last_cluster),
     };
-    let (cluster, seeds) = (given.cluster, given.seeds.clone());
+    let cluster = given.cluster;
+    let seeds = given.seeds.clone();
     Ok(Some(match (stored, last_cluster) {
         (Some(secret), _) if cluster == own => Token {
             cluster,

@@ -66,7 +66,8 @@ impl SeedProbe {
                 .chain([me])
                 .map(|peer| (peer.address, peer.node))
                 .collect();
-            let (mut round, transport) = (self.last.clone(), transport.clone());
+            let mut round = self.last.clone();
+            let transport = transport.clone();
             let (done, running) = oneshot::channel();
             self.running = Some(running);
             telemetry::spawn("probe seed nodes", async move {

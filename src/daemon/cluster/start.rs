@@ -71,7 +71,8 @@ pub(crate) async fn start(
         names: saved.names.clone(),
         ..Members::default()
     }));
-    let (seeds, last_peers) = (saved.seeds.clone(), saved.last_peers.clone());
+    let seeds = saved.seeds.clone();
+    let last_peers = saved.last_peers.clone();
     // The first node of a cluster may be given its own address as the only seed.
     let is_first = !seeds.is_empty() && seeds.iter().all(|seed| *seed == own_seed);
     let fatal = watch::Sender::new(None);
@@ -159,7 +160,8 @@ async fn find_rejection(
             (addr, is_peer, response)
         })
         .collect();
-    let (mut rejection, mut may_accept) = (None, peers.len());
+    let mut rejection = None;
+    let mut may_accept = peers.len();
     while let Some((addr, is_peer, response)) = requests.next().await {
         match response {
             Err(why @ DialError::DuplicateNodeId) => return Some((addr, why)),

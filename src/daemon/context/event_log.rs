@@ -200,7 +200,8 @@ impl EventLog {
 
     /// Records a node's departure and its instance count per component.
     pub(crate) fn part(&self, node: NodeId, name: &str, instances: BTreeMap<ComponentName, u32>) {
-        let (now, mut contents) = (Clock::wall(), self.contents.lock());
+        let now = Clock::wall();
+        let mut contents = self.contents.lock();
         contents.timeline.mark_gone(node);
         contents.lost.retain(|_, lost| !lost.is_late(now));
         let lost = instances
@@ -257,7 +258,8 @@ impl EventLog {
 
     /// Records an event of an instance on this node.
     pub(crate) fn record_instance_event(&self, what: EventKind, instance: &InstanceId, text: &str) {
-        let (component, now) = (instance.component(), Clock::wall());
+        let component = instance.component();
+        let now = Clock::wall();
         let lost = (what == EventKind::Starting)
             .then(|| self.takes_over(&component, now))
             .flatten();
@@ -291,7 +293,8 @@ impl EventLog {
         if self.peers_queried.fetch_add(1, Ordering::Relaxed) >= QUERIED_PEERS_MAX {
             return;
         }
-        let (log, cluster) = (Arc::clone(self), cluster.clone());
+        let log = Arc::clone(self);
+        let cluster = cluster.clone();
         telemetry::spawn("timeline", async move {
             let blocks = cluster.call_peer(peer, &GetPastEvents(log.me)).await;
             let mut contents = log.contents.lock();

@@ -88,7 +88,8 @@ async fn receive(channel: OwnedFd, inherited: &mut Vec<Connection>) -> io::Resul
         let (_, descriptors) = channel
             .async_io(Interest::READABLE, receive_message)
             .await?;
-        let (mut descriptors, mut state) = (descriptors.into_iter(), Vec::new());
+        let mut descriptors = descriptors.into_iter();
+        let mut state = Vec::new();
         let Some(file) = descriptors.next() else {
             return Ok(());
         };

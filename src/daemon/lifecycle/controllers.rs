@@ -22,7 +22,9 @@ pub(super) fn start(
     features: &Features,
     shutdown: &Shutdown,
 ) -> Arc<ControllerErrors> {
-    let (agent, manager, monitor) = (&features.agent, &features.volumes, &features.monitor);
+    let agent = &features.agent;
+    let manager = &features.volumes;
+    let monitor = &features.monitor;
     let context = &agent.context;
 
     // The following controllers stop as soon as shutdown or an upgrade begins.

@@ -12,8 +12,12 @@ use crate::{agent, blobs, monitor, releases, volumes};
 
 /// Every RPC that this node serves.
 pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Router {
-    let (agent, manager, monitor) = (&features.agent, &features.volumes, &features.monitor);
-    let (context, sources, node) = (&agent.context, &features.sources, Arc::new(node));
+    let agent = &features.agent;
+    let manager = &features.volumes;
+    let monitor = &features.monitor;
+    let context = &agent.context;
+    let sources = &features.sources;
+    let node = Arc::new(node);
     Router::default()
         .route::<restarts::AnnounceRestart>(&context.cluster.restarts)
         .route::<event_log::GetPastEvents>(&context.event_log)

@@ -82,7 +82,8 @@ pub(super) fn start(
     features: &Features,
     stop: &CancellationToken,
 ) -> (Servers, MeshServer) {
-    let (agent, context) = (&features.agent, &features.agent.context);
+    let agent = &features.agent;
+    let context = &features.agent.context;
     let forwarder = || Arc::clone(&agent.forwarder);
     telemetry::spawn_critical("pool", forwarder().maintain(stop.clone()));
     let options = Options {

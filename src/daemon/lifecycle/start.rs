@@ -50,7 +50,9 @@ impl Daemon {
         let peer_socket = sockets.udp(listeners::peers(&config)).await?;
 
         let seed = clock::seed().map_err(DaemonError::io("generate random bytes"))?;
-        let (mut rng, clock, shutdown) = (Rng::from_seed(seed), Clock::new(), Shutdown::default());
+        let mut rng = Rng::from_seed(seed);
+        let clock = Clock::new();
+        let shutdown = Shutdown::default();
         let mut saved = SavedState::open(&config, &mut rng).await?;
         apply_stored_labels(&mut config, &saved);
 
@@ -82,7 +84,8 @@ impl Daemon {
         let catalog = &registry.catalog;
         opened.record_completions(catalog, &registry.writer).await;
 
-        let (me, is_joining) = (joining.me, joining.is_newcomer);
+        let me = joining.me;
+        let is_joining = joining.is_newcomer;
         let node = agent::new_node(
             &config,
             &cluster,
@@ -116,10 +119,8 @@ impl Daemon {
         let errors = controllers::start(&config, &features, &shutdown);
         let local = LocalNode::new(&config, &features.monitor, &errors, http);
         telemetry::spawn_critical("rpc server", rpc::router(&features, local).serve(requests));
-        let (joins, stop) = (
-            pki::join::serve(Arc::clone(&context)),
-            shutdown.sources.clone(),
-        );
+        let joins = pki::join::serve(Arc::clone(&context));
+        let stop = shutdown.sources.clone();
         telemetry::spawn_critical("joins", stop.run_until_cancelled_owned(joins));
         let routers = api::routers(&config, features.clone());
         let api = admin_listener
@@ -171,7 +172,8 @@ impl Daemon {
 /// (`--isolated`), which is for inspecting a node's data without its cluster. It has no peers, serves
 /// only HTTP event sources, and never modifies the original registry.
 fn prepare_standalone(config: Config) -> Result<Config, DaemonError> {
-    let (data_dir, dir) = (&config.data_dir, config.data_dir.join(STANDALONE_DIR));
+    let data_dir = &config.data_dir;
+    let dir = config.data_dir.join(STANDALONE_DIR);
     let _lock = Store::lock(data_dir)?;
     Store::remove(&dir)?;
     // Derive the node ID deterministically, so that the standalone node can adopt its instances
@@ -185,7 +187,8 @@ fn prepare_standalone(config: Config) -> Result<Config, DaemonError> {
 /// Applies the name and labels that operators have set with `maelctl node set`.
 fn apply_stored_labels(config: &mut Config, saved: &SavedState) {
     if let Some(change) = node_labels::stored(&saved.registry, saved.node) {
-        let (mut name, mut labels) = (config.name.to_string(), config.labels.drain(..).collect());
+        let mut name = config.name.to_string();
+        let mut labels = config.labels.drain(..).collect();
         change.apply(&mut name, &mut labels);
         if let Ok(name) = name.parse() {
             config.name = name;
@@ -201,7 +204,8 @@ fn start_features(
     sources: Arc<Sources>,
     shutdown: &Shutdown,
 ) -> Features {
-    let (tcp_problems, stopping) = (Arc::default(), shutdown.sources.clone());
+    let tcp_problems = Arc::default();
+    let stopping = shutdown.sources.clone();
     Features {
         agent: Arc::clone(agent),
         sessions: ExecSessions::new(agent),

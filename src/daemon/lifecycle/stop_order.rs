@@ -83,7 +83,8 @@ fn clients<T: Ord + Clone>(
 }
 
 fn reachable<T: Ord + Clone>(from: &T, edges: impl Fn(&T) -> Vec<T>) -> BTreeSet<T> {
-    let (mut seen, mut pending) = (BTreeSet::new(), edges(from));
+    let mut seen = BTreeSet::new();
+    let mut pending = edges(from);
     while let Some(next) = pending.pop() {
         if seen.insert(next.clone()) {
             pending.extend(edges(&next));

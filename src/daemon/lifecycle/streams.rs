@@ -20,7 +20,8 @@ pub(super) async fn serve(features: Arc<Features>, requests: TaskTracker) {
     let transport = features.agent.context.cluster.transport.clone();
     let control_plane = tokio::runtime::Handle::current();
     let handler = move |stream: DataStream| {
-        let (features, control_plane) = (Arc::clone(&features), control_plane.clone());
+        let features = Arc::clone(&features);
+        let control_plane = control_plane.clone();
         // Boxed to avoid copying the large future several times while spawning it.
         let request = Box::pin(async move {
             let abandoned = stream.abandoned();
@@ -63,7 +64,8 @@ async fn handle_stream_request(
     let agent = &features.agent;
     match StreamRequest::decode(&bytes) {
         Some(StreamRequest::Logs(request)) => {
-            let (logs, name) = (Arc::clone(&agent.logs), agent.context.name.clone());
+            let logs = Arc::clone(&agent.logs);
+            let name = agent.context.name.clone();
             logs::serve(logs, name, request, stream.send, abandoned).await;
         }
         Some(StreamRequest::Exec(request)) => {

@@ -174,7 +174,8 @@ impl Daemon {
     /// after making its own, and withdraws its own in favor of a lower node ID.
     async fn wait_for_turn(&self) {
         let context = &self.agent.context;
-        let (mut is_announced, mut is_logged) = (false, false);
+        let mut is_announced = false;
+        let mut is_logged = false;
         loop {
             let restarting = context.cluster.restarting(context.clock.mono());
             match restarting.into_keys().find(|node| *node != context.me.node) {

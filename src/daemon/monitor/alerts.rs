@@ -202,16 +202,15 @@ impl Controller for AlertController {
             .notifier
             .handle_tick(open.map(problem).collect(), stored, is_leader, now);
         if let Some(save) = state.notifier.poll_save(now.mono) {
-            let (context, edit) = (
-                Arc::clone(context),
-                notification_logs::save(name.clone(), save),
-            );
+            let context = Arc::clone(context);
+            let edit = notification_logs::save(name.clone(), save);
             state.spawn(async move {
                 DeliveryOutcome::Saved(context.audited_edit(edit).await.map(drop))
             });
         }
         if let Some(message) = state.notifier.poll_send(now.mono) {
-            let (receiver, name) = (Arc::clone(&state.receiver), name.clone());
+            let receiver = Arc::clone(&state.receiver);
+            let name = name.clone();
             state.spawn(async move { DeliveryOutcome::Sent(receiver.send(&name, &message).await) });
         }
         result
@@ -227,7 +226,8 @@ impl Controller for AlertController {
 
 fn problem(view: &ProblemView) -> Problem {
     let release = view.release.iter().map(|release| {
-        let (name, rollback) = (&release.name, &release.rollback);
+        let name = &release.name;
+        let rollback = &release.rollback;
         let at = Timestamp::from(Wall(release.at)).strftime("%b %-d %H:%M UTC");
         format!("Last deployed: {name}, {at}. To roll back, run `{rollback}`.")
     });

@@ -80,7 +80,9 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
         active: BTreeSet::new(),
         last: BTreeMap::new(),
     };
-    let (mut tails, mut notes, mut peers) = (vec![own], Vec::new(), Vec::new());
+    let mut tails = vec![own];
+    let mut notes = Vec::new();
+    let mut peers = Vec::new();
     for ((peer, name), response) in live_peers.into_iter().zip(opened) {
         match response {
             Ok((tail, lines)) => {
@@ -153,7 +155,8 @@ impl ClusterLogFollower {
         }
         let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (kind, local_node) = (self.request.selection.kind, self.node.clone());
+        let kind = self.request.selection.kind;
+        let local_node = self.node.clone();
         let mut local = std::pin::pin!(async {
             while let Some(line) = logs::next(&mut follow, kind, &local_node).await {
                 if sender.send(line).await.is_err() {
@@ -190,7 +193,8 @@ impl ClusterLogFollower {
         lines: Option<PeerLogStream>,
         sender: &mpsc::Sender<LogLine>,
     ) -> impl Future<Output = (NodeId, Option<Wall>)> + Send + use<> {
-        let (transport, sender) = (self.cluster.transport.clone(), sender.clone());
+        let transport = self.cluster.transport.clone();
+        let sender = sender.clone();
         let mut last = self.last.get(&peer.node).copied();
         let mut request = self.request.clone();
         let after = last.map(|last| last.after(Duration::from_millis(1)));

@@ -50,7 +50,8 @@ impl Disks {
         ];
         let warnings = disks.into_iter().filter_map(|(name, disk)| {
             let disk = disk.filter(is_nearly_full)?;
-            let (free, total) = (round_bytes(disk.free()), round_bytes(disk.total));
+            let free = round_bytes(disk.free());
+            let total = round_bytes(disk.total);
             Some(format!("{name} has {free} of {total} free."))
         });
         warnings.reduce(|first, second| format!("{first} {second}"))

@@ -216,7 +216,8 @@ async fn staging(agent: &Agent) -> Result<Finding, VolumeError> {
         return Ok(Finding::ok("volumes are cloned with reflinks"));
     }
     // The sizes come from the last snapshots, because measuring a large volume takes too long.
-    let (mut bytes, mut unstaged) = (0, 0);
+    let mut bytes = 0;
+    let mut unstaged = 0;
     {
         let definitions = agent.context.catalog.read();
         for (volume, history) in definitions.snapshots.iter() {

@@ -67,10 +67,8 @@ impl MetricsStore {
 
     /// The sizes of the files of this kind, keyed by hour.
     fn list(&self, kind: Resolution) -> BTreeMap<u64, u64> {
-        let (entries, ending) = (
-            fs::read_dir(&self.dir).into_iter().flatten().flatten(),
-            kind.ending(),
-        );
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let ending = kind.ending();
         let file = |entry: fs::DirEntry| {
             let hour = entry
                 .file_name()
@@ -111,7 +109,8 @@ impl MetricsStore {
         if minute.records.is_empty() {
             return Ok(());
         }
-        let (mut open_hour, hour) = (self.open_hour.lock(), minute.at.0 / HOUR_MS);
+        let mut open_hour = self.open_hour.lock();
+        let hour = minute.at.0 / HOUR_MS;
         let is_open = open_hour.take() == Some(hour);
         if !is_open {
             fs::create_dir_all(&self.dir)?;
@@ -159,7 +158,8 @@ impl MetricsStore {
     /// Returns the non-empty steps in a range. Downsampled hours are included only for steps of an
     /// hour or more.
     pub(super) fn steps(&self, range: &MetricsRange) -> BTreeMap<Wall, MetricCounters> {
-        let (_unchanged, mut steps) = (self.open_hour.lock(), BTreeMap::new());
+        let _unchanged = self.open_hour.lock();
+        let mut steps = BTreeMap::new();
         let hours = range.since.0 / HOUR_MS..=range.until.0 / HOUR_MS;
         for kind in [Resolution::Minutes, Resolution::Hour] {
             if kind == Resolution::Minutes || range.step_ms >= HOUR_MS {
@@ -209,7 +209,8 @@ mod tests {
     }
 
     fn requests(files: &MetricsStore, hours: std::ops::Range<u64>, step_ms: u64) -> u64 {
-        let (since, until) = (Wall(hours.start * HOUR_MS), Wall(hours.end * HOUR_MS));
+        let since = Wall(hours.start * HOUR_MS);
+        let until = Wall(hours.end * HOUR_MS);
         let steps = files.steps(&MetricsRange {
             component: None,
             since,

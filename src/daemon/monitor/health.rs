@@ -50,7 +50,8 @@ impl Monitor {
 
     /// The faults that have outlasted the grace period, or were problems before a restart.
     pub(super) fn unavailable_components(&self) -> Vec<LocalProblem> {
-        let (faults, now) = (self.faults.lock().clone(), self.context.clock.mono());
+        let faults = self.faults.lock().clone();
+        let now = self.context.clock.mono();
         let kind = ProblemKind::Unavailable;
         let lasting = faults.into_iter().filter(|(name, (since, _))| {
             now.since(since.mono) >= GRACE_PERIOD || self.is_open(kind, name.as_str())
@@ -96,7 +97,8 @@ impl Monitor {
     }
 
     pub(super) fn actual_state(&self, name: &ComponentName) -> ComponentState {
-        let (status, mut state) = (self.context.view.status(), ComponentState::default());
+        let status = self.context.view.status();
+        let mut state = ComponentState::default();
         for load in status
             .loads
             .get(name)
@@ -120,7 +122,8 @@ impl Monitor {
     }
 
     fn placement_fault(&self, component: &Component) -> Option<Fault> {
-        let (placement, needs) = (self.context.view.placement(), needs(component));
+        let placement = self.context.view.placement();
+        let needs = needs(component);
         // The snapshot is empty until the first plan.
         placement.candidates().next()?;
         if placement.fits_anywhere(&needs) {
@@ -159,7 +162,8 @@ impl Monitor {
             .projects
             .containing(&component.name))
         .is_none();
-        let (placement, needs) = (self.context.view.placement(), needs(&component));
+        let placement = self.context.view.placement();
+        let needs = needs(&component);
         let status = self.context.view.status();
         let counts = status.nodes.keys().filter_map(|node| {
             let load = status.load(&component.name, *node);

@@ -90,7 +90,8 @@ impl QueueHealthTracker {
             .as_ref()
             .map(|problem| format!("Cannot poll queue {name}: {problem}."));
         let orphans = (queue.orphans > 0).then(|| {
-            let (count, component) = (queue.orphans, &queue.component);
+            let count = queue.orphans;
+            let component = &queue.component;
             format!(
                 "Runs that have outlived their message from queue {name}, and still count against \
                  its concurrency: {count}. Find them with `maelctl ps {component}`, and stop them \
@@ -124,7 +125,8 @@ impl LocalProblems {
         disks: Disks,
         now: Now,
     ) -> Vec<LocalProblem> {
-        let (mut found, mut known) = (Vec::new(), std::mem::take(&mut self.queues));
+        let mut found = Vec::new();
+        let mut known = std::mem::take(&mut self.queues);
         for (key, queue) in queues {
             let mut watch = known.remove(&key).unwrap_or_default();
             let problems = watch.observe(&key.1, &queue, now.mono).into_iter();
@@ -148,14 +150,16 @@ impl Monitor {
     /// Passes the last second's request outcomes to the outage detectors, and advances the window of
     /// the path metrics.
     pub(super) fn observe_outcomes(&self) {
-        let (now, mut all) = (self.context.clock.now(), Vec::new());
+        let now = self.context.clock.now();
+        let mut all = Vec::new();
         self.context
             .catalog
             .endpoint_sets
             .for_each(|endpoints| all.push(Arc::clone(endpoints)));
         for endpoints in all {
             endpoints.paths.tick(now.mono);
-            let (name, outcomes) = (&endpoints.component, endpoints.outcomes.take());
+            let name = &endpoints.component;
+            let outcomes = endpoints.outcomes.take();
             let exists = self.context.catalog.read().versions(name).is_some();
             let outages = &mut self.local.lock().outages;
             let mut detector = outages.remove(name).unwrap_or_default();
@@ -168,12 +172,14 @@ impl Monitor {
 
     /// Publishes this node's problems if they have changed.
     pub(super) fn report_local_problems(&self) {
-        let (queues, disks) = (self.merged_queues(), self.disks());
+        let queues = self.merged_queues();
+        let disks = self.disks();
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
         let unreadable = Vec::from_iter(self.context.catalog.read().unreadable().cloned());
         let mut local = self.local.lock();
-        let (node, now) = (self.context.name.as_str(), self.context.clock.now());
+        let node = self.context.name.as_str();
+        let now = self.context.clock.now();
         let mut found = local.find(node, queues, disks, now);
         for (name, detector) in &local.outages {
             if let Some((kind, since, text)) = detector.problem(node) {
@@ -182,7 +188,8 @@ impl Monitor {
         }
         found.extend(fencing);
         for (source, reason) in self.tcp_problems.lock().iter() {
-            let (kind, text) = (ProblemKind::Listener, format!("Node {node}: {reason}."));
+            let kind = ProblemKind::Listener;
+            let text = format!("Node {node}: {reason}.");
             found.push(problem(kind, source.as_str(), now.wall, text));
         }
         found.extend(outliers);
@@ -246,7 +253,8 @@ impl Monitor {
                 .or_default()
                 .push(text);
         }
-        let (kind, now) = (ProblemKind::Outlier, Clock::wall());
+        let kind = ProblemKind::Outlier;
+        let now = Clock::wall();
         texts
             .iter()
             .map(|(name, texts)| problem(kind, name.as_str(), now, texts.join(" ")))
@@ -255,7 +263,8 @@ impl Monitor {
 
     /// Reports this node's closed boot gate and its diverged volume copies.
     fn fencing_problems(&self) -> Vec<LocalProblem> {
-        let (me, node) = (self.context.view.me(), &self.context.name);
+        let me = self.context.view.me();
+        let node = &self.context.name;
         let own = |kind, text| problem(kind, node.as_str(), Clock::wall(), text);
         let volumes = self
             .context
@@ -264,7 +273,8 @@ impl Monitor {
             .nodes
             .get(&me)
             .map(|info| info.volumes.clone());
-        let (definitions, mut problems) = (self.context.catalog.read(), Vec::new());
+        let definitions = self.context.catalog.read();
+        let mut problems = Vec::new();
         if self.context.view.boot_gate() == BootGate::Fenced
             && (definitions.node_bindings.by_node().contains_key(&me)
                 || !definitions.volume_claims.on(me).is_empty())
@@ -294,8 +304,10 @@ impl Monitor {
 
     /// Logs a newly opened problem if it concerns an outage or fencing.
     fn log_opened(&self, problem: &LocalProblem) {
-        let (kind, name) = (problem.kind, problem.subject.clone());
-        let (log, text) = (&self.context.event_log, problem.text.trim_end_matches('.'));
+        let kind = problem.kind;
+        let name = problem.subject.clone();
+        let log = &self.context.event_log;
+        let text = problem.text.trim_end_matches('.');
         if kind == ProblemKind::Errors {
             let component = name.parse().ok();
             let subject = Subject::Component(name);

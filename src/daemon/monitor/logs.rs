@@ -75,7 +75,8 @@ pub(crate) async fn read_local(
     if kind == LogKind::Output {
         logs.catch_up().await;
     }
-    let (logs, name) = (Arc::clone(logs), node.clone());
+    let logs = Arc::clone(logs);
+    let name = node.clone();
     let LogRequest { selection, follow } = request.clone();
     let read = on_disk(move || {
         let search = match Search::new(selection) {
@@ -340,7 +341,8 @@ impl PeerLogStream {
     }
 
     async fn tail(&mut self, request: &LogRequest) -> Result<Vec<LogLine>, TailError> {
-        let (mut tail, mut bytes) = (Vec::new(), 0);
+        let mut tail = Vec::new();
+        let mut bytes = 0;
         loop {
             let buffered = self.lines.read_buffer().len();
             let line = tokio::time::timeout(READ_TIMEOUT, self.lines.next()).await;

@@ -75,7 +75,8 @@ impl Rpc for DescribeNode {
             None => None,
         };
         let me = context.me.node;
-        let (mode, disks) = (context.catalog.node_mode(me), node.monitor.disks());
+        let mode = context.catalog.node_mode(me);
+        let disks = node.monitor.disks();
         let info = context.view.status().nodes.get(&me).cloned();
         Ok(NodeView {
             id: me.to_string(),
@@ -128,7 +129,8 @@ async fn drain_progress(agent: &Agent) -> Result<(Vec<String>, Option<u32>), Rpc
     // The statuses reflect the drain, because the node task replans for the new mode before it
     // responds to this query.
     let statuses = agent.statuses(None).await.ok_or(RpcError::Stopping)?;
-    let (definitions, placement) = (context.catalog.read(), context.view.placement());
+    let definitions = context.catalog.read();
+    let placement = context.view.placement();
     let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| {
         // A direct service is placed here until its project's node has been changed.
         let mut entries = definitions.component(&status.component).into_iter();

@@ -149,7 +149,8 @@ impl Monitor {
         overview: &Overview,
         is_visible: impl Fn(&str) -> bool,
     ) -> Option<String> {
-        let (me, now) = (&overview.node, self.context.clock.now());
+        let me = &overview.node;
+        let now = self.context.clock.now();
         if self.context.cluster.members.load().known.is_joining {
             return Some(format!("node {me} has not joined a cluster yet"));
         }
@@ -278,7 +279,8 @@ impl Monitor {
             let Some(revisions) = summaries.revisions(&definitions, name) else {
                 continue;
             };
-            let (mut new, mut all) = (0, 0);
+            let mut new = 0;
+            let mut all = 0;
             for (node, load) in loads.get(name).into_iter().flatten() {
                 for instance in &load.instances {
                     let stays = !matches!(

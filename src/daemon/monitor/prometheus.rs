@@ -236,7 +236,8 @@ impl Monitor {
     }
 
     fn write_volumes(&self, text: &mut TextEncoder) {
-        let (volumes, now) = (status::statuses(&self.context), Clock::wall());
+        let volumes = status::statuses(&self.context);
+        let now = Clock::wall();
         text.metric(
             "maelstrom_volume_size_bytes",
             "Disk usage at the last snapshot attempt, by `volume` (cluster-wide).",

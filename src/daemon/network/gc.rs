@@ -33,7 +33,8 @@ impl NetworkController {
 
     /// A network outlives its containers, so that its services keep their addresses.
     fn is_needed(&self, owner: &NetworkOwner) -> bool {
-        let (me, catalog) = (self.context.me.node, &self.context.catalog);
+        let me = self.context.me.node;
+        let catalog = &self.context.catalog;
         if owner.node != me {
             // Nodes can share an engine.
             return !catalog.removed.borrow().contains(&owner.node);

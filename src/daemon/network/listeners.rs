@@ -242,7 +242,8 @@ pub(crate) struct SourcePorts {
 impl SourcePorts {
     /// Returns a duplicate of the socket for `port`, binding it first if necessary.
     pub(crate) fn open(&self, port: u16) -> io::Result<TcpListener> {
-        let (address, mut all) = (SocketAddr::new(self.ip, port), self.open.lock());
+        let address = SocketAddr::new(self.ip, port);
+        let mut all = self.open.lock();
         let known = all
             .iter()
             .find(|open| open.address == Address::Tcp(address));

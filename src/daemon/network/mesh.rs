@@ -99,7 +99,8 @@ struct MeshClient {
 
 impl MeshServer {
     pub(crate) fn start(agent: Arc<Agent>, invoke_api: Router, drain: Duration) -> Self {
-        let (options, stop) = (ingress::Options::default(), CancellationToken::new());
+        let options = ingress::Options::default();
+        let stop = CancellationToken::new();
         let limits = Limits {
             name: "mesh server",
             connections: CONNECTIONS_MAX,
@@ -252,7 +253,8 @@ impl MeshState {
         target: &MeshDestination,
         permit: [OwnedSemaphorePermit; 2],
     ) {
-        let (this, requests) = (Arc::clone(self), Arc::clone(&self.requests));
+        let this = Arc::clone(self);
+        let requests = Arc::clone(&self.requests);
         let MeshDestination::Component {
             callee,
             instance,

@@ -132,7 +132,8 @@ async fn listen(agent: Arc<Agent>, socket: TcpListener, source: Arc<Source>) {
         let Ok(preamble) = proxy_header(settings.proxy_protocol, (client, local)) else {
             return reset();
         };
-        let (agent, has_logged) = (Arc::clone(&agent), Arc::clone(&has_logged));
+        let agent = Arc::clone(&agent);
+        let has_logged = Arc::clone(&has_logged);
         workers::spawn("tcp connection", async move {
             let result =
                 proxy_connection(&agent.forwarder, stream, live, port, preamble, None).await;

@@ -133,7 +133,8 @@ async fn reconcile(
     let ca = unanimous_ca(&context.view).filter(|ca| authority.is_some_and(|own| own.id == *ca));
     let next = {
         let records = &context.catalog.read().certificates.0;
-        let (key, now) = (&context.catalog.cluster_key, Clock::wall());
+        let key = &context.catalog.cluster_key;
+        let now = Clock::wall();
         let next = certificates::next(
             wanted,
             records,
@@ -179,7 +180,8 @@ async fn reconcile(
 }
 
 async fn rotate_ticket_keys(context: &Context) -> Result<(), EditError> {
-    let (now, old) = (Clock::wall(), TicketKeys::load(&context.catalog));
+    let now = Clock::wall();
+    let old = TicketKeys::load(&context.catalog);
     if old
         .as_ref()
         .is_some_and(|old| now.since(old.changed).max(old.changed.since(now)) < TICKET_PERIOD)

@@ -9,7 +9,8 @@ use maelstrom_registry::secrets::row_of;
 
 /// Describes each secret that the holder of an earlier key may know.
 pub(crate) fn secrets(catalog: &Catalog) -> Vec<String> {
-    let (key, definitions) = (&catalog.cluster_key, catalog.read());
+    let key = &catalog.cluster_key;
+    let definitions = catalog.read();
     let settings = definitions.settings.iter().filter(|(name, setting)| {
         let both = SettingRows::key(&name.row_name()).ok().zip(setting.row());
         both.is_some_and(|(row_key, row)| key.is_exposed(&row_key, row))

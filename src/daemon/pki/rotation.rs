@@ -68,7 +68,8 @@ impl LocalController for KeyringController {
                     .any(|member| member.peer.node == node && member.state.is_live())
             });
         }
-        let (data_dir, catalog) = (self.data_dir.clone(), Arc::clone(&context.catalog));
+        let data_dir = self.data_dir.clone();
+        let catalog = Arc::clone(&context.catalog);
         let write = move || {
             let newest =
                 || Secret::from_bytes(catalog.cluster_key.keyring.borrow().newest().secret);

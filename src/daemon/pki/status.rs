@@ -12,12 +12,11 @@ use crate::context::Context;
 pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
     let orderer =
         acme::leader(&context.view, context.clock.now()).map(|node| context.cluster.name(node));
-    let (ca, now) = (acme::unanimous_ca(&context.view), Clock::wall());
+    let ca = acme::unanimous_ca(&context.view);
+    let now = Clock::wall();
     let definitions = context.catalog.read();
-    let (records, wanted) = (
-        &definitions.certificates.0,
-        definitions.wanted_certificates(),
-    );
+    let records = &definitions.certificates.0;
+    let wanted = definitions.wanted_certificates();
     let wildcards = definitions
         .sources
         .enabled_hosts()
@@ -30,8 +29,10 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
         .chain(wildcards);
     let view = |name: &str| {
         let none = CertificateRecord::default();
-        let (record, is_wanted) = (records.get(name).unwrap_or(&none), wanted.contains(name));
-        let (certificate, failures) = (record.certificate.as_ref(), record.failures.as_ref());
+        let record = records.get(name).unwrap_or(&none);
+        let is_wanted = wanted.contains(name);
+        let certificate = record.certificate.as_ref();
+        let failures = record.failures.as_ref();
         let not_ordered = match (is_wanted, &orderer) {
             (false, _) if name.starts_with("*.") && certificate.is_none() => Some(
                 "wildcard certificates cannot be issued automatically; upload one with `maelctl cert put`",

@@ -22,7 +22,8 @@ type CertificateCache = BTreeMap<String, Option<Arc<CertifiedKey>>>;
 /// Installs the keys before the first handshake, then again on every change until `stop` is
 /// cancelled.
 pub(crate) fn follow(tls: Arc<Tls>, catalog: Arc<Catalog>, stop: CancellationToken) {
-    let (mut changes, mut parsed) = (catalog.changes(), CertificateCache::new());
+    let mut changes = catalog.changes();
+    let mut parsed = CertificateCache::new();
     tls.set_keys(keys(&catalog, &mut parsed));
     let follow = async move {
         while changes.changed().await.is_ok() {
@@ -38,7 +39,8 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
         tickets: TicketKeys::load(catalog).map_or_else(Vec::new, |tickets| tickets.keys.into()),
         ..TlsKeys::default()
     };
-    let (definitions, mut before) = (catalog.read(), std::mem::take(parsed));
+    let definitions = catalog.read();
+    let mut before = std::mem::take(parsed);
     keys.ordered = definitions.wanted_certificates();
     let records = &definitions.certificates.0;
     for (name, record) in records {
@@ -72,10 +74,8 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
 fn self_signed(name: &str) -> Option<Arc<CertifiedKey>> {
     let generated = rcgen::generate_simple_self_signed([name.to_owned()]).ok()?;
     let key = PrivateKeyDer::Pkcs8(generated.signing_key.serialize_der().into());
-    let (chain, provider) = (
-        vec![generated.cert.der().clone()],
-        rustls::crypto::ring::default_provider(),
-    );
+    let chain = vec![generated.cert.der().clone()];
+    let provider = rustls::crypto::ring::default_provider();
     CertifiedKey::from_der(chain, key, &provider)
         .ok()
         .map(Arc::new)

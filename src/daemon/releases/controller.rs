@@ -152,7 +152,8 @@ impl ReleaseProgress {
         observed: &ObservedRelease,
     ) -> Result<(), EditError> {
         let context = &*agent.context;
-        let (release, now) = (&observed.project.release, context.clock.mono());
+        let release = &observed.project.release;
+        let now = context.clock.mono();
         let waited = now.since(*self.waiting_since.get_or_insert(now));
         let content = |side| {
             context
@@ -235,7 +236,8 @@ impl ReleaseProgress {
     ) -> BTreeMap<ComponentName, ReleaseComponent> {
         let mut parts = BTreeMap::new();
         for name in target.components.keys().chain(target.external_jobs()) {
-            let (wanted, members) = (target.components.get(name), &observed.project.members);
+            let wanted = target.components.get(name);
+            let members = &observed.project.members;
             let differs = wanted.is_some_and(|wanted| {
                 // A single-component release ends when its definition is written, so the write is
                 // still pending while the release is open.
@@ -276,7 +278,8 @@ impl ReleaseProgress {
         target: &ProjectSnapshot,
     ) -> bool {
         self.jobs.clear();
-        let (release, now) = (&observed.project.release, agent.context.clock.mono());
+        let release = &observed.project.release;
+        let now = agent.context.clock.mono();
         let mut is_running = false;
         for job in target.jobs.difference(&release.ran) {
             let request = FindJob {
@@ -298,14 +301,12 @@ impl ReleaseProgress {
         if self.jobs.contains_key(&name) {
             return;
         }
-        let ((result, health), dropped) =
-            (watch::channel(Health::Pending), CancellationToken::new());
+        let (result, health) = watch::channel(Health::Pending);
+        let dropped = CancellationToken::new();
         self.jobs
             .insert(name.clone(), (health, dropped.clone().drop_guard()));
-        let (sender, delivery) = (
-            agent.event_sender.clone(),
-            observed.project.release.delivery(&name),
-        );
+        let sender = agent.event_sender.clone();
+        let delivery = observed.project.release.delivery(&name);
         telemetry::spawn("release job", async move {
             let ran = dropped.run_until_cancelled(sender.run_job(&name, delivery, true));
             if let Some(ran) = ran.await {

@@ -29,8 +29,10 @@ pub(crate) fn check_unlocked(
     let Some((owner, project)) = definitions.projects.lock_holder(components) else {
         return Ok(());
     };
-    let (release, members) = (&project.release, &project.members.components);
-    let (number, began) = (release.number, rfc3339(release.began));
+    let release = &project.release;
+    let members = &project.members.components;
+    let number = release.number;
+    let began = rfc3339(release.began);
     let (message, hint) = match &owner {
         ReleaseOwner::Project(name) => (
             format!("release {number} of project {name} has been in progress since {began}"),

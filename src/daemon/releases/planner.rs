@@ -201,7 +201,8 @@ impl<'a> ReleasePlanner<'a> {
 
     /// The components of `target`, without the invalid ones, which [`Self::plan`] reports.
     pub(crate) fn target_components(&self, target: &ProjectSnapshot) -> Vec<Component> {
-        let (definitions, components) = (self.catalog.read(), target.components.iter());
+        let definitions = self.catalog.read();
+        let components = target.components.iter();
         components
             .filter_map(|(name, wanted)| definitions.wanted(name, wanted).ok())
             .collect()
@@ -220,7 +221,8 @@ impl<'a> ReleasePlanner<'a> {
 
     fn check_nodes_for(&self, new: &Component, warnings: &mut Vec<String>) -> Result<(), ApiError> {
         let (bound, _) = self.node_bindings.bind(new.clone(), &[], None)?;
-        let (placement, needs) = (self.view.placement(), needs(&bound));
+        let placement = self.view.placement();
+        let needs = needs(&bound);
         if !placement.fits_anywhere(&needs) {
             self.check_engine_support(new)?;
             let reason = placement.explain_no_fit(&needs);
@@ -452,7 +454,8 @@ fn migrations(
 /// Lists the differences between two definitions.
 pub(crate) fn fields(old: &Component, new: &Component) -> Vec<String> {
     let (gone, changed) = old.differences(new);
-    let (before, after) = (old.redacted(), new.redacted());
+    let before = old.redacted();
+    let after = new.redacted();
     let value = |doc: &Value, path: &str| match doc.pointer(&format!("/{}", path.replace('.', "/")))
     {
         None | Some(Value::Null) => "none".to_owned(),

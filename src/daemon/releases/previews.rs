@@ -121,7 +121,8 @@ impl PreviewController {
 
     /// Deletes every copy of a volume. Fails while the node of one is down.
     async fn delete_volume(&self, preview: &Preview, volume: &str) -> Result<(), BoxError> {
-        let (context, name) = (&*self.0, || volume.to_owned());
+        let context = &*self.0;
+        let name = || volume.to_owned();
         let found = context.cluster.gather_all(&FindData([name()].into())).await;
         let found = found
             .responses

@@ -34,7 +34,8 @@ impl ProjectNodeController {
         let members = Vec::from_iter(members.iter().map(|member| &**member));
         let avoid = port_conflicts(&definitions, &members);
         drop(definitions);
-        let (placement, live) = (self.0.view.placement(), self.0.cluster.live_nodes());
+        let placement = self.0.view.placement();
+        let live = self.0.cluster.live_nodes();
         let to = relocate(&members, current, &placement, &live, &avoid)?;
         let name = self.0.node_bindings().name(to);
         Some(project_nodes::relocate(project.clone(), current, to, name))

@@ -58,17 +58,18 @@ impl RolloutController {
 
     /// The edit that records the outcome of a rollout, once there is one.
     fn evaluate(&mut self, name: &ComponentName) -> Option<Edit> {
-        let (definitions, now) = (self.context.catalog.read(), self.context.clock.now());
+        let definitions = self.context.catalog.read();
+        let now = self.context.clock.now();
         let component = Arc::clone(&definitions.component(name)?.value);
-        let (revision, all) = (
-            revisions::current_revision(&definitions, name)?,
-            definitions.revisions(name)?,
-        );
+        let revision = revisions::current_revision(&definitions, name)?;
+        let all = definitions.revisions(name)?;
         drop(definitions);
-        let (number, fingerprint) = (revision.number, &revision.fingerprint);
+        let number = revision.number;
+        let fingerprint = &revision.fingerprint;
         let age = now.wall.since(revision.at());
         let status = self.context.view.status();
-        let (instances, failures) = (status.instance_reports(name), status.start_failures(name));
+        let instances = status.instance_reports(name);
+        let failures = status.start_failures(name);
         let observed = self
             .tracker
             .observe(name, fingerprint, instances, failures, now.mono)?;

@@ -14,7 +14,8 @@ use crate::volumes::seeds::{MergePreview, PreviewMerge};
 /// The seeded volumes whose place another local mount takes, as after renaming a directory. Docker
 /// would still show their files.
 fn replaced_volumes(context: &Context, target: &ProjectSnapshot) -> Vec<PreviewMerge> {
-    let (definitions, mut replaced) = (context.catalog.read(), BTreeMap::new());
+    let definitions = context.catalog.read();
+    let mut replaced = BTreeMap::new();
     for (name, wanted) in &target.components {
         let (Some(old), Ok(new)) = (
             definitions.component(name),
@@ -56,7 +57,8 @@ pub(crate) async fn resolve_seeds(
 ) -> Result<(), ApiError> {
     let answer = answer.or_else(|| is_rollback.then_some(OnConflict::Keep));
     let mounts = BTreeMap::from_iter(target.mounts().map(|mount| (mount.source.clone(), mount)));
-    let (mut problems, mut hints) = (Vec::new(), BTreeSet::new());
+    let mut problems = Vec::new();
+    let mut hints = BTreeSet::new();
     for (volume, seed) in &target.seeds {
         let current = context
             .catalog

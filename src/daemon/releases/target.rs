@@ -57,7 +57,8 @@ pub(crate) async fn check_spec(
         let checked = check_component(context, &name, spec, may_run, complete).await?;
         Ok::<_, ApiError>((checked, name))
     });
-    let (mut content, mut unresolved) = (ProjectSnapshot::default(), BTreeSet::new());
+    let mut content = ProjectSnapshot::default();
+    let mut unresolved = BTreeSet::new();
     for ((wanted, unpinned), name) in try_join_all(checked).await? {
         match unpinned {
             Some(unpinned) if unpinned.is_kept => warnings.push(unpinned.note),

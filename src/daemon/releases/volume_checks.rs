@@ -142,7 +142,8 @@ pub(super) fn check_volume_nodes<'a>(
 ) -> Result<(), ApiError> {
     let owners = snapshots::owners(&context.catalog.read());
     let restarting = context.cluster.restarting(context.clock.mono());
-    let (mut lost, mut causes) = (Vec::new(), Vec::new());
+    let mut lost = Vec::new();
+    let mut causes = Vec::new();
     for volume in volumes {
         if let Some(&node) = owners.get(volume)
             && !restarting.contains_key(&node)
@@ -159,7 +160,8 @@ pub(super) fn check_volume_nodes<'a>(
         return Ok(());
     }
     let (action, flag) = restore_advice(takeover::is_degraded_pair(context));
-    let (causes, lost) = (causes.join("; "), lost.join(" "));
+    let causes = causes.join("; ");
+    let lost = lost.join(" ");
     let message = format!(
         "{causes}; if the node is permanently lost, {action} `maelctl volume restore {lost}{flag}`"
     );

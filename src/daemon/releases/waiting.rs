@@ -68,7 +68,9 @@ pub(crate) fn start_problem(status: &StatusView, name: &ComponentName, problem: 
 }
 
 fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Option<String> {
-    let (name, placement, needs) = (&component.name, view.placement(), needs(component));
+    let name = &component.name;
+    let placement = view.placement();
+    let needs = needs(component);
     let status = view.status();
     let (_, nodes) = progress(
         revision,

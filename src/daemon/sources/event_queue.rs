@@ -124,7 +124,8 @@ impl EventQueue {
         due: Option<Wall>,
     ) -> Result<String, EnqueueError> {
         let event = self.admit(component, &request, due)?;
-        let (id, size) = (event.id.clone(), event.size());
+        let id = event.id.clone();
+        let size = event.size();
         let stored = tokio::time::timeout(ENQUEUE_TIMEOUT, self.inserts.submit(event, size)).await;
         stored
             .unwrap_or(Err(EnqueueError::Unreplicated))
@@ -151,7 +152,8 @@ impl EventQueue {
         {
             return Err(EnqueueError::Throttled);
         }
-        let (id, now) = (request_id(), Clock::wall());
+        let id = request_id();
+        let now = Clock::wall();
         let request = associated_data(component, &id)
             .and_then(|key| self.context.catalog.cluster_key.encrypt(&key, &bytes).ok());
         let (state, at) = match due {
@@ -172,8 +174,9 @@ impl EventQueue {
     }
 
     async fn write_inserts(self: Arc<Self>, producer: u64) {
-        let (mut sequence, mut peer, mut seen) =
-            (0, usize::from(fastrand::u16(..)), BTreeMap::new());
+        let mut sequence = 0;
+        let mut peer = usize::from(fastrand::u16(..));
+        let mut seen = BTreeMap::new();
         loop {
             let (mut events, replies, interval) = self.inserts.next().await;
             let started_at = self.context.clock.mono();
@@ -271,9 +274,13 @@ impl Enqueue for EventQueue {
 
 /// A random UUID, the format of Lambda's request IDs.
 pub(crate) fn request_id() -> String {
-    let (high, low) = (fastrand::u64(..), fastrand::u64(..));
-    let (a, b, c) = (high >> 32, high >> 16 & 0xffff, high & 0xfff);
-    let (d, e) = (low >> 48 & 0x3fff | 0x8000, low & 0xffff_ffff_ffff);
+    let high = fastrand::u64(..);
+    let low = fastrand::u64(..);
+    let a = high >> 32;
+    let b = high >> 16 & 0xffff;
+    let c = high & 0xfff;
+    let d = low >> 48 & 0x3fff | 0x8000;
+    let e = low & 0xffff_ffff_ffff;
     format!("{a:08x}-{b:04x}-4{c:03x}-{d:04x}-{e:012x}")
 }
 
@@ -324,7 +331,10 @@ impl<T> Batcher<T> {
         while self.pending.lock().is_empty() {
             self.submitted.notified().await;
         }
-        let (mut items, mut replies, mut rows, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+        let mut items = Vec::new();
+        let mut replies = Vec::new();
+        let mut rows = 0;
+        let mut bytes = 0;
         let mut pending = self.pending.lock();
         while !reaches((items.len(), bytes), BATCH_MAX)
             && let Some((item, size, reply)) = pending.pop_front()

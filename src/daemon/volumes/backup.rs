@@ -79,7 +79,8 @@ pub(crate) fn restore_as(
         node,
         &CLUSTER_METADATA_KEYS,
         |store, loaded| {
-            let (node, cluster) = (loaded.node, loaded.cluster);
+            let node = loaded.node;
+            let cluster = loaded.cluster;
             let mut registry = Registry::restore(node, loaded.hlc, loaded.registers);
             let definitions = Definitions::of(&registry);
             restored = RestoreSummary {

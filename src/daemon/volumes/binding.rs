@@ -33,10 +33,8 @@ impl BindingController {
         {
             return Some(node_bindings::bind(name.clone(), None, planned.clone()));
         }
-        let (sharers, placement) = (
-            self.0.catalog.read().sharers(&component),
-            self.0.view.placement(),
-        );
+        let sharers = self.0.catalog.read().sharers(&component);
+        let placement = self.0.view.placement();
         let binding = self.0.node_bindings().with(|directory| {
             let shared = directory.shared_binding(&component, &sharers, &placement);
             shared
@@ -59,7 +57,8 @@ impl Controller for BindingController {
         {
             // Also include unbound components, which may report no load because they cannot start
             // without a node binding.
-            let (definitions, removed) = (self.0.catalog.read(), self.0.catalog.removed.borrow());
+            let definitions = self.0.catalog.read();
+            let removed = self.0.catalog.removed.borrow();
             names.extend(
                 definitions
                     .unbound_components(|node| removed.contains(&node))

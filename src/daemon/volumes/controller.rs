@@ -45,7 +45,8 @@ impl LocalController for VolumeController {
     const NAME: &str = "volumes";
 
     async fn reconcile(&mut self) -> Result<(), BoxError> {
-        let (agent, context) = (&self.agent, &self.agent.context);
+        let agent = &self.agent;
+        let context = &self.agent.context;
         let Some(volumes) = context.runtime.volumes().await else {
             return Ok(());
         };

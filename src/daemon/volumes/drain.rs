@@ -27,7 +27,8 @@ enum NoDestination {
 
 /// Returns the names of the components that can run only on `node`.
 pub(crate) fn bound_components(context: &Context, node: NodeId) -> Vec<String> {
-    let (placement, definitions) = (context.view.placement(), context.catalog.read());
+    let placement = context.view.placement();
+    let definitions = context.catalog.read();
     let components = definitions.components().map(|entry| &entry.value);
     let bound = components.filter(|component| {
         placement.is_bound(node, &needs(component))
@@ -65,7 +66,8 @@ fn project_group(
     volume: String,
     node: NodeId,
 ) -> (VolumeGroup, BTreeSet<NodeId>) {
-    let (mut group, mut related) = (definitions.moving_group([volume]), BTreeSet::new());
+    let mut group = definitions.moving_group([volume]);
+    let mut related = BTreeSet::new();
     while group.nodes().contains(&node) {
         let projects = definitions
             .projects

@@ -408,7 +408,8 @@ impl Controller for OffsiteController {
 
     async fn reconcile(&mut self, _: &Wall, compared: &mut Option<Mono>) -> Result<(), BoxError> {
         let offsite = Offsite::open(&self.0).await?;
-        let (status, now) = (offsite.status(), self.0.context.clock.now());
+        let status = offsite.status();
+        let now = self.0.context.clock.now();
         let mut is_due = status
             .backup
             .is_due(BACKUP_INTERVAL, Duration::ZERO, now.wall)

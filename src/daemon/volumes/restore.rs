@@ -94,7 +94,8 @@ struct Nodes {
 
 impl Nodes {
     fn of(context: &Context) -> Self {
-        let (cluster, mut status) = (&context.cluster, StatusView::default());
+        let cluster = &context.cluster;
+        let mut status = StatusView::default();
         status.nodes.clone_from(&context.view.status().nodes);
         let members = cluster.members.load();
         let named = members.names.keys().chain(members.stopped.keys());
@@ -152,7 +153,8 @@ pub(crate) fn start(
             .iter()
             .map(|volume| volume.name.clone()),
     );
-    let (operations, manager) = (&manager.snapshots.operations, Arc::clone(manager));
+    let operations = &manager.snapshots.operations;
+    let manager = Arc::clone(manager);
     operations.spawn(names.clone(), |progress| async move {
         let busy = |_| RestoreError::Busy(manager.context.cluster.name(manager.context.me.node));
         // Fail fast if the node is busy, but wait for the volumes without the move lock. Otherwise a
@@ -237,7 +239,8 @@ async fn execute(
     progress: &Progress,
 ) -> Result<(), RestoreError> {
     let context = &manager.context;
-    let (copier, me) = (snapshots::copier(manager)?, context.me.node);
+    let copier = snapshots::copier(manager)?;
+    let me = context.me.node;
     progress.phase(format!("preparing node {}", context.cluster.name(me)), None);
     copier.check_access()?;
     copier.clear().await?;
@@ -348,7 +351,8 @@ async fn fits_beside_staging(
     let Some(first) = existing.first() else {
         return Ok(true);
     };
-    let (mut staged, mut growth) = (0, 0);
+    let mut staged = 0;
+    let mut growth = 0;
     for name in existing {
         let (present, complete) = copier.staging_space(name).await?;
         staged += present;

@@ -35,7 +35,8 @@ impl Rpc for ListVolumes {
     type State = Agent;
 
     async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
-        let (context, me) = (&agent.context, agent.context.me.node);
+        let context = &agent.context;
+        let me = agent.context.me.node;
         let found = context.runtime.volume_uses().await;
         let mut volumes = found.map_err(RpcError::remote)?;
         let users = volume_users(&context.catalog);
@@ -44,7 +45,8 @@ impl Rpc for ListVolumes {
         } else {
             Vec::new()
         };
-        let (mut absent, mut recreated) = (BTreeSet::new(), BTreeSet::new());
+        let mut absent = BTreeSet::new();
+        let mut recreated = BTreeSet::new();
         for name in claimed {
             match agent.volume_guard.check_not_missing(&name).await {
                 Err(MountError::Missing { volume, .. }) => _ = absent.insert(volume),

@@ -135,7 +135,8 @@ pub(crate) struct VolumeLock {
 
 impl Snapshots {
     pub(super) fn new(config: &Config, context: &Context, shutdown: &Shutdown) -> Self {
-        let (node, name) = (context.me.node, context.name.to_string());
+        let node = context.me.node;
+        let name = context.name.to_string();
         Self {
             operations: Operations::new(node, name, shutdown.sources.clone()),
             store: RepositoryStore::new(&config.data_dir, &context.catalog),
@@ -152,7 +153,8 @@ impl Snapshots {
 
     /// Waits for other operations on these volumes. Locking in name order prevents deadlocks.
     pub(crate) async fn lock(&self, volumes: impl IntoIterator<Item = String>) -> VolumeLock {
-        let (volumes, mut guards) = (BTreeSet::from_iter(volumes), Vec::new());
+        let volumes = BTreeSet::from_iter(volumes);
+        let mut guards = Vec::new();
         for volume in &volumes {
             guards.push(self.mutex(volume).lock_owned().await);
         }
@@ -227,7 +229,8 @@ pub(crate) fn owners(definitions: &Definitions) -> BTreeMap<String, NodeId> {
 /// Adds the local volumes that are mounted together with `volumes` and have snapshots turned on.
 fn with_group(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<String> {
     let definitions = context.catalog.read();
-    let (group, owners) = (definitions.group(volumes.clone()), owners(&definitions));
+    let group = definitions.group(volumes.clone());
+    let owners = owners(&definitions);
     volumes.extend(group.volumes.into_iter().filter(|volume| {
         owners
             .get(volume)

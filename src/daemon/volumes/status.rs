@@ -72,7 +72,8 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
         };
         let latest = points().find(|snapshot| snapshot.replicas.iter().any(counts));
         let backup = points().find(|snapshot| snapshot.locations_outside(node).any(is_reachable));
-        let (node_name, status) = (node_name(context, &name, node), history.status.as_ref());
+        let node_name = node_name(context, &name, node);
+        let status = history.status.as_ref();
         let (error, has_stopped) = match (every, snapshots::unsupported(&context.view, node)) {
             (None, _) => (None, false),
             // Without earlier snapshots this is a choice of setup, as on a developer's machine.
@@ -127,7 +128,9 @@ pub(crate) fn node_name(context: &Context, volume: &str, node: NodeId) -> String
 }
 
 pub(crate) fn snapshot_view(context: &Context, volume: &str, snapshot: &Snapshot) -> SnapshotView {
-    let (mut stored_on, mut unavailable_on, mut damaged_on) = (Vec::new(), Vec::new(), Vec::new());
+    let mut stored_on = Vec::new();
+    let mut unavailable_on = Vec::new();
+    let mut damaged_on = Vec::new();
     for replica in &snapshot.replicas {
         let (name, is_down) = match replica.location {
             Location::Node(node) => match outage(context, node) {
@@ -201,7 +204,8 @@ impl VolumeStatus {
             if snapshot.damaged_on.is_empty() || snapshot.stored_on.len() >= REPLICAS {
                 return None;
             }
-            let (id, nodes) = (&snapshot.id, snapshot.damaged_on.join(", "));
+            let id = &snapshot.id;
+            let nodes = snapshot.damaged_on.join(", ");
             format!("Snapshot {id} is corrupt or missing on {nodes}; check for disk errors")
         };
         let text = match self.describe_age(now) {
@@ -234,7 +238,9 @@ pub(crate) fn recovery(
     now: Wall,
     needs_force: bool,
 ) -> (String, Option<String>) {
-    let (mut names, mut ages, mut without) = (Vec::new(), Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut ages = Vec::new();
+    let mut without = Vec::new();
     for volume in lost {
         if let Some(age) = volume.describe_age(now) {
             names.push(volume.name.as_str());

@@ -84,7 +84,8 @@ pub struct QuotaPermit {
 impl QuotaPermit {
     /// Grows the allocation. Returns false, changing nothing, if that would exceed the quota.
     pub fn grow(&mut self, more: u64) -> bool {
-        let (limit, mut used) = (self.quota.limit, self.quota.used.lock());
+        let limit = self.quota.limit;
+        let mut used = self.quota.used.lock();
         let own = used.by_client.get(&self.client).copied().unwrap_or(0) + more;
         let all = used.all + more;
         if all > limit / 2 && (all > limit || own > limit.div_ceil(32)) {

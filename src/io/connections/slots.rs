@@ -166,7 +166,8 @@ impl ConnectionSlots {
         let holder = state.clients.entry(client).or_default();
         holder.is_proxy = is_proxy;
         holder.open.insert(arrival, (Arc::clone(activity), 0));
-        let (count, turn) = (holder.open.len(), Arc::clone(&holder.turn));
+        let count = holder.open.len();
+        let turn = Arc::clone(&holder.turn);
         state.by_count.remove(&(count - 1, client));
         state.by_count.insert((count, client));
         ConnectionSlot {
@@ -238,7 +239,8 @@ mod tests {
         client: u8,
         is_proxy: bool,
     ) -> (ConnectionSlot, Arc<ConnectionActivity>) {
-        let (client, usage) = (IpAddr::from([192, 0, 2, client]), Arc::default());
+        let client = IpAddr::from([192, 0, 2, client]);
+        let usage = Arc::default();
         (slots.take(client.into(), is_proxy, &usage), usage)
     }
 

@@ -20,7 +20,8 @@ pub const HOST_NUMBERS: RangeInclusive<u32> = 2..=127;
 impl Component {
     /// The project of a direct service. `None` if the component is in the service mesh.
     pub fn direct_project(&self) -> Option<&ProjectName> {
-        let (min, max) = (self.min_instances, self.max_instances.get());
+        let min = self.min_instances;
+        let max = self.max_instances.get();
         let is_direct = is_static(self.kind, min, max, self.freeze_after);
         self.project.as_ref().filter(|_| is_direct)
     }

@@ -297,7 +297,8 @@ impl Component {
             all.remove("pinned");
             all
         };
-        let (before, after) = (flat(self), flat(new));
+        let before = flat(self);
+        let after = flat(new);
         let removed = before
             .keys()
             .filter(|path| !after.contains_key(*path))

@@ -109,7 +109,8 @@ impl ServiceDependency {
         let is_inner = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         text.match_indices(&self.name)
             .filter_map(move |(at, name)| {
-                let (before, after) = (&text[..at], &text[at + name.len()..]);
+                let before = &text[..at];
+                let after = &text[at + name.len()..];
                 if before.ends_with(is_inner) || after.starts_with(is_inner) {
                     return None;
                 }

@@ -317,7 +317,8 @@ mod tests {
             volumes: volumes.split_whitespace().map(str::to_owned).collect(),
             ..node_binding(named)
         };
-        let (n1, n2) = (Some("n1"), Some("n2"));
+        let n1 = Some("n1");
+        let n2 = Some("n2");
         for (earlier, later, is_kept) in [
             (on(1, None, "data"), on(2, None, "data"), true),
             (on(1, n1, ""), on(2, n1, ""), true),

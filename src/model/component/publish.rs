@@ -34,7 +34,8 @@ impl PortMapping {
         let (text, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         ["tcp", "udp"].contains(&protocol).then_some(())?;
         let mut parts = text.rsplitn(3, ':');
-        let (container_port, host_port) = (parts.next()?, parts.next()?);
+        let container_port = parts.next()?;
+        let host_port = parts.next()?;
         let address = parts
             .next()
             .map(|text| text.trim_matches(['[', ']']).parse::<IpAddr>());

@@ -232,7 +232,8 @@ impl Component {
             let problem = format!("must not exceed `concurrency.limit` ({limit})");
             (top.get("concurrency.target")).reject(e, problem, format!("1 to {limit}"));
         }
-        let (min, max) = (self.min_instances, self.max_instances.get());
+        let min = self.min_instances;
+        let max = self.max_instances.get();
         if max < min {
             let problem = format!("must not be less than the minimum instance count ({min})");
             (top.get("instances.max")).reject(e, problem, format!("{min} or more"));

@@ -25,9 +25,12 @@ pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<SettingRef> {
 }
 
 fn long(object: &Object<'_>, e: &mut Errors) -> Option<SettingRef> {
-    let (name, env, file) = (object.get("name"), object.get("env"), object.get("file"));
+    let name = object.get("name");
+    let env = object.get("env");
+    let file = object.get("file");
     let name = name.required(e, "the name of a setting", str::parse::<CfgName>);
-    let (variable, path) = (env.parsed(e, check_target), file.parsed(e, check_path));
+    let variable = env.parsed(e, check_target);
+    let path = file.parsed(e, check_path);
     let name = name?;
     let to = match path {
         Some(path) => InjectionMode::File { path, variable },

@@ -73,7 +73,8 @@ fn short(text: &str) -> Result<Volume, ValueError> {
 }
 
 fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
-    let (source, target) = (object.get("source"), object.get("target"));
+    let source = object.get("source");
+    let target = object.get("target");
     let from = source.scalar(&mut Errors::default());
     let is_path = from.is_some_and(|text| text.starts_with(['/', '.', '~']));
     let guess = if is_path {

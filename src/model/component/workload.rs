@@ -13,7 +13,8 @@ use crate::validation::ValueError;
 
 impl Workload {
     pub(super) fn read(top: &Object<'_>, e: &mut Errors) -> Self {
-        let (image, command) = (top.get("image"), top.get("command"));
+        let image = top.get("image");
+        let command = top.get("command");
         if image.is_given() || !command.is_given() {
             let reference = top.get("image.reference");
             if !image.is_given() {

@@ -68,7 +68,8 @@ impl Http {
 
     /// Whether some path matches both routes.
     pub fn overlaps(&self, other: &Self) -> bool {
-        let (mut ours, mut theirs) = (Segment::split(&self.path), Segment::split(&other.path));
+        let mut ours = Segment::split(&self.path);
+        let mut theirs = Segment::split(&other.path);
         loop {
             match (ours.next(), theirs.next()) {
                 (None, Some(_)) => return self.template_method().is_none(),

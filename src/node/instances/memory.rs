@@ -50,10 +50,8 @@ impl InstanceManager {
         now: Mono,
     ) -> Vec<WorkItem> {
         let since = self.claims.remove(&name).map_or(now, |claim| claim.since);
-        let (capacity, taken) = (
-            self.capacity,
-            self.totals.reserved.saturating_add(self.claimed()),
-        );
+        let capacity = self.capacity;
+        let taken = self.totals.reserved.saturating_add(self.claimed());
         let left = capacity.saturating_sub(taken);
         let insufficient = WorkItem::Apply(
             name.clone(),
@@ -116,7 +114,8 @@ impl InstanceManager {
         missing: &mut u64,
         now: Mono,
     ) -> Vec<WorkItem> {
-        let (mut steps, mut candidates) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut candidates = Vec::new();
         for other in self
             .iter()
             .filter(|activation| activation.component().name != *name)

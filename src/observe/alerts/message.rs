@@ -104,7 +104,8 @@ impl AlertMessage {
     /// drop duplicates.
     pub fn mail(&self, to: &str) -> String {
         let updates = self.marks.iter().map(|entry| {
-            let (key, since) = (&entry.problem.key, entry.problem.since);
+            let key = &entry.problem.key;
+            let since = entry.problem.since;
             format!("{key} {since} {} {}", entry.times, entry.is_open())
         });
         let id = hash64(updates.collect::<String>().as_bytes());
@@ -144,7 +145,8 @@ impl AlertMessage {
         if let ([only], 0) = (&*self.marks, self.more) {
             return details(only);
         }
-        let (mut parts, mut length) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut length = 0;
         for entry in self.sorted() {
             let part = format!("{}\n{}", title(entry), details(entry));
             length += part.len() + 2;

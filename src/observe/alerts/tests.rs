@@ -37,7 +37,8 @@ impl NotifierScenario {
     /// Runs the scenario and returns the sent messages with their times in seconds.
     fn run(&self, seconds: u64) -> Vec<(u64, AlertMessage)> {
         let mut notifier = Notifier::new(Alert::with_defaults(self.format), Rng::from_seed(1));
-        let (mut stored, mut sent) = (NotificationLog::default(), Vec::new());
+        let mut stored = NotificationLog::default();
+        let mut sent = Vec::new();
         for second in 0..seconds {
             if self.restart_at == Some(second) {
                 notifier = Notifier::new(Alert::with_defaults(self.format), Rng::from_seed(2));

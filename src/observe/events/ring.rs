@@ -111,7 +111,8 @@ impl EventRing {
             if self.blocks.len() == BLOCKS_PER_NODE {
                 self.blocks.pop_front();
             }
-            let (incarnation, name) = (self.incarnation, self.name.clone());
+            let incarnation = self.incarnation;
+            let name = self.name.clone();
             self.blocks.push_back(EventBlock {
                 incarnation,
                 name,

@@ -135,7 +135,8 @@ impl OutageDetector {
     pub fn problem(&self, node: &str) -> Option<(ProblemKind, Wall, String)> {
         let episode = self.0.as_ref()?;
         let kind = episode.kind?;
-        let (percent, error) = (episode.percent(), &episode.error);
+        let percent = episode.percent();
+        let error = &episode.error;
         let text = format!(
             "{percent}% of recent requests through node {node} failed. Last error: {error}."
         );
@@ -179,7 +180,8 @@ mod tests {
                     100..200 => outage,
                     _ => (1, 0),
                 });
-                let (first, last) = (open[0], open[open.len() - 1]);
+                let first = open[0];
+                let last = open[open.len() - 1];
                 assert!((125..=130).contains(&first), "{outage:?}: {first}");
                 assert!((199..225).contains(&last), "{outage:?}: {last}");
                 assert_eq!(open.len() as u64, last - first + 1, "it flapped");

@@ -125,10 +125,8 @@ mod tests {
 
     #[test]
     fn truncated_or_corrupt_file_yields_the_preceding_blocks() {
-        let (first, file) = (
-            minute(1).encode().len(),
-            [minute(1).encode(), minute(2).encode()].concat(),
-        );
+        let first = minute(1).encode().len();
+        let file = [minute(1).encode(), minute(2).encode()].concat();
         let read = |mut bytes: &[u8]| std::iter::from_fn(|| MetricsBlock::take(&mut bytes)).count();
         assert_eq!(read(&file), 2);
         for at in 0..file.len() {

@@ -13,7 +13,8 @@ pub(super) const BUCKETS: usize = 71;
 /// values.
 const BUCKET_BOUNDS: [u64; BUCKETS] = {
     const STEPS: [u64; 10] = [100, 125, 160, 200, 250, 315, 400, 500, 630, 800];
-    let (mut limits, mut index) = ([0; BUCKETS], 0);
+    let mut limits = [0; BUCKETS];
+    let mut index = 0;
     while index < BUCKETS {
         limits[index] = STEPS[index % 10] * 10_u64.pow(index as u32 / 10);
         index += 1;

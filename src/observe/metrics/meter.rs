@@ -132,7 +132,8 @@ impl Meter {
     /// The counts since the meter was created.
     pub fn request_counts(&self) -> RequestCounts {
         let count = |outcome: Outcome| self.outcomes[outcome as usize].load(Relaxed);
-        let (errors, abandoned) = (count(Outcome::Failure), count(Outcome::Abandoned));
+        let errors = count(Outcome::Failure);
+        let abandoned = count(Outcome::Abandoned);
         let answered = count(Outcome::Success) + errors;
         RequestCounts {
             requests: answered + abandoned + u64::from(self.pending.load(Relaxed)),
@@ -153,7 +154,8 @@ mod tests {
 
     #[test]
     fn counts_recorded_during_a_drain_are_taken_exactly_once() {
-        let (meter, mut all) = (Meter::default(), MetricCounters::default());
+        let meter = Meter::default();
+        let mut all = MetricCounters::default();
         std::thread::scope(|scope| {
             let count = || {
                 (0..20_000)

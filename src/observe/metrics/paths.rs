@@ -151,7 +151,8 @@ impl SpaceSaving {
         let known = self.index.iter().position(|(known, _)| *known == hash);
         let at = known.unwrap_or_else(|| self.admit(hash, template));
         let added = micros.saturating_add(if is_error { FAILURE_WEIGHT } else { 1 });
-        let (weight, entry) = (&mut self.index[at].1, &mut self.entries[at]);
+        let weight = &mut self.index[at].1;
+        let entry = &mut self.entries[at];
         *weight = weight.saturating_add(added.saturating_mul(count.into()));
         entry.errors += u64::from(is_error);
         let requests = &mut entry.buckets[bucket(micros)];
@@ -221,7 +222,8 @@ mod tests {
 
     #[test]
     fn sampling_estimates_periodic_traffic() {
-        let (meter, paths) = (PathMeter::default(), ["/a", "/b", "/c", "/d"]);
+        let meter = PathMeter::default();
+        let paths = ["/a", "/b", "/c", "/d"];
         for path in paths.iter().cycle().take(20_000) {
             meter.record("GET", path, FAST, false);
         }

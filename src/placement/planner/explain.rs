@@ -327,7 +327,9 @@ impl Planner {
         host: &NodePlan,
         has: u32,
     ) -> Option<UnschedulableReason> {
-        let (want, capacity, load) = (&entry.want, host.node.capacity, host.allocations.load());
+        let want = &entry.want;
+        let capacity = host.node.capacity;
+        let load = host.allocations.load();
         let satisfied = entry.placements.len() >= want.count() as usize;
         let at = PlacementPriority {
             level: has,

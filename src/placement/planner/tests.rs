@@ -36,7 +36,8 @@ fn reference_plan(view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {
     };
     // Use vector indices, because a map lookup per candidate placement would take minutes in a
     // debug build.
-    let (nodes, wants) = (Vec::from_iter(&view.nodes), Vec::from_iter(&view.wants));
+    let nodes = Vec::from_iter(&view.nodes);
+    let wants = Vec::from_iter(&view.wants);
     let mut edges = Vec::new();
     for (w, (name, want)) in wants.iter().enumerate() {
         let key = want.key(name);
@@ -58,7 +59,9 @@ fn reference_plan(view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {
                 if *has != round || unplaced[*w] == 0 {
                     continue;
                 }
-                let ((id, node), want, load) = (nodes[*n], wants[*w].1, &mut loads[*n]);
+                let (id, node) = nodes[*n];
+                let want = wants[*w].1;
+                let load = &mut loads[*n];
                 let target = total * u128::from(node.weight.get()) * 5 / (weights * 4);
                 let limit = target.max(u128::from(node.capacity / 2));
                 if *has < want.max_per_node.get()
@@ -153,7 +156,8 @@ fn change(
 
 fn history(seed: u64, sizes: (u64, u64), changes: u64) {
     let mut rng = Rng::from_seed(seed);
-    let (mut view, mut planner) = (PlannerInput::default(), Planner::default());
+    let mut view = PlannerInput::default();
+    let mut planner = Planner::default();
     let mut settled: BTreeMap<ComponentName, Targets> = BTreeMap::new();
     for step in 0..changes {
         change(&mut view, &mut planner, sizes, &mut rng);
@@ -250,7 +254,10 @@ fn moved(planner: &Planner, before: &BTreeMap<ComponentName, Targets>) -> u64 {
 
 #[test]
 fn node_loss_moves_its_instances_and_a_new_node_takes_its_fair_share() {
-    let (mut lost, mut moved_lost, mut fair, mut moved_added) = (0, 0, 0.0, 0);
+    let mut lost = 0;
+    let mut moved_lost = 0;
+    let mut fair = 0.0;
+    let mut moved_added = 0;
     for seed in 0..6 {
         let mut rng = Rng::from_seed(seed);
         let view = samples::cluster(100, 32_768, 5000, &mut rng);
@@ -557,7 +564,8 @@ fn cold_start_node_matches_the_plan() {
     let mut planner = Planner::of(&view);
     let mut same = 0;
     for index in 200..400 {
-        let (name, want) = (name(index), want(1, 128));
+        let name = name(index);
+        let want = want(1, 128);
         let needs = &NodeRequirements {
             engine: want.engine,
             constraints: Cow::default(),

@@ -51,7 +51,9 @@ impl Planner {
     }
 
     pub(super) fn step(&mut self, task: &PlacementCandidate) {
-        let (at, entry, host) = (task.at, task.entry, task.host);
+        let at = task.at;
+        let entry = task.entry;
+        let host = task.host;
         let this = &mut self.entries[entry as usize];
         if this.pending != Some(at) {
             return;
@@ -97,7 +99,8 @@ impl Planner {
     /// Whether the component may request this placement, given node eligibility, the per-node limit
     /// and its existing placements on the node.
     fn is_candidate(&self, entry: u32, host: u32, at: PlacementPriority) -> bool {
-        let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
+        let this = &self.entries[entry as usize];
+        let node = &self.hosts[host as usize];
         let round = at.level & !HARD;
         if round >= this.want.max_per_node.get() || !self.fits(this, node) {
             return false;
@@ -117,7 +120,8 @@ impl Planner {
     }
 
     fn admits(&self, entry: u32, host: u32, at: PlacementPriority) -> bool {
-        let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
+        let this = &self.entries[entry as usize];
+        let node = &self.hosts[host as usize];
         node.allocations.admits(
             (at.level, at.cost, &this.name),
             this.want.reserve,
@@ -301,7 +305,8 @@ impl Planner {
         let mut rejected_any = false;
         let spilled: Vec<u32> = self.spilled.iter().copied().collect();
         for entry in spilled {
-            let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
+            let this = &self.entries[entry as usize];
+            let node = &self.hosts[host as usize];
             if !self.fits(this, node) {
                 continue;
             }
@@ -325,15 +330,14 @@ impl Planner {
     /// is also added to all cached rankings.
     pub(super) fn offer(&mut self, host: u32, is_new: bool) {
         for entry in 0..u32::try_from(self.entries.len()).unwrap_or(u32::MAX) {
-            let (this, node) = (
-                &mut self.entries[entry as usize],
-                &self.hosts[host as usize],
-            );
+            let this = &mut self.entries[entry as usize];
+            let node = &self.hosts[host as usize];
             let count = this.want.count() as usize;
             if count == 0 && !this.rank.is_built() {
                 continue;
             }
-            let (cost, node) = (this.key.cost(node.id, node.inverse_weight), node.id);
+            let cost = this.key.cost(node.id, node.inverse_weight);
+            let node = node.id;
             if is_new {
                 this.rank.insert(RankedNode { cost, node, host });
             }

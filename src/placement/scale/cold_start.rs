@@ -81,11 +81,13 @@ impl ColdStart {
                 grace_end,
                 startup,
             } => {
-                let (has_backlog, cap) = (demand > *cap, demand_of(*cap));
+                let has_backlog = demand > *cap;
+                let cap = demand_of(*cap);
                 if now < *grace_end {
                     *backlog = demand.max(*backlog);
                 }
-                let (excess, initial) = (demand.saturating_sub(cap), backlog.saturating_sub(cap));
+                let excess = demand.saturating_sub(cap);
+                let initial = backlog.saturating_sub(cap);
                 // The allowed backlog falls linearly to zero over one startup time.
                 let left = startup.saturating_sub(now.since(*grace_end));
                 if has_backlog && !left.is_zero() && *startup * excess <= left * initial {

@@ -175,7 +175,10 @@ fn steady(rule: ScalingPolicy, rate: u64, seed: u64) -> (u32, u32, u32, u32) {
     let mut rng = Rng::from_seed(seed);
     let mut owner = AutoscalerHarness::new(rule);
     let mut ends: Vec<u64> = Vec::new();
-    let (mut least, mut most, mut warm, mut highest) = (u32::MAX, 0, 0, 0);
+    let mut least = u32::MAX;
+    let mut most = 0;
+    let mut warm = 0;
+    let mut highest = 0;
     for step in 0..11 * 60 * 20_u64 {
         owner.now = Mono(step * 50_000_000);
         ends.retain(|end| *end > step);

@@ -78,7 +78,8 @@ impl Cluster {
             let running = |cluster: &Self| -> BTreeMap<NodeId, InstanceCounts> {
                 let of = |(id, target): (&NodeId, &NodeTarget)| {
                     let events = cluster.events.get(id).copied().unwrap_or(0);
-                    let (ready, slots) = (target.count, target.count * 10);
+                    let ready = target.count;
+                    let slots = target.count * 10;
                     (
                         *id,
                         InstanceCounts {
@@ -270,7 +271,8 @@ fn a_count_that_no_new_owner_confirms_is_forgotten_after_a_while() {
     let cluster = Cluster::new(3);
     let owner = super::super::owner(&api(), &cluster.nodes).expect("an owner");
     let mut others = cluster.nodes.keys().copied().filter(|id| *id != owner);
-    let (me, before) = (others.next().expect("a node"), others.next());
+    let me = others.next().expect("a node");
+    let before = others.next();
     let mut scheduler = Scheduler::new(me);
     scheduler.handle_nodes(cluster.nodes.clone(), true);
     let count = DesiredCount {
@@ -479,7 +481,10 @@ fn held(order: RolloutOrder, running: [(u32, u32); 4]) -> Vec<u64> {
 
 #[test]
 fn nodes_replace_their_instances_in_the_order_that_the_component_wants() {
-    let (old, both, new, none) = ((1, 0), (2, 1), (1, 1), (0, 0));
+    let old = (1, 0);
+    let both = (2, 1);
+    let new = (1, 1);
+    let none = (0, 0);
     assert_eq!(held(RolloutOrder::Parallel, [old; 4]), Vec::<u64>::new());
     assert_eq!(held(RolloutOrder::Series, [old; 4]), [2, 3, 4]);
     assert_eq!(
@@ -566,7 +571,8 @@ fn waking_components_moves_nothing_while_the_cluster_has_memory() {
     // Three nodes have room for 48 instances. 16 are kept warm, and 32 are woken in turn.
     let mut cluster = Cluster::new(3);
     let scheduler = cluster.schedulers.get_mut(&NodeId(1)).expect("a node");
-    let (mut own, mut snapshot) = (BTreeMap::new(), PlacementSnapshot::default());
+    let mut own = BTreeMap::new();
+    let mut snapshot = PlacementSnapshot::default();
     let mut reserved: BTreeMap<NodeId, u32> = BTreeMap::new();
     for index in 0..48 {
         let name: ComponentName = format!("app{index}").parse().expect("a name");
@@ -621,7 +627,9 @@ fn scale_from_zero(is_job: bool, duration: u64, arrivals: impl Fn(u64) -> u32) -
     (definition.rule.target, definition.rule.limit) = (NonZeroU32::MIN, NonZeroU32::MIN);
     definition.is_job = is_job;
     let (id, mut scheduler) = schedulers.pop_first().expect("a node");
-    let (mut starts, mut ends, mut queued) = (Vec::<u64>::new(), Vec::new(), 0);
+    let mut starts = Vec::<u64>::new();
+    let mut ends = Vec::new();
+    let mut queued = 0;
     for now in (0..30_000).step_by(10) {
         let ready = starts.iter().filter(|at| **at + 8_000 <= now).count() as u32;
         ends.retain(|end| *end > now);

@@ -213,7 +213,8 @@ impl ProtocolSender for TcpSender<'_> {
         // Exchange the request permit for a connection slot. If no slot is free, the connection
         // keeps the permit.
         permit.become_connection(delivery.component.connections.get());
-        let (admission, endpoint) = (&self.forwarder.admission, permit.endpoint());
+        let admission = &self.forwarder.admission;
+        let endpoint = permit.endpoint();
         let to = UpstreamAddress::new(endpoint.address, self.port);
         let reason = match dial(to, CONNECT_TIMEOUT.min(delivery.remaining())).await {
             Ok(instance) => {

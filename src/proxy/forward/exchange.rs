@@ -46,7 +46,8 @@ impl HttpSender<'_> {
             return Box::pin(self.over_http2(permit, request)).await;
         }
         let limit = self.connect_timeout(component, permit);
-        let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
+        let admission = &*self.forwarder.admission;
+        let to = self.destination(permit);
         let instance = &permit.endpoint().instance;
         // On the host network, any other port may belong to someone else.
         if permit.endpoint().is_supervised
@@ -158,7 +159,8 @@ impl HttpSender<'_> {
         permit: &Permit,
         request: Request<Payload>,
     ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
-        let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
+        let admission = &*self.forwarder.admission;
+        let to = self.destination(permit);
         let pool = self.forwarder.pool.instance(
             &permit.endpoint().instance,
             self.port,

@@ -41,7 +41,8 @@ async fn watch(mut stream: MaybeTlsStream, permit: Permit, start: AttemptStart) 
     if stream.shutdown().await.is_err() {
         return;
     }
-    let (endpoint, since) = (permit.endpoint(), permit.now());
+    let endpoint = permit.endpoint();
+    let since = permit.now();
     let may_be_queued = || (endpoint.limiter.lock()).may_be_queued(start.at, since, permit.now());
     while !endpoint.is_ending() && may_be_queued() {
         let Ok(first_byte) = tokio::time::timeout(POLL_INTERVAL, stream.read_u8()).await else {

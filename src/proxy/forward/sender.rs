@@ -83,7 +83,8 @@ impl Forwarder {
             delivery.start_by = start_by.min(delivery.deadline);
         }
         delivery.client = dispatch.instance().map(|_| {
-            let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());
+            let proxies = &self.options.trusted_proxies;
+            let unknown = [0; 4].into();
             ClientKey::from(proxies.client_behind(unknown, request.headers())).address()
         });
         // An SSE request needs a permit until its response identifies it as an event stream.
@@ -167,7 +168,8 @@ impl ProtocolSender for HttpSender<'_> {
                 .await
                 .map_err(|_| delivery.deadline_passed(Phase::Queue))?;
         }
-        let (component, remaining) = (delivery.component, delivery.remaining());
+        let component = delivery.component;
+        let remaining = delivery.remaining();
         headers::set_remaining(request.headers_mut(), remaining);
         if delivery.limit > component.request_timeout {
             permit.endpoint().hold_until(delivery.deadline);

@@ -118,7 +118,8 @@ impl Forwarder {
         let served = match &live {
             Err(failure) => Err(failure.clone()),
             Ok(live) => {
-                let (port, limit) = (head.port, head.remaining);
+                let port = head.port;
+                let limit = head.remaining;
                 let dispatch = &mut DispatchState::new(DispatchScope::Node, head.instance.clone());
                 let request = head.into_request(payload);
                 let (mut delivery, mut sender) =
@@ -143,7 +144,8 @@ impl Forwarder {
                 let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
                 let instance = switched.then(|| hyper::upgrade::on(&mut response));
                 let (parts, body) = response.into_parts();
-                let (status, headers) = (parts.status, parts.headers);
+                let status = parts.status;
+                let headers = parts.headers;
                 ResponseHead {
                     status,
                     headers,

@@ -110,7 +110,8 @@ impl HopRequest<'_> {
             };
         }
         let mut frames = FramedRead::with_capacity(receive, FrameDecoder, HEAD_BUFFER_CAPACITY);
-        let (mut payload, mut hold) = (Some(payload), SendHalfGuard::Half(send));
+        let mut payload = Some(payload);
+        let mut hold = SendHalfGuard::Half(send);
         loop {
             // A dead peer may appear alive and connected for a few seconds. A retryable request
             // fails over without waiting for that.

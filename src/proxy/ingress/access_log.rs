@@ -57,7 +57,8 @@ impl AccessLogEntry {
         request: &Request<Payload>,
         host: &str,
     ) -> Option<Box<Self>> {
-        let (sink, headers) = (Arc::clone(options.logs.as_ref()?), request.headers());
+        let sink = Arc::clone(options.logs.as_ref()?);
+        let headers = request.headers();
         let target = request
             .uri()
             .path_and_query()
@@ -92,10 +93,8 @@ impl AccessLogEntry {
         let client = self
             .client
             .map_or_else(|| "-".to_owned(), |client| client.to_string());
-        let (method, version) = (
-            escaped(self.method.as_str().as_bytes(), HEADER_MAX),
-            self.version,
-        );
+        let method = escaped(self.method.as_str().as_bytes(), HEADER_MAX);
+        let version = self.version;
         match self.format {
             // Field names match Caddy's access log.
             AccessLogFormat::Json => json!({

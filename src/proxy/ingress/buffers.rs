@@ -127,7 +127,8 @@ impl BodyBuffers {
             BODY_MEMORY_LIMITS.0
         };
         let mut spool = Spool::new(&self.disk, client, memory);
-        let (mut rest, mut read) = (Some(std::mem::take(request.body_mut())), 0);
+        let mut rest = Some(std::mem::take(request.body_mut()));
+        let mut read = 0;
         while let Some(body) = &mut rest
             && spool.spill_if_needed().await
         {

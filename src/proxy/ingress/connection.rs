@@ -117,7 +117,8 @@ pub(super) async fn serve<S: Stream>(
     mut info: ConnectionInfo,
     port: ListenerRole,
 ) {
-    let (usage, peer) = (Arc::<ConnectionActivity>::default(), info.client);
+    let usage = Arc::<ConnectionActivity>::default();
+    let peer = info.client;
     let mut slot = server.acquire_slot(peer.ip(), &usage);
     let first = usage
         .unless_closed(pin!(first_bytes(server, &mut stream, &mut info)))
@@ -182,7 +183,8 @@ pub(super) async fn serve<S: Stream>(
         closing: server.connections.closing().child_token(),
     });
     let service = service_fn(|request| {
-        let (active, connection) = (usage.begin(), Arc::clone(&connection));
+        let active = usage.begin();
+        let connection = Arc::clone(&connection);
         let slots = connection.acquire_request_slots(&request, &usage);
         async move {
             let mut response = request::handle_request(&connection, request).await;
@@ -221,7 +223,8 @@ async fn first_bytes(
     stream: &mut impl Stream,
     info: &mut ConnectionInfo,
 ) -> Option<Vec<u8>> {
-    let (options, peer) = (&server.options, info.client);
+    let options = &server.options;
+    let peer = info.client;
     let mut read = Vec::new();
     first_read(server, stream, &mut read).await?;
     if options.proxy_protocol && options.trusted_proxies.contains(peer.ip()) {
@@ -316,7 +319,8 @@ async fn wait_for_shutdown_or_timeout(server: &Server, activity: &ClientStreamSt
     let options = &server.options;
     let step = (options.head_timeout / CHECKS_PER_TIMEOUT).max(CHECK_MIN);
     let mut tick = tokio::time::interval(step);
-    let (mut before, mut idle) = (activity.state(), Duration::ZERO);
+    let mut before = activity.state();
+    let mut idle = Duration::ZERO;
     while server
         .connections
         .closing()

@@ -20,7 +20,8 @@ pub(super) async fn enqueue(
     client: IpAddr,
     mut request: Request<Payload>,
 ) -> Result<Response<Body>, RequestRejection> {
-    let (server, options) = (&connection.server, &connection.server.options);
+    let server = &connection.server;
+    let options = &connection.server.options;
     let (Some(queue), Some(edge), Some((component, _))) =
         (&options.queue, &server.edge, &target.live)
     else {

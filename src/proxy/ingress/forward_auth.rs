@@ -131,7 +131,8 @@ async fn ask(
     auth: &ForwardAuth,
     subrequest: http::Result<Request<Payload>>,
 ) -> Result<Response<Bytes>, Failure> {
-    let (server, component) = (&connection.server, &auth.component);
+    let server = &connection.server;
+    let component = &auth.component;
     let components = server
         .options
         .settings

@@ -77,7 +77,8 @@ pub fn preamble(data: &[u8]) {
     let detect = |at: usize| {
         let (first, second) = data.split_at(at.min(data.len()));
         let reads = Cursor::new(first.to_vec()).chain(Cursor::new(second.to_vec()));
-        let (mut client, mut rest) = (tokio::io::join(reads, tokio::io::sink()), Vec::new());
+        let mut client = tokio::io::join(reads, tokio::io::sink());
+        let mut rest = Vec::new();
         let detected = async move {
             let addresses = stream::proxied(&mut client, &mut rest).await?;
             let is_http2 = stream::is_http2(&mut client, &mut rest).await?;

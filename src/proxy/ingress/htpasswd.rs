@@ -104,7 +104,8 @@ impl Verifier {
         }
         let cpu = tokio::time::timeout(WAIT_MAX, Arc::clone(&self.cpu).lock_owned()).await;
         let cpu = cpu.map_err(|_| LoginError::Busy)?;
-        let (password, (sender, result)) = (password.to_vec(), oneshot::channel());
+        let password = password.to_vec();
+        let (sender, result) = oneshot::channel();
         // Not on the blocking pool, whose thread would keep the low priority.
         let thread = std::thread::Builder::new().name("bcrypt".to_owned());
         let spawned = thread.spawn(move || {
@@ -199,7 +200,8 @@ mod tests {
 
     #[tokio::test]
     async fn password_guessing_does_not_starve_other_clients() {
-        let (verifier, order) = (&Verifier::default(), &Mutex::new(Vec::new()));
+        let verifier = &Verifier::default();
+        let order = &Mutex::new(Vec::new());
         let attempt = |number, login: &'static [u8]| async move {
             let result = verifier.verify(client(number), EVE.as_bytes(), login).await;
             order.lock().push(result);

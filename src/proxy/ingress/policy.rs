@@ -81,7 +81,8 @@ pub(super) fn check_client(
         return Err(RequestRejection::Forbidden);
     }
     if let Some((rate, rates)) = policy.rate.zip(rates) {
-        let (client, now) = (address.into(), server.forwarder.admission().now());
+        let client = address.into();
+        let now = server.forwarder.admission().now();
         if let Err(wait) = rates.count((client, target.source.clone()), rate, now) {
             server.limited(
                 client,
@@ -104,7 +105,8 @@ pub(super) async fn check_credentials(
     let Some(policy) = &target.guards else {
         return Ok(());
     };
-    let (basic, bearer) = (policy.basic_auth.as_ref(), policy.bearer_auth.as_ref());
+    let basic = policy.basic_auth.as_ref();
+    let bearer = policy.bearer_auth.as_ref();
     if basic.is_none() && bearer.is_none() {
         return Ok(());
     }
@@ -153,10 +155,8 @@ mod tests {
 
     #[test]
     fn rate_limit_allows_burst_and_refills_gradually() {
-        let (rates, rate) = (
-            RateLimiter::default(),
-            RateLimit::parse("4/s").expect("a rate"),
-        );
+        let rates = RateLimiter::default();
+        let rate = RateLimit::parse("4/s").expect("a rate");
         let count = |client: u8, millis: u64| {
             let client = IpAddr::from([192, 0, 2, client]).into();
             rates.count((client, None), rate, Mono(millis * 1_000_000))

@@ -40,7 +40,8 @@ pub(super) async fn handle_request(
     connection: &Connection,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    let (server, head) = (&*connection.server, connection.head.as_deref());
+    let server = &*connection.server;
+    let head = connection.head.as_deref();
     let format = ErrorFormat::of(request.headers());
     let mut request = track_upload(request, head);
     let host = match check(&request, head) {
@@ -273,14 +274,16 @@ fn other_policies(
     });
     let method = request.method().as_str();
     let is_certain = !is_overridden && !method.bytes().any(|byte| byte.is_ascii_lowercase());
-    let (method, path) = (is_certain.then_some(method), request.uri().path());
+    let method = is_certain.then_some(method);
+    let path = request.uri().path();
     table.load().other_policies(target, method, host, path)
 }
 
 impl Connection {
     /// Resolves the client address, skipping trusted proxies.
     fn client(&self, request: &Request<Payload>) -> IpAddr {
-        let (peer, trusted) = (self.info.client.ip(), &self.server.options.trusted_proxies);
+        let peer = self.info.client.ip();
+        let trusted = &self.server.options.trusted_proxies;
         if self.is_trusted {
             trusted.client_behind(peer, request.headers())
         } else {
@@ -296,7 +299,8 @@ fn builtin_response(
     host: &str,
     format: &ErrorFormat,
 ) -> Option<Response<Body>> {
-    let (server, path) = (&connection.server, request.uri().path());
+    let server = &connection.server;
+    let path = request.uri().path();
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     if path == HEALTH && is_read {
         return Some(health(server, request.uri().query()));
@@ -371,10 +375,8 @@ async fn admit(
     let Some((component, _)) = &target.live else {
         return Ok(None);
     };
-    let (max_body, hold_timeout) = (
-        component.max_body.unwrap_or(u64::MAX),
-        component.request_timeout,
-    );
+    let max_body = component.max_body.unwrap_or(u64::MAX);
+    let hold_timeout = component.request_timeout;
     if has_body {
         let taken = edge
             .buffers
@@ -389,7 +391,8 @@ async fn admit(
     if is_held(target) {
         let _permit = edge.buffers.wait(client.into())?;
         let host = host(request).unwrap_or_default().to_owned();
-        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let method = request.method().clone();
+        let uri = request.uri().clone();
         let released = async {
             while is_held(target) {
                 tokio::time::sleep(HOLD_CHECK).await;
@@ -427,7 +430,8 @@ async fn intercept(
     client: IpAddr,
     request: &mut Request<Payload>,
 ) -> Result<Option<Response<Body>>, RequestRejection> {
-    let (server, options) = (&connection.server, target.options.as_deref());
+    let server = &connection.server;
+    let options = target.options.as_deref();
     let routes = Vec::from_iter(others.iter().map(|other| &**other).chain([target]));
     for route in &routes {
         policy::check_client(server, rates, route, client)?;

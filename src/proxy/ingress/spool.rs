@@ -110,10 +110,8 @@ impl Spool {
         if self.excess.is_empty() {
             return true;
         }
-        let (length, at) = (
-            self.excess.len() as u64,
-            self.stored.as_ref().map_or(0, |spill| spill.written),
-        );
+        let length = self.excess.len() as u64;
+        let at = self.stored.as_ref().map_or(0, |spill| spill.written);
         if self.lacks_disk || at + length > FILE_MAX {
             return false;
         }
@@ -132,7 +130,8 @@ impl Spool {
             return false;
         }
         let file = self.stored.as_ref().map(|spill| Arc::clone(&spill.file));
-        let (dir, data) = (Arc::clone(&self.disk.dir), self.excess.clone());
+        let dir = Arc::clone(&self.disk.dir);
+        let data = self.excess.clone();
         let write = move || {
             let create = || DescriptorClass::Client.admit(tempfile::tempfile_in(dir)?);
             let file = file.map_or_else(|| create().map(Arc::new), Ok)?;
@@ -161,7 +160,8 @@ impl Spool {
         let Some(stored) = &mut self.stored else {
             return Ok(self.take_memory());
         };
-        let (file, at) = (Arc::clone(&stored.file), stored.read);
+        let file = Arc::clone(&stored.file);
+        let at = stored.read;
         // Keep the first chunk small: it stays in memory while the request waits for an instance.
         let limit = CHUNK_SIZE.max(if at == 0 { 0 } else { self.memory_max }) as u64;
         let mut chunk = vec![0; limit.min(stored.written - at) as usize];
@@ -185,7 +185,8 @@ impl Spool {
         B: Body<Data = Bytes> + Unpin,
         B::Error: Send,
     {
-        let (mut is_broken, mut has_sent) = (false, false);
+        let mut is_broken = false;
+        let mut has_sent = false;
         while rest.is_some() || !self.is_empty() {
             // Skip spilling while the reader keeps up. The channel starts empty, so its free
             // capacity is meaningful only after the first send.
@@ -243,7 +244,8 @@ mod tests {
             quota: Quota::new(FILE_MAX),
             logs: None,
         });
-        let (client, memory_max) = (IpAddr::from(Ipv4Addr::LOCALHOST).into(), 4 * CHUNK_SIZE);
+        let client = IpAddr::from(Ipv4Addr::LOCALHOST).into();
+        let memory_max = 4 * CHUNK_SIZE;
         let mut spool = Spool::new(&disk, client, memory_max);
         spool.push(Frame::data(vec![0; 4 * memory_max].into()));
         assert!(spool.spill_if_needed().await);

@@ -261,7 +261,8 @@ impl ClientStreamState {
 /// latter and silently drops the former. A proxy in front of us may do the opposite, and then the
 /// two disagree about where the request ends (request smuggling).
 pub(super) fn has_two_lengths(head: &[u8]) -> bool {
-    let (mut length, mut encoding) = (false, false);
+    let mut length = false;
+    let mut encoding = false;
     // hyper skips empty lines before the request line.
     for line in head.trim_ascii_start().split(|&byte| byte == b'\n') {
         if line.is_empty() || line == b"\r" {

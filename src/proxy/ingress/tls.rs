@@ -156,7 +156,8 @@ fn name(host: &str) -> Option<String> {
 /// users to ignore warnings.
 impl ResolvesServerCert for SharedTlsKeys {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let (keys, name) = (self.0.load(), hello.server_name()?);
+        let keys = self.0.load();
+        let name = hello.server_name()?;
         covering(&keys.certificates, name)
             .or_else(|| keys.temporary.get(name))
             .cloned()
@@ -180,12 +181,11 @@ impl ProducesTickets for SharedTlsKeys {
     }
 
     fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
-        let (mut nonce, mut ticket) = ([0; NONCE_LEN], session.to_vec());
+        let mut nonce = [0; NONCE_LEN];
+        let mut ticket = session.to_vec();
         SystemRandom::new().fill(&mut nonce).ok()?;
-        let (cipher, once) = (
-            cipher(self.0.load().tickets.first()?)?,
-            Nonce::assume_unique_for_key(nonce),
-        );
+        let cipher = cipher(self.0.load().tickets.first()?)?;
+        let once = Nonce::assume_unique_for_key(nonce);
         cipher
             .seal_in_place_append_tag(once, Aad::empty(), &mut ticket)
             .ok()?;
@@ -196,7 +196,8 @@ impl ProducesTickets for SharedTlsKeys {
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
         let (encrypted, nonce) = ticket.split_last_chunk::<NONCE_LEN>()?;
         self.0.load().tickets.iter().find_map(|key| {
-            let (mut bytes, once) = (encrypted.to_vec(), Nonce::assume_unique_for_key(*nonce));
+            let mut bytes = encrypted.to_vec();
+            let once = Nonce::assume_unique_for_key(*nonce);
             Some(
                 cipher(key)?
                     .open_in_place(once, Aad::empty(), &mut bytes)

@@ -74,7 +74,8 @@ impl LocalCopy {
         mut client: impl AsyncRead + AsyncWrite + Unpin,
         mut server: impl AsyncRead + AsyncWrite + Unpin,
     ) -> io::Result<()> {
-        let (Self { up, down }, mut check) = (self, HalfCloseCheck::default());
+        let Self { up, down } = self;
+        let mut check = HalfCloseCheck::default();
         poll_fn(|cx| {
             _ = up.poll(cx, &mut client, &mut server)?;
             _ = down.poll(cx, &mut server, &mut client)?;
@@ -162,14 +163,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_half_closed_connection_ends_when_its_client_is_gone() {
-        let ((client, near), (far, _silent_server)) = (duplex(8), duplex(8));
+        let (client, near) = duplex(8);
+        let (far, _silent_server) = duplex(8);
         drop(client);
         assert!(LocalCopy::default().run(near, far).await.is_err());
     }
 
     #[tokio::test]
     async fn slow_server_receives_all_data_and_responds_after_half_close() {
-        let ((mut client, near), (far, mut server)) = (duplex(1 << 20), duplex(7));
+        let (mut client, near) = duplex(1 << 20);
+        let (far, mut server) = duplex(7);
         let sent: Vec<u8> = (0..200_000_u32).map(|n| (n % 251) as u8).collect();
         client.write_all(&sent).await.expect("room");
         client.shutdown().await.expect("a shutdown");

@@ -191,7 +191,8 @@ impl Session {
 
     fn handle_frames(&mut self, link: &mut Link) -> io::Result<()> {
         while let Some(mut header) = link.reading.get(..HEADER_LEN) {
-            let (kind, offset) = (header.get_u8(), header.get_u64());
+            let kind = header.get_u8();
+            let offset = header.get_u64();
             let length = header.get_u32() as usize;
             if length > CHUNK {
                 return Err(ErrorKind::InvalidData.into());
@@ -234,7 +235,8 @@ impl Session {
         mut link: Option<&mut Link>,
     ) -> Poll<()> {
         while let Some(frame) = self.inbox.front().filter(|_| !self.has_write_failed) {
-            let (kind, rest) = (frame[0], &frame[HEADER_LEN + self.written..]);
+            let kind = frame[0];
+            let rest = &frame[HEADER_LEN + self.written..];
             if !rest.is_empty() {
                 match ready!(Pin::new(&mut *socket).poll_write(cx, rest)) {
                     Ok(written @ 1..) => self.written += written,
@@ -328,7 +330,8 @@ mod tests {
     fn links(capacity: usize) -> [Link; 2] {
         <[DuplexStream; 2]>::from(duplex(capacity)).map(|stream| {
             let (receive, send) = split(stream);
-            let (receive, send) = (Box::new(receive), Box::new(send));
+            let receive = Box::new(receive);
+            let send = Box::new(send);
             Link::new(PeerStream { send, receive }, true)
         })
     }
@@ -400,7 +403,8 @@ mod tests {
     #[tokio::test]
     async fn a_blocked_direction_is_bounded_and_does_not_block_the_other() {
         let data = random_bytes(&mut Rng::from_seed(1));
-        let (mut reader, mut blocked) = (End::new(&data), End::new(&data));
+        let mut reader = End::new(&data);
+        let mut blocked = End::new(&data);
         let [near, far] = &mut links(CHUNK);
         for _ in 0..1000 {
             assert!(reader.step(near, true).await.is_pending());
@@ -413,7 +417,8 @@ mod tests {
     #[tokio::test]
     async fn a_reset_or_a_gap_fails_after_the_preceding_data() {
         for last in [reset_frame(), frame(DATA, 99, b"late"), frame(ACK, 99, &[])] {
-            let (mut end, [near, far]) = (End::new(&Bytes::new()), &mut links(CHUNK));
+            let mut end = End::new(&Bytes::new());
+            let [near, far] = &mut links(CHUNK);
             let bytes = [frame(DATA, 0, b"first"), last].concat();
             far.stream.send.write_all(&bytes).await.unwrap();
             assert!(matches!(end.step(near, true).await, Poll::Ready(Err(_))));

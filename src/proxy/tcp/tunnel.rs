@@ -138,7 +138,9 @@ impl Tunnel {
         socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
         peers: &dyn PeerStreamOpener,
     ) -> io::Result<()> {
-        let (id, peer, mailbox) = (self.id, self.peer, Arc::clone(&self.mailbox));
+        let id = self.id;
+        let peer = self.peer;
+        let mailbox = Arc::clone(&self.mailbox);
         // The deadline and the number of attempts since the last confirmed link.
         let mut outage = None;
         loop {

@@ -51,7 +51,9 @@ impl<'a> Change<'a> {
     }
 
     fn add(&mut self, write: &Write) -> Result<(), EditError> {
-        let (kind, name, row) = (write.key.kind(), write.key.name(), write.row.as_ref());
+        let kind = write.key.kind();
+        let name = write.key.name();
+        let row = write.row.as_ref();
         let doc = || row.map(|row| serde_json::from_slice::<Value>(&row.bytes).unwrap_or_default());
         if kind == Kind::COMPONENT
             && let Ok(name) = name.parse()

@@ -207,7 +207,8 @@ impl Change<'_> {
         let Reference::Setting { name, .. } = *reference else {
             return false;
         };
-        let (component, name) = (None, name.clone());
+        let component = None;
+        let name = name.clone();
         self.before
             .settings
             .get(&CfgKey { component, name })
@@ -217,10 +218,8 @@ impl Change<'_> {
     /// The references that a project has after the change, and that its old ones do not grant.
     pub(super) fn new_references(&self, project: &str) -> Vec<Reference<'_>> {
         let is_ours = |name: &ComponentName| self.project_of(name) == project;
-        let (members, unchanged) = (
-            Vec::from_iter(self.before.members(project)),
-            Self::new(self.before),
-        );
+        let members = Vec::from_iter(self.before.members(project));
+        let unchanged = Self::new(self.before);
         let sources = Vec::from_iter(
             self.old_sources()
                 .filter(|source| is_ours(&source.component)),
@@ -306,7 +305,8 @@ impl Change<'_> {
     }
 
     pub(super) fn of_source<'c>(&self, source: &'c Source) -> Vec<Reference<'c>> {
-        let (settings, queue) = (source.credentials().into_iter(), source.sqs());
+        let settings = source.credentials().into_iter();
+        let queue = source.sqs();
         let settings = settings.filter(|name| !self.has_own_setting(&source.component, name));
         let mut all = Vec::from_iter(settings.map(|name| Reference::Setting { name, queue }));
         all.extend(source.dependency().map(Reference::Component));

@@ -459,7 +459,8 @@ fn automatic_rollback_does_not_restore_privileges_after_a_token_could_write() {
             .unwrap()
             .number
     };
-    let (number, problem) = (current(&model), "crashed".to_owned());
+    let number = current(&model);
+    let problem = "crashed".to_owned();
     let failed =
         components::record_outcome(name("shop"), number, Outcome::Failed { problem }, Some(1));
     model.allows("node", failed);
@@ -524,17 +525,16 @@ fn pick<T: Copy>(rng: &mut Rng, items: &[T]) -> T {
 /// Every definition names its author, and every resource the project that it is meant for.
 fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
     const PROJECTS: [&str; 2] = ["shop", "bank"];
-    let (mut rng, mut model) = (Rng::from_seed(seed), Model::new());
+    let mut rng = Rng::from_seed(seed);
+    let mut model = Model::new();
     if is_enforced {
         PROJECTS
             .into_iter()
             .for_each(|project| model.issue(project));
     }
     for _ in 0..40 {
-        let (actor, project) = (
-            pick(&mut rng, &["admin", "shop", "bank"]),
-            pick(&mut rng, &PROJECTS),
-        );
+        let actor = pick(&mut rng, &["admin", "shop", "bank"]);
+        let project = pick(&mut rng, &PROJECTS);
         let other = if actor == "admin" {
             project
         } else {

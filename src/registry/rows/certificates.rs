@@ -127,7 +127,8 @@ pub fn save(
         }
         let edit_outcome =
             EditOutcome::of([CertificateRows::write(&name, after.as_ref().map(json_row))?]);
-        let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
+        let before = before.unwrap_or_default();
+        let after = after.unwrap_or_default();
         let [old, new] = [before.failures, after.failures].map(|all| all.map(|all| all.reason));
         let issued = after
             .certificate

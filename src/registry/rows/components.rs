@@ -44,7 +44,8 @@ impl Rows for ComponentRows {
         let after = lazy.as_ref().map(|lazy| (&*lazy.uses, &*lazy.mounts));
         let before = definitions.components.0.get(&name);
         let before = before.map(|lazy| (&*lazy.uses, &*lazy.mounts));
-        let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
+        let before = before.unwrap_or_default();
+        let after = after.unwrap_or_default();
         definitions.settings.set_uses(&name, before.0, after.0);
         definitions
             .node_bindings

@@ -337,7 +337,8 @@ mod tests {
 
     #[test]
     fn unmounted_volume_keeps_its_binding() {
-        let (mut node_bindings, name) = (NodeBindingRows::default(), "db".parse().expect("a name"));
+        let mut node_bindings = NodeBindingRows::default();
+        let name = "db".parse().expect("a name");
         node_bindings.insert(ComponentName::clone(&name), node_binding(1, "old"));
         let writes = node_bindings.replaced(&name, &node_binding(2, "new").expect("a home"));
         for write in writes.expect("possible") {

@@ -102,7 +102,8 @@ impl Rows for OffsiteRows {
     }
 
     fn set(definitions: &mut Definitions, name: RowName, register: Option<Register>) {
-        let (rows, register) = (&mut definitions.offsite, register.as_ref());
+        let rows = &mut definitions.offsite;
+        let register = register.as_ref();
         match name {
             RowName::Config => rows.config = register.and_then(decode_winner),
             RowName::Status => rows.status = register.and_then(decode_winner),

@@ -175,7 +175,8 @@ impl Definitions {
     /// The services that must be ready before a component starts: its `depends_on`, with each job
     /// or mesh worker replaced by its own. A job is never run again for this.
     pub fn required_services(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
-        let (mut seen, mut services) = (BTreeSet::new(), BTreeSet::new());
+        let mut seen = BTreeSet::new();
+        let mut services = BTreeSet::new();
         // A release starts its services in order itself, and may be changing that order.
         let project = self.projects.containing(name);
         if project.is_some_and(|(_, project)| project.release.is_open()) {
@@ -229,14 +230,13 @@ impl Definitions {
     /// definition of a starting instance does not decide, because an outdated one would revert the files.
     pub fn seed(&self, volume: &str) -> Option<DesiredSeed> {
         self.projects.iter().find_map(|(name, project)| {
-            let (release, current) = (&project.release, self.current_content(name));
+            let release = &project.release;
+            let current = self.current_content(name);
             let rolling = (release.stage == Stage::Rolling)
                 .then(|| self.releases.get(name, release.id, SnapshotKind::Target));
             let content = rolling.flatten().or(current)?;
-            let (seed, old) = (
-                *content.seeds.get(volume)?,
-                current.and_then(|snapshot| snapshot.seeds.get(volume)),
-            );
+            let seed = *content.seeds.get(volume)?;
+            let old = current.and_then(|snapshot| snapshot.seeds.get(volume));
             Some(DesiredSeed {
                 seed,
                 resolution: content.resolutions.get(volume).copied(),
@@ -434,7 +434,8 @@ impl ObservedRelease {
 
     /// Writes a component and the project's settings for it in one step. `put` writes the definition.
     pub fn put(&self, component: ComponentName, wanted: DesiredComponent, put: Edit) -> Edit {
-        let (name, members) = (component.clone(), self.project.members.clone());
+        let name = component.clone();
+        let members = self.project.members.clone();
         let both = Edit::new(move |definitions, now| {
             let mut edit_outcome = put.check(definitions, now)?;
             let present = definitions.member_settings(&name, &members);
@@ -521,7 +522,8 @@ impl ObservedRelease {
 
 /// The edits that remove a project and its members, in order. Some members may not exist.
 pub fn removal(definitions: &Definitions, name: &ProjectName, project: &Arc<Project>) -> Vec<Edit> {
-    let (mut edits, members) = (Vec::new(), &project.members);
+    let mut edits = Vec::new();
+    let members = &project.members;
     if let Err(error) = definitions.require_readable(&members.components) {
         return vec![Edit::new(move |_, _| Err(error))];
     }
@@ -638,7 +640,8 @@ mod tests {
         registry.write(writes, Wall(2_000)).unwrap();
 
         let all = Definitions::of(&registry).revisions(&name).unwrap();
-        let (kept, current) = (all.get(1).unwrap(), all.get(2).unwrap());
+        let kept = all.get(1).unwrap();
+        let current = all.get(2).unwrap();
         assert_eq!(kept.doc.as_ref().unwrap()["image"], "app:1");
         assert_eq!(kept.at(), first.at());
         assert!(current.at() > first.at());

@@ -102,10 +102,8 @@ pub(crate) fn replaced(
     let Some(current) = definitions.component(&new.name) else {
         return Ok(None);
     };
-    let (before, after) = (
-        definitions.fingerprint(&current.value),
-        definitions.fingerprint(new),
-    );
+    let before = definitions.fingerprint(&current.value);
+    let after = definitions.fingerprint(new);
     if before == after {
         return Ok(None);
     }
@@ -197,7 +195,8 @@ pub fn has_different_definition(
 
 /// The number of the newest revision with this definition, whatever its settings were.
 pub fn matching(definitions: &Definitions, component: &Component) -> Option<u32> {
-    let (name, fingerprint) = (&component.name, definitions.fingerprint(component));
+    let name = &component.name;
+    let fingerprint = definitions.fingerprint(component);
     let all = definitions.revisions(name)?;
     let found = all
         .iter()

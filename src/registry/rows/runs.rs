@@ -258,7 +258,8 @@ mod tests {
             Wall(1),
         );
         source.expect("written");
-        let (planned, mut history) = (Wall(86_400_000), RunHistory::starting_at(Wall(1)));
+        let planned = Wall(86_400_000);
+        let mut history = RunHistory::starting_at(Wall(1));
         let id = RunId {
             planned,
             is_manual: false,

@@ -447,10 +447,8 @@ mod tests {
     #[test]
     fn users_track_definitions_and_exclude_overriding_components() {
         let mut settings = settings(&["A", "api/A"]);
-        let (api, web) = (
-            component("api", json!(["A"])),
-            component("web", json!(["A", "B"])),
-        );
+        let api = component("api", json!(["A"]));
+        let web = component("web", json!(["A", "B"]));
         for component in [&api, &web] {
             settings.set_uses(&component.name, &[], &names(component));
         }

@@ -62,7 +62,8 @@ pub fn reset(volume: String) -> Edit {
 pub fn put(volume: String, update: PolicyUpdate) -> Edit {
     Edit::new(move |definitions, _| {
         let write = definitions.snapshot_policies.updated(&volume, &update)?;
-        let (subject, text) = (Subject::Volume(volume), "snapshot settings changed");
+        let subject = Subject::Volume(volume);
+        let text = "snapshot settings changed";
         Ok(EditOutcome::of(write).logged(AuditEntry::new(EventKind::Put, subject, None, text)))
     })
 }

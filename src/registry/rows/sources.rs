@@ -191,7 +191,8 @@ fn put_audit(definitions: &Definitions, source: &Source) -> AuditEntry {
 
 /// Flattens a source's trigger section into dotted fields such as `http.host`.
 fn flat(source: &Source) -> serde_json::Value {
-    let (mut doc, kind) = (source.to_doc(), source.trigger.name());
+    let mut doc = source.to_doc();
+    let kind = source.trigger.name();
     let section = doc[kind].take();
     for (field, value) in section.as_object().into_iter().flatten() {
         doc[format!("{kind}.{field}")] = value.clone();

@@ -52,10 +52,8 @@ pub trait TlsKey: Serialize + DeserializeOwned {
 
     /// Returns an edit that stores the key.
     fn put(&self, catalog: &Catalog) -> Edit {
-        let (name, plain) = (
-            Self::NAME.to_owned(),
-            serde_json::to_vec(self).unwrap_or_default(),
-        );
+        let name = Self::NAME.to_owned();
+        let plain = serde_json::to_vec(self).unwrap_or_default();
         let write = TlsKeyRows::key(&name).and_then(|row_key| {
             let row = catalog.cluster_key.encrypt(&row_key, &plain);
             let row =

@@ -72,7 +72,8 @@ impl TokenRows {
     /// Returns the tokens created directly or transitively with token `name`. The holder of `name`
     /// may know their secrets.
     pub fn created_with(&self, name: &str) -> Vec<String> {
-        let (mut found, mut next) = (vec![name.to_owned()], 0);
+        let mut found = vec![name.to_owned()];
+        let mut next = 0;
         while let Some(parent) = found.get(next).and_then(|name| self.0.get(name)) {
             for (name, grant) in &self.0 {
                 if grant.parent.as_ref() == Some(&parent.hash) && !found.contains(name) {

@@ -160,9 +160,11 @@ pub fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String) -> Ed
 /// caller ensures that none is running) and those from removed nodes. It also corrects stale
 /// bindings written concurrently with a move to `me`. Returns `None` if nothing needs repair.
 pub fn repair(definitions: &Definitions, me: NodeId, name: &str, problem: &str) -> Option<Edit> {
-    let (name, problem) = (name.to_owned(), problem.to_owned());
+    let name = name.to_owned();
+    let problem = problem.to_owned();
     let writes = move |definitions: &Definitions| {
-        let (mut writes, removed) = (BTreeMap::new(), definitions.nodes.removed());
+        let mut writes = BTreeMap::new();
+        let removed = definitions.nodes.removed();
         for (volume, (last, _)) in &definitions.volume_moves.0 {
             let mut new = Vec::new();
             if last.is_moved_by(me) {

@@ -70,7 +70,8 @@ pub fn owners(definitions: &Definitions, volume: &str) -> BTreeSet<NodeId> {
 
 /// Proposes the epoch of a restore. A higher proposal is kept, and supersedes the restore.
 pub fn propose(quorum: &RestoreQuorum) -> Edit {
-    let (volumes, epoch) = (quorum.volumes(), quorum.epoch());
+    let volumes = quorum.volumes();
+    let epoch = quorum.epoch();
     Edit::new(move |definitions, _| {
         let writes = (epochs(definitions, &volumes).into_iter())
             .filter(|(_, known)| known.proposed < epoch)
@@ -115,7 +116,8 @@ pub fn commit(
             if let Some(from) = from {
                 writes.extend(definitions.volume_claims.without(from, volume)?);
             }
-            let (last, from) = (definitions.volume_moves.get(volume), from.unwrap_or(me));
+            let last = definitions.volume_moves.get(volume);
+            let from = from.unwrap_or(me);
             let next =
                 VolumeMove::restored(last, quorum.epoch(), from, me, reachable.contains(&from));
             writes.push(volume_moves::write(volume, &next)?);

@@ -251,7 +251,8 @@ enum CorruptRow {
 type RowScan = (Vec<(Key, Register)>, Vec<(Vec<u8>, Vec<u8>, CorruptRow)>);
 
 fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<RowScan, DatabaseFailure> {
-    let (mut registers, mut damaged) = (Vec::new(), Vec::new());
+    let mut registers = Vec::new();
+    let mut damaged = Vec::new();
     for entry in rows.iter()? {
         let (table_key, value) = entry?;
         match read_row(table_key.value(), value.value()) {

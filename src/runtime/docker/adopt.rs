@@ -16,7 +16,8 @@ use crate::{AdoptedInstance, RunningInstance};
 
 pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, CallError> {
     let _no_freeze = shared.freeze_locks.for_adoption().await;
-    let (mut all, mut exited) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut exited = Vec::new();
     for listed in list(shared, &shared.owner).await? {
         let label = |name: &str| {
             listed

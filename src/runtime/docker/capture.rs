@@ -54,7 +54,8 @@ struct LogCursors([LogCursor; 2]);
 
 impl LogCursors {
     async fn from_log_store(shared: &Shared, id: &InstanceId) -> Self {
-        let (logs, id) = (Arc::clone(&shared.logs), id.clone());
+        let logs = Arc::clone(&shared.logs);
+        let id = id.clone();
         let lines = on_disk(move || logs.tail(&id.component(), RESUME_SCAN_LINES, Some(&id))).await;
         let lines = lines.unwrap_or_default();
         let lines = lines.iter().filter(|line| line.stream != Stream::System);
@@ -136,7 +137,8 @@ struct DuplicateFilter {
 
 impl DuplicateFilter {
     fn is_known(&mut self, stream: Stream, at: Wall) -> bool {
-        let (until, passed) = (self.until.0[index(stream)], &mut self.passed[index(stream)]);
+        let until = self.until.0[index(stream)];
+        let passed = &mut self.passed[index(stream)];
         if at == until.at && *passed < until.seen {
             *passed += 1;
             return true;
@@ -302,7 +304,8 @@ async fn read(
             position.0[index(*stream)].begin(*at);
         }
         if !lines.is_empty() {
-            let (logs, component) = (Arc::clone(&shared.logs), component.clone());
+            let logs = Arc::clone(&shared.logs);
+            let component = component.clone();
             // Waiting loses no output: Docker buffers unread lines during a disk stall.
             on_disk(move || logs.append(&component, lines)).await;
         }
@@ -362,7 +365,8 @@ mod tests {
     #[test]
     fn fragments_are_reassembled_per_stream_up_to_the_limit() {
         let lengths = |fragments, last: &[u8]| {
-            let (mut reassembler, mut lines) = (Reassembler::default(), Vec::new());
+            let mut reassembler = Reassembler::default();
+            let mut lines = Vec::new();
             for _ in 0..fragments {
                 reassembler.push(Wall(1), Stream::Stdout, &[b'x'; FRAGMENT_BYTES], &mut lines);
             }
@@ -387,7 +391,8 @@ mod tests {
 
     #[test]
     fn reading_again_repeats_no_line_and_loses_none_of_the_same_millisecond() {
-        let (out, err) = (Stream::Stdout, Stream::Stderr);
+        let out = Stream::Stdout;
+        let err = Stream::Stderr;
         let all = [
             (out, 1),
             (out, 5),

@@ -323,7 +323,8 @@ fn url_safe_auth(mut request: BollardRequest) -> BollardRequest {
 
 fn explain(host: &str, operation: &str, error: &Error) -> CallError {
     let location = host.strip_prefix("unix://").unwrap_or(host);
-    let (mut status, mut unavailable) = (None, true);
+    let mut status = None;
+    let mut unavailable = true;
     let message = if let Error::DockerResponseServerError {
         status_code,
         message,

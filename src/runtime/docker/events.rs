@@ -114,7 +114,8 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
                 None => return "the Docker event stream ended".to_owned(),
             },
             () = &mut reconciling => {
-                let (shared, done) = (Arc::clone(shared), done.clone());
+                let shared = Arc::clone(shared);
+                let done = done.clone();
                 maelstrom_io::telemetry::spawn_supervised("docker-reconcile", async move {
                     let result = reconcile(&shared).await;
                     // Sending fails only if the event stream has ended, in which case the result is
@@ -422,7 +423,8 @@ mod tests {
         let all: Arc<(AtomicU32, AtomicU32, Notify, Notify)> = Arc::default();
         let shared = Arc::clone(&all);
         let engine = Engine::start(move |line| {
-            let (line, all) = (line.to_owned(), Arc::clone(&shared));
+            let line = line.to_owned();
+            let all = Arc::clone(&shared);
             async move {
                 let (pings, streams, listed, read) = &*all;
                 if line.contains("/_ping") && pings.fetch_add(1, Ordering::Relaxed) == 1 {

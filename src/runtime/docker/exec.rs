@@ -100,7 +100,8 @@ async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, Exe
 
 /// Builds a tar archive containing `program` as a world-executable file.
 fn archive(program: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_ustar());
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_ustar();
     header.set_mode(0o755);
     header.set_uid(0);
     header.set_gid(0);

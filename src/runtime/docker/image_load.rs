@@ -113,7 +113,8 @@ fn entry<S: Stream<Item = io::Result<Bytes>>>(
         Bytes::copy_from_slice(header.as_bytes())
     });
     let padding = zeros(size.next_multiple_of(BLOCK) - size);
-    let (head, padding) = (stream::iter([head]), stream::iter([Ok(padding)]));
+    let head = stream::iter([head]);
+    let padding = stream::iter([Ok(padding)]);
     head.chain(content).chain(padding)
 }
 

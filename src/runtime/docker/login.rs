@@ -91,7 +91,8 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
     );
     let lookup = async {
         let permit = permits.acquire_owned().await.ok()?;
-        let (registry, (reply, response)) = (registry.to_owned(), oneshot::channel());
+        let registry = registry.to_owned();
+        let (reply, response) = oneshot::channel();
         // Use a dedicated thread: on the blocking pool, a hung credential helper would delay
         // shutdown.
         let thread = std::thread::Builder::new().spawn(move || {

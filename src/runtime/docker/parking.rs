@@ -352,7 +352,8 @@ async fn inodes(paths: &[PathBuf]) -> Vec<Option<(u64, u64)>> {
 }
 
 fn remove(shared: &Arc<Shared>, instance: Arc<Instance>) {
-    let (shared, tracked) = (Arc::clone(shared), shared.pool.tasks.token());
+    let shared = Arc::clone(shared);
+    let tracked = shared.pool.tasks.token();
     telemetry::spawn("docker-remove", async move {
         // If Docker created a container without returning its ID, reconciliation removes it.
         if let Some(container) = instance.container() {

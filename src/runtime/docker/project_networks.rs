@@ -134,7 +134,8 @@ impl Endpoints {
         spec: &InstanceSpec,
         body: &mut ContainerCreateBody,
     ) -> Result<Self, CallError> {
-        let (component, mut endpoints) = (&*spec.component, Self::default());
+        let component = &*spec.component;
+        let mut endpoints = Self::default();
         let names = component.project_networks();
         for owner in NetworkOwner::all_of(component, shared.owner.node) {
             endpoints.start = Some(Arc::clone(&shared.network.starts));

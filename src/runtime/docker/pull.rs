@@ -101,7 +101,9 @@ impl ImagePuller {
         let (sender, state) = watch::channel(PullState::default());
         pulls.insert(key.clone(), state.clone());
         drop(pulls);
-        let (all, client, image) = (Arc::clone(&self.running), Arc::clone(client), image.clone());
+        let all = Arc::clone(&self.running);
+        let client = Arc::clone(client);
+        let image = image.clone();
         let blobs = self.blobs();
         maelstrom_io::telemetry::spawn("docker-pull", async move {
             let result = match (image.pull, blobs) {

@@ -55,7 +55,8 @@ fn find_listeners(init_pid: i64, signal: &str) -> SignalTargets {
     if !SignalDisposition::read(init_pid, signal).is_some_and(drops_signal) {
         return SignalTargets::Init;
     }
-    let (mut found, mut next) = (Vec::new(), tree::children(init_pid));
+    let mut found = Vec::new();
+    let mut next = tree::children(init_pid);
     for _ in 0..PROCESSES_MAX {
         let Some(pid) = next.pop() else { break };
         match SignalDisposition::read(pid, signal) {

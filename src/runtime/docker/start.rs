@@ -456,7 +456,8 @@ async fn start_container(
 impl Shared {
     /// Spawns a task that copies an instance's output to the log store until daemon shutdown.
     pub(super) fn capture(self: &Arc<Self>, instance: &Arc<Instance>, new: bool, at: Wall) {
-        let (shared, instance) = (Arc::clone(self), Arc::clone(instance));
+        let shared = Arc::clone(self);
+        let instance = Arc::clone(instance);
         maelstrom_io::telemetry::spawn("docker-logs", async move {
             tokio::select! {
                 () = shared.closed.cancelled() => {}

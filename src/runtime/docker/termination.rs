@@ -316,7 +316,8 @@ async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), Ca
         Err(error) if error.unavailable => Err(error),
         Err(error) => {
             tracing::warn!(container, %error, "cannot remove the container; retrying in the background");
-            let (shared, container) = (Arc::clone(shared), container.to_owned());
+            let shared = Arc::clone(shared);
+            let container = container.to_owned();
             maelstrom_io::telemetry::spawn("docker-remove", async move {
                 remove_with_retries(&shared, &container).await
             });

@@ -115,7 +115,8 @@ pub(super) async fn compose_mounts(
     ];
     let mut found = Vec::new();
     for container in client.list_labelled(labels).await? {
-        let (name, is_running) = (name_of(&container), is_running(&container));
+        let name = name_of(&container);
+        let is_running = is_running(&container);
         let labels = container.labels.unwrap_or_default();
         // An instance can carry any label, and must not block another project.
         if labels.contains_key(LABEL_CLUSTER) {

@@ -51,7 +51,8 @@ fn query(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
     let protocol = Some(netlink::SOCK_DIAG);
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, protocol)?;
     send(&socket, &bytes, SendFlags::empty())?;
-    let (mut found, mut buffer) = (Vec::new(), vec![0; BUFFER]);
+    let mut found = Vec::new();
+    let mut buffer = vec![0; BUFFER];
     loop {
         let (length, _) = recv(&socket, &mut *buffer, RecvFlags::empty())?;
         let mut rest = &buffer[..length];

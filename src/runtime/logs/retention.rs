@@ -111,7 +111,8 @@ impl LogStore {
         space: Option<DiskSpace>,
         known: &BTreeSet<ComponentName>,
     ) -> io::Result<Option<PruneSummary>> {
-        let (shared, retention) = (&self.shared, self.shared.retention);
+        let shared = &self.shared;
+        let retention = self.shared.retention;
         let before = *shared.running.lock();
         let uptime = before.saturating_add(passed);
         *shared.running.lock() = uptime;
@@ -127,7 +128,8 @@ impl LogStore {
         // of the sweep before they were sealed, up to one period early.
         let is_old =
             |sealed: &SealedSegment| before.saturating_sub(sealed.sealed_at) >= retention.age;
-        let (mut logs, mut current) = (Vec::new(), 0);
+        let mut logs = Vec::new();
+        let mut current = 0;
         for name in segments::list(&shared.dir)? {
             let log = self.log(&name);
             let segments = &mut log.stored().segments;
@@ -135,10 +137,8 @@ impl LogStore {
                 // If the disk is full, the lines stay in the active segment.
                 _ = segments.seal(uptime);
             }
-            let (sealed, bytes) = (
-                segments.trim(retention.bytes, is_old),
-                segments.current_bytes(),
-            );
+            let sealed = segments.trim(retention.bytes, is_old);
+            let bytes = segments.current_bytes();
             let is_removed = name.kind != LogKind::Events && !known.contains(&name.name);
             if is_removed && sealed.is_empty() && bytes == 0 {
                 segments.delete();

@@ -321,7 +321,8 @@ impl LogStore {
         search: &Search,
         mut should_continue: impl FnMut() -> bool,
     ) -> SearchResult {
-        let (selection, mut found) = (&search.selection, SearchResult::default());
+        let selection = &search.selection;
+        let mut found = SearchResult::default();
         let kind = selection.kind;
         let mut logs: Vec<LogName> = if selection.names.is_empty() {
             segments::list(&self.shared.dir).unwrap_or_default()
@@ -364,10 +365,12 @@ impl LogStore {
         should_continue: &mut impl FnMut() -> bool,
         found: &mut SearchResult,
     ) -> Vec<Line> {
-        let (selection, open) = (&search.selection, self.log(log));
+        let selection = &search.selection;
+        let open = self.log(log);
         // Block writers only for this snapshot. Sealed segments are immutable.
         let stored = open.stored();
-        let (current, sealed) = (stored.segments.current(), stored.segments.sealed());
+        let current = stored.segments.current();
+        let sealed = stored.segments.sealed();
         let is_truncated = stored.segments.is_truncated(&sealed);
         (found.seen).insert(log.name.clone(), self.shared.writes.load(Ordering::SeqCst));
         drop(stored);
@@ -420,7 +423,8 @@ impl LogStore {
         });
         drop(followers);
         let mut found = self.search(search, should_continue);
-        let (search, seen) = (search.clone(), std::mem::take(&mut found.seen));
+        let search = search.clone();
+        let seen = std::mem::take(&mut found.seen);
         (
             found,
             LogSubscription {

@@ -196,7 +196,8 @@ fn working_directory(
         .as_ref()
         .map_or_else(|| home.scratch(), PathBuf::from);
     if !cwd.is_dir() {
-        let (cwd, name) = (cwd.display(), &component.name);
+        let cwd = cwd.display();
+        let name = &component.name;
         return Err(failed(format!(
             "working directory {cwd} of component {name} does not exist"
         )));

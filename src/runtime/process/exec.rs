@@ -23,7 +23,9 @@ pub(super) async fn start(
     if exec.user.is_some() {
         return Err(ExecError::UserOfProcess);
     }
-    let (inner, spec, exec) = (Arc::clone(inner), spec.clone(), exec.clone());
+    let inner = Arc::clone(inner);
+    let spec = spec.clone();
+    let exec = exec.clone();
     let ours = try_on_disk(move || spawn(&inner, &spec, address, &exec)).await?;
     ours.set_nonblocking(true)?;
     let (receive, send) = tokio::net::UnixStream::from_std(ours)?.into_split();

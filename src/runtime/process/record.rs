@@ -131,7 +131,8 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     while let Some((from, to)) = open.pop() {
         for entry in fs::read_dir(from)? {
             let entry = entry?;
-            let (kind, copy) = (entry.file_type()?, to.join(entry.file_name()));
+            let kind = entry.file_type()?;
+            let copy = to.join(entry.file_name());
             if kind.is_dir() {
                 fs::create_dir(&copy)?;
                 open.push((entry.path(), copy.clone()));

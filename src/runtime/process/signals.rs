@@ -161,7 +161,8 @@ mod tests {
             let pid = Pid::from_child(&child);
             (child, pid)
         };
-        let ((_ended, ended), (mut other, pid)) = (spawn("0"), spawn("60"));
+        let (_ended, ended) = spawn("0");
+        let (mut other, pid) = spawn("60");
         let flags = rustix::process::PidfdFlags::empty();
         let handle = rustix::process::pidfd_open(ended, flags).expect("a handle");
         // Simulate PID reuse right after the exit.

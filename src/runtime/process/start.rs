@@ -170,7 +170,8 @@ impl Inner {
             ..spec.clone()
         };
         let instance_dir = InstanceDir::of(&self.instances, &spec.id);
-        let (owner, settings_files) = (&self.owner, self.files.placed(&spec));
+        let owner = &self.owner;
+        let settings_files = self.files.placed(&spec);
         command::build(
             &spec,
             owner,

@@ -183,7 +183,8 @@ impl ProcessTree<'_> {
 
     /// Kills all members until none is left. Returns those that survived. Blocks.
     pub(super) fn kill(&self) -> Vec<Pid> {
-        let (mut members, mut was_empty) = (Vec::new(), false);
+        let mut members = Vec::new();
+        let mut was_empty = false;
         for round in 1..=KILL_ROUNDS {
             members = self.members();
             // Require two empty scans: a process briefly has no environment during exec.

@@ -98,7 +98,8 @@ fn write_file(
     inode: &Inode,
     output: &mut dyn Write,
 ) -> io::Result<()> {
-    let (file, size) = (inode.open(OFlags::RDONLY)?, inode.stat.size);
+    let file = inode.open(OFlags::RDONLY)?;
+    let size = inode.stat.size;
     let extents = reader::extents(&file, size)?;
     let stored: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
     if stored == size {
@@ -142,7 +143,8 @@ struct Headers {
 impl Headers {
     fn new(attributes: &Attributes) -> Self {
         let mtime = attributes.mtime;
-        let (seconds, nanos) = (mtime / NANOS_PER_SECOND, mtime % NANOS_PER_SECOND);
+        let seconds = mtime / NANOS_PER_SECOND;
+        let nanos = mtime % NANOS_PER_SECOND;
         let mut ustar = Header::new_ustar();
         ustar.set_uid(attributes.owner.0.into());
         ustar.set_gid(attributes.owner.1.into());
@@ -183,7 +185,8 @@ impl Headers {
 
     /// Returns a ustar name field, and adds a record if the name is truncated there.
     fn name_field(&mut self, keyword: &[u8], name: &Path) -> [u8; 100] {
-        let (name, mut field) = (name.as_os_str().as_bytes(), [0; 100]);
+        let name = name.as_os_str().as_bytes();
+        let mut field = [0; 100];
         let length = name.len().min(field.len());
         field[..length].copy_from_slice(&name[..length]);
         if length < name.len() {

@@ -47,7 +47,8 @@ pub(crate) fn extract(
     if matches!(origin, Origin::Seed(_)) {
         writer.use_reserve();
     }
-    let (mut has_root, mut derived_root) = (false, None);
+    let mut has_root = false;
+    let mut derived_root = None;
     while let Some(member) = Member::read(input).map_err(|error| explain(None, error))? {
         let name = member.name();
         let failed = |error| explain(Some(&name), error);
@@ -96,7 +97,8 @@ struct Member {
 impl Member {
     /// Returns `None` at the first block of the end marker.
     fn read(input: &mut dyn Read) -> io::Result<Option<Self>> {
-        let (mut records, mut total) = (BTreeMap::new(), 0_u64);
+        let mut records = BTreeMap::new();
+        let mut total = 0_u64;
         loop {
             let mut header = Header::new_old();
             input.read_exact(header.as_mut_bytes())?;
@@ -241,7 +243,9 @@ impl Member {
         } else {
             (stored, vec![(0, stored)])
         };
-        let (mut extents, mut end, mut total) = (Vec::new(), 0, 0);
+        let mut extents = Vec::new();
+        let mut end = 0;
+        let mut total = 0;
         for (offset, length) in map {
             if offset < end || offset > size || length > size - offset {
                 return Err(malformed(()));

@@ -13,7 +13,8 @@ use super::extract::{Origin, extract};
 /// Unpacking a seed, a move or a `maelctl cp` may fail, but changes nothing outside its destination.
 pub fn archive(data: &[u8]) -> io::Result<()> {
     let sandbox = tempfile::tempdir()?;
-    let (root, archive) = (sandbox.path(), build(data)?);
+    let root = sandbox.path();
+    let archive = build(data)?;
     for name in ["seed", "move", "copy", "outside"] {
         fs::create_dir(root.join(name))?;
     }

@@ -108,7 +108,9 @@ impl Comparison {
         let base = digest
             .and_then(|digest| read(digest).ok())
             .unwrap_or_default();
-        let (local, mut live, mut stats) = (read(index)?, Index::default(), BTreeMap::new());
+        let local = read(index)?;
+        let mut live = Index::default();
+        let mut stats = BTreeMap::new();
         let mut walk = Walk::new(volume, Path::new(""))?;
         while let Some(entry) = walk.next_entry()? {
             check_canceled(cancel)?;
@@ -169,7 +171,8 @@ impl Comparison {
     /// Moves an entry from the extracted seed into the volume.
     fn install(&self, name: &OsStr, seed: &mut Tree, volume: &mut Writer<'_>) -> io::Result<()> {
         let path = Path::new(name);
-        let (new, old) = (seed.pin(path)?, self.pin_unchanged(name, &mut volume.tree)?);
+        let new = seed.pin(path)?;
+        let old = self.pin_unchanged(name, &mut volume.tree)?;
         let mut attributes = new.attributes()?;
         // Editing a file does not undo a container's chown or chmod.
         if let Some(old) = old.as_ref().filter(|old| old.stat.kind == new.stat.kind)
@@ -194,7 +197,8 @@ impl Comparison {
             }
             Some(_) | None => {
                 volume.set_attributes(&new, &attributes)?;
-                let ((from, name), (to, _)) = (seed.locate(path)?, volume.tree.locate(path)?);
+                let (from, name) = seed.locate(path)?;
+                let (to, _) = volume.tree.locate(path)?;
                 Ok(fs::renameat(from, name, to, name)?)
             }
         }
@@ -226,7 +230,8 @@ fn describe(inode: &Inode, known: [Option<&Content>; 2]) -> io::Result<Entry> {
         Kind::Symlink(target) => Content::Symlink(target.into()),
         Kind::Special(..) => Content::Special,
         Kind::File => {
-            let (file, mut head) = (inode.open(OFlags::RDONLY)?, Vec::new());
+            let file = inode.open(OFlags::RDONLY)?;
+            let mut head = Vec::new();
             (&file).take(BINARY_PROBE).read_to_end(&mut head)?;
             let may_match = known.iter().any(
                 |content| matches!(content, Some(Content::File { size: other, .. }) if *other == size),
@@ -319,7 +324,8 @@ pub(crate) fn apply(
     flush()?;
     // A rollback could not tell half a merge from the writes of a container, so finish it.
     let uncanceled = CancellationToken::new();
-    let (mut extracted, mut writer) = (Tree::open(scratch)?, Writer::open(volume, &uncanceled)?);
+    let mut extracted = Tree::open(scratch)?;
+    let mut writer = Writer::open(volume, &uncanceled)?;
     writer.use_reserve();
     let failed = |path: &OsString, error| CopyError::at(Path::new(path), error);
     for path in &paths {

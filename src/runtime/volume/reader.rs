@@ -129,7 +129,8 @@ impl Inode {
     }
 
     pub(super) fn attributes(&self) -> io::Result<Attributes> {
-        let (stat, path) = (self.current_stat()?, self.proc_path());
+        let stat = self.current_stat()?;
+        let path = self.proc_path();
         let mut names = Vec::with_capacity(XATTR_MAX);
         match fs::listxattr(&path, rustix::buffer::spare_capacity(&mut names)) {
             Ok(_) | Err(Errno::NOTSUP) => {}
@@ -319,7 +320,8 @@ impl Walk {
 
 /// Returns the ranges of a file's first `size` bytes that are not holes.
 pub(super) fn extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
-    let (mut extents, mut end) = (Vec::new(), 0);
+    let mut extents = Vec::new();
+    let mut end = 0;
     while end < size
         && let Some(start) = seek(file, SeekFrom::Data(end))?.filter(|start| *start < size)
     {

@@ -62,7 +62,8 @@ impl StagingMethod {
     /// Returns the best method that the file system of `dir` supports.
     pub(crate) fn detect(dir: &Path) -> Self {
         let clone = || {
-            let (from, to) = (tempfile::tempfile_in(dir)?, tempfile::tempfile_in(dir)?);
+            let from = tempfile::tempfile_in(dir)?;
+            let to = tempfile::tempfile_in(dir)?;
             io::Result::Ok(rustix::fs::ioctl_ficlone(to, from)?)
         };
         clone().map_or(Self::Copy, |()| Self::Reflink)
@@ -207,14 +208,13 @@ impl Staging {
     /// fragments the file, which makes the next clone slower. The other clones cost nothing, and let
     /// restic skip their files.
     pub(crate) fn release_clones(&mut self) -> Result<(), CopyError> {
-        let (tree, cancel) = (self.dir.join("data"), CancellationToken::new());
+        let tree = self.dir.join("data");
+        let cancel = CancellationToken::new();
         if self.method == StagingMethod::Copy || !tree.exists() {
             return Ok(());
         }
-        let (mut walk, mut writer) = (
-            Walk::new(&tree, Path::new(""))?,
-            Writer::open(&tree, &cancel)?,
-        );
+        let mut walk = Walk::new(&tree, Path::new(""))?;
+        let mut writer = Writer::open(&tree, &cancel)?;
         writer.use_reserve();
         while let Some(Entry { path, stat, .. }) = walk.next_entry()? {
             if stat.kind == FileType::RegularFile && stat.mtime > now() - ACTIVE_PERIOD {
@@ -273,7 +273,8 @@ struct Mirror<'a> {
 
 impl Mirror<'_> {
     fn run(&mut self, cancel: &CancellationToken) -> Result<bool, CopyError> {
-        let (writers, mut is_consistent) = (self.writers, true);
+        let writers = self.writers;
+        let mut is_consistent = true;
         loop {
             check_canceled(cancel)?;
             let read_at = now();
@@ -281,7 +282,8 @@ impl Mirror<'_> {
                 break;
             };
             let failed = |error| CopyError::at(&entry.path, error);
-            let (key, source) = (key(&entry.path), Source::of(&entry));
+            let key = key(&entry.path);
+            let source = Source::of(&entry);
             if let Some(first) = &entry.first_link {
                 let was_linked = self.link(&entry, first).map_err(failed)?;
                 is_consistent &= was_linked || writers != Writers::Running;
@@ -317,7 +319,9 @@ impl Mirror<'_> {
     }
 
     fn copy(&mut self, entry: &Entry, inode: &Inode, becomes_clean: bool) -> io::Result<()> {
-        let (path, kind, source) = (&entry.path, inode.kind()?, Source::of(entry).dirty());
+        let path = &entry.path;
+        let kind = inode.kind()?;
+        let source = Source::of(entry).dirty();
         // A copy with other hard links may only be overwritten with the inode that they mirror.
         let is_same_inode = self.mirrors(path, source);
         let may_overwrite =

@@ -72,7 +72,8 @@ impl Sandbox {
 
     /// Describes a tree without using the code under test.
     fn describe(&self, root: &str) -> BTreeMap<PathBuf, String> {
-        let (mut pending, mut entries) = (vec![PathBuf::new()], BTreeMap::new());
+        let mut pending = vec![PathBuf::new()];
+        let mut entries = BTreeMap::new();
         while let Some(name) = pending.pop() {
             let path = self.path(root).join(&name);
             let meta = path.symlink_metadata().unwrap();
@@ -127,7 +128,8 @@ impl Sandbox {
     }
 
     fn unpack(&self, tar: Vec<u8>) -> Result<Usage, CopyError> {
-        let (copy, cancel) = (self.path("copy"), CancellationToken::new());
+        let copy = self.path("copy");
+        let cancel = CancellationToken::new();
         writer::remove_tree(&copy)?;
         extract::extract(&mut &tar[..], &copy, Origin::Seed(Path::new("")), &cancel)?;
         usage(&copy, &cancel)
@@ -145,7 +147,8 @@ impl Sandbox {
 
     /// Runs one pass. Returns whether it was consistent, the version, and the bytes that were read.
     fn stage(&self, writers: Writers) -> (bool, u64, u64) {
-        let (mut staging, copied) = (self.staging(), ByteCounter::default());
+        let mut staging = self.staging();
+        let copied = ByteCounter::default();
         let is_consistent = staging
             .update(writers, &copied, &CancellationToken::new())
             .unwrap();

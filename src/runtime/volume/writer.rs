@@ -90,18 +90,21 @@ impl<'a> Writer<'a> {
         extents: &[Range<u64>],
         mut read: impl FnMut(&mut [u8], u64) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (file, old_size) = (inode.open(OFlags::RDWR)?, inode.stat.size);
+        let file = inode.open(OFlags::RDWR)?;
+        let old_size = inode.stat.size;
         if size != old_size {
             self.has_changed = true;
             file.set_len(size)?;
         }
-        let (mut new, mut old) = (reader::chunk_buffer(size), reader::chunk_buffer(size));
+        let mut new = reader::chunk_buffer(size);
+        let mut old = reader::chunk_buffer(size);
         let mut position = 0;
         for (offset, length) in reader::chunks(extents) {
             check_canceled(self.cancel)?;
             self.ensure_hole(&file, position..offset.min(old_size))?;
             position = offset + length as u64;
-            let (new, old) = (&mut new[..length], &mut old[..length]);
+            let new = &mut new[..length];
+            let old = &mut old[..length];
             read(new, offset)?;
             if offset < old_size {
                 file.read_exact_at(old, offset)?;
@@ -234,7 +237,8 @@ fn remove_at(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
 /// Replaces the zero blocks of a regular file with holes.
 pub(super) fn sparsify(inode: &Inode) -> io::Result<()> {
     static ZEROS: [u8; BLOCK] = [0; BLOCK];
-    let (attributes, file) = (inode.attributes()?, inode.open(OFlags::RDWR)?);
+    let attributes = inode.attributes()?;
+    let file = inode.open(OFlags::RDWR)?;
     let mut buffer = reader::chunk_buffer(inode.stat.size);
     // The end of the last block with data. The gaps between extents are punched too, because restic
     // preallocates them.
@@ -267,7 +271,8 @@ fn punch(file: &File, range: Range<u64>) -> io::Result<()> {
 }
 
 fn apply(inode: &Inode, attributes: &Attributes) -> io::Result<()> {
-    let (path, (user, group)) = (inode.proc_path(), attributes.owner);
+    let path = inode.proc_path();
+    let (user, group) = attributes.owner;
     // The owner comes first, because changing it clears capabilities and the set-user-ID bit.
     std::os::unix::fs::chown(&path, Some(user), Some(group))?;
     for (name, value) in &attributes.xattrs {

@@ -50,7 +50,8 @@ pub(super) fn event(
     messages: &[Arc<Message>],
     is_batch: bool,
 ) -> Event {
-    let (mut headers, mut event_headers) = (HeaderMap::new(), HeaderMap::new());
+    let mut headers = HeaderMap::new();
+    let mut event_headers = HeaderMap::new();
     event_headers.insert(EVENT, HeaderValue::from_static("queue"));
     add_header(&mut event_headers, "maelstrom-queue", &origin.queue);
     let body = if is_batch {
@@ -328,10 +329,8 @@ mod tests {
             queue: "q".into(),
             arn: "arn:aws:sqs:eu-central-1:1:q".into(),
         };
-        let (source, component) = (
-            "in".parse().expect("a name"),
-            "api".parse().expect("a name"),
-        );
+        let source = "in".parse().expect("a name");
+        let component = "api".parse().expect("a name");
         event(
             &source,
             &component,
@@ -384,7 +383,8 @@ mod tests {
         message.attributes = (0..10)
             .map(|number| (format!("a{number}"), long.clone()))
             .collect();
-        let (mut headers, mut event_headers) = (HeaderMap::new(), HeaderMap::new());
+        let mut headers = HeaderMap::new();
+        let mut event_headers = HeaderMap::new();
         single(&message, &mut headers, &mut event_headers);
         let size: usize = event_headers
             .iter()

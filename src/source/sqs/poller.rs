@@ -79,7 +79,8 @@ pub(super) async fn run(
         return;
     };
     let clients = me.queues.clients(&source, settings).await;
-    let (now, partitions) = (me.event_sender.now(), *partition.partitions.borrow());
+    let now = me.event_sender.now();
+    let partitions = *partition.partitions.borrow();
     let mut rng = Rng::from_seed(me.event_sender.random());
     let mut task = PollerTask {
         prefix: format!("{:016x}", rng.next_u64()),
@@ -222,19 +223,22 @@ impl PollerTask {
     /// Lists the queues in the background, so that a slow response cannot let a visibility timeout
     /// expire.
     fn list(&mut self) {
-        let (clients, settings) = (self.clients.clone(), self.poller.settings().clone());
+        let clients = self.clients.clone();
+        let settings = self.poller.settings().clone();
         let known = BTreeSet::from_iter(self.poller.queues().map(|queue| queue.found.name.clone()));
         self.problems.retain(|name, _| known.contains(name));
         let list = async move {
             let found = inspect::find(&clients.calls, &settings).await?;
             let mut lookups = Vec::new();
             for queue in found.iter().filter(|queue| !known.contains(&queue.name)) {
-                let (clients, queue) = (clients.clone(), queue.clone());
+                let clients = clients.clone();
+                let queue = queue.clone();
                 lookups.push(
                     async move { (inspect::attributes(&clients.calls, &queue).await, queue) },
                 );
             }
-            let (mut new, mut errors) = (Vec::new(), BTreeMap::new());
+            let mut new = Vec::new();
+            let mut errors = BTreeMap::new();
             for (attributes, queue) in inspect::run_buffered(lookups).await {
                 let attributes =
                     attributes.map_err(|error| errors.insert(queue.name.clone(), error));
@@ -257,7 +261,8 @@ impl PollerTask {
         let Some(queue) = self.poller.queue(&name) else {
             return;
         };
-        let (clients, found) = (self.clients.clone(), queue.found.clone());
+        let clients = self.clients.clone();
+        let found = queue.found.clone();
         let attributes = queue.attributes.as_ref();
         match effect {
             Effect::Receive {
@@ -296,7 +301,8 @@ impl PollerTask {
             Effect::SendToDeadLetterQueue { call, message } => {
                 let redrive = attributes.and_then(|attributes| attributes.redrive.clone());
                 self.work.spawn(async move {
-                    let (client, redrive) = (&clients.calls, redrive.as_ref());
+                    let client = &clients.calls;
+                    let redrive = redrive.as_ref();
                     let sent = calls::send_to_dead_letter_queue(client, &found, redrive, &message);
                     TaskResult::Called(name, call, sent.await)
                 });
@@ -321,11 +327,13 @@ impl PollerTask {
     }
 
     fn deliver(&mut self, origin: SourceQueue, delivery: u64, messages: Vec<Arc<Message>>) {
-        let (event_sender, settings) = (self.me.event_sender.clone(), self.poller.settings());
+        let event_sender = self.me.event_sender.clone();
+        let settings = self.poller.settings();
         let component = event_sender.component(&self.component);
         let is_function = component.is_some_and(|component| component.kind == Kind::Function);
         let is_batch = settings.batch > 1 || is_function;
-        let (source, component) = (&self.name, &self.component);
+        let source = &self.name;
+        let component = &self.component;
         let event = event::event(source, component, settings, &origin, &messages, is_batch);
         let key = (origin.queue.clone(), delivery);
         let is_new = messages.iter().all(|message| message.receives <= 1);
@@ -449,10 +457,8 @@ impl PollerTask {
             && self.poller.settings().uses_node_credentials()
             && !std::mem::replace(&mut self.is_renewing, true)
         {
-            let (me, location) = (
-                Arc::clone(&self.me),
-                inspect::location(self.poller.settings()),
-            );
+            let me = Arc::clone(&self.me);
+            let location = inspect::location(self.poller.settings());
             self.work.spawn(async move {
                 tokio::time::sleep(pause).await;
                 TaskResult::Renewed(me.queues.renew(&location).await)
@@ -461,7 +467,8 @@ impl PollerTask {
     }
 
     fn update_status(&mut self, now: Mono) {
-        let (partition, allowed) = (self.partition.index, self.poller.allowed());
+        let partition = self.partition.index;
+        let allowed = self.poller.allowed();
         let wall = (self.me.wall)();
         let status = |queue: &PolledQueue| QueueStatus {
             queue: queue.found.name.clone(),

@@ -89,7 +89,8 @@ impl QueueStatuses {
     /// Registers a status entry for a partition's poller, replacing that of any previous poller
     /// that is still draining.
     pub(super) fn open(self: &Arc<Self>, source: &SourceName, partition: u32) -> StatusWriter {
-        let (key, lines) = ((source.clone(), partition), PollerStatus::default());
+        let key = (source.clone(), partition);
+        let lines = PollerStatus::default();
         self.pollers.lock().insert(key.clone(), Arc::clone(&lines));
         StatusWriter {
             statuses: Arc::clone(self),

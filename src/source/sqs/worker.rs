@@ -65,7 +65,8 @@ impl SourceWorker for SqsSourceWorker {
     fn run(self: Arc<Self>, partition: Partition) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         // Use a child token, because the poller also cancels it when stopping itself after a
         // settings change.
-        let (stopping, background) = (partition.stop.child_token(), partition.background.clone());
+        let stopping = partition.stop.child_token();
+        let background = partition.background.clone();
         Box::pin(async move {
             // Spawned because the poller outlives the partition if messages are still in flight on
             // release.

@@ -108,7 +108,8 @@ fn replace_lone_surrogates(json: &[u8]) -> Cow<'_, [u8]> {
         let digits = json.get(at..at + 6)?.strip_prefix(b"\\u")?;
         u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
     };
-    let (mut whole, mut at) = (Cow::Borrowed(json), 0);
+    let mut whole = Cow::Borrowed(json);
+    let mut at = 0;
     while let Some(found) = json[at..].iter().position(|byte| *byte == b'\\') {
         at += found;
         let length = match (unit(at), unit(at + 6)) {

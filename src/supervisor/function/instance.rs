@@ -201,7 +201,8 @@ impl FunctionInstance {
         }
         let generation = state.generation;
         drop(state);
-        let (instance, timed) = (Rc::clone(self), id.clone());
+        let instance = Rc::clone(self);
+        let timed = id.clone();
         let timer = tokio::task::spawn_local(async move {
             tokio::time::sleep(limit).await;
             instance.time_out(&timed, limit, generation);

@@ -16,7 +16,8 @@ fn completed(node: &Daemon, service: &str) -> u64 {
 #[ignore = "requires root and dockerd"]
 fn service_that_exits_with_0_runs_once_per_revision() {
     let machines = DockerHosts::start("completes", 2);
-    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
     laptop.write("out/runs", "");
     let file = format!(
         "name: p
@@ -79,7 +80,8 @@ services:
 #[ignore = "requires root and dockerd"]
 fn only_an_exit_without_a_signal_is_a_completion() {
     let mut machines = DockerHosts::start("signaled", 1);
-    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
     laptop.write("out/keep", "");
     let file = format!(
         "name: p
@@ -143,7 +145,8 @@ services:
 #[ignore = "requires root and dockerd"]
 fn idle_port_fails_a_release_only_if_it_was_open_before() {
     let machines = DockerHosts::start("idle-port", 1);
-    let (cluster, laptop) = (machines.cluster(), laptop());
+    let cluster = machines.cluster();
+    let laptop = laptop();
     let node = &cluster.nodes[0];
     let file = "name: p
 services:
@@ -166,7 +169,8 @@ services:
 #[ignore = "requires root and dockerd"]
 fn release_explains_why_services_are_not_ready() {
     let machines = DockerHosts::start("not-ready", 1);
-    let (cluster, laptop) = (machines.cluster(), laptop());
+    let cluster = machines.cluster();
+    let laptop = laptop();
     let node = &cluster.nodes[0];
     let file = "name: p
 services:

@@ -98,7 +98,8 @@ fn a_command_wakes_its_component_on_another_node_and_has_its_own_input_outputs_a
 #[test]
 fn a_session_thaws_its_instance_and_keeps_it_awake_until_its_client_or_node_is_killed() {
     let mut cluster = two_nodes("exec-kill", &json!({"freeze": "100ms", "stop": "5m"}));
-    let (near, far) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let near = &cluster.nodes[0];
+    let far = &cluster.nodes[1];
     assert_eq!(maelctl(near, &["exec", "web", "true"]).0, 0);
     cluster.until("it is frozen", || near.states() == ["frozen"]);
 
@@ -133,7 +134,8 @@ fn a_terminal_follows_the_size_of_the_local_one_which_is_restored_after_a_hangup
     rustix::pty::unlockpt(&screen).expect("unlocked");
     let terminal = rustix::pty::ioctl_tiocgptpeer(&screen, flags).expect("its other side");
     let resize = |ws_row, ws_col| {
-        let (ws_xpixel, ws_ypixel) = (0, 0);
+        let ws_xpixel = 0;
+        let ws_ypixel = 0;
         let size = Winsize {
             ws_row,
             ws_col,
@@ -154,7 +156,8 @@ fn a_terminal_follows_the_size_of_the_local_one_which_is_restored_after_a_hangup
     let end = || terminal.try_clone().expect("a copy");
     let mut client = client.stdin(end()).stdout(end()).spawn().expect("it runs");
     rustix::io::ioctl_fionbio(&screen, true).expect("it does not block");
-    let (mut keys, mut shown) = (screen.try_clone().expect("a copy"), Vec::new());
+    let mut keys = screen.try_clone().expect("a copy");
+    let mut shown = Vec::new();
     let mut until_shown = |text: &str| {
         daemon.until(text, || {
             // Ignore the error: reading the terminal fails once no more output is available.
@@ -241,7 +244,8 @@ fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
 #[test]
 fn a_forwarded_port_wakes_its_component_on_another_node_and_says_why_a_connection_fails() {
     let cluster = two_nodes("port-forward", &json!("5m"));
-    let (near, port) = (&cluster.nodes[0], free_port());
+    let near = &cluster.nodes[0];
+    let port = free_port();
     let set = ["comp", "set", "web", "--port", &port.to_string()];
     assert_eq!(maelctl(near, &set).0, 0);
     let mut client = command(
@@ -278,8 +282,10 @@ fn a_forwarded_port_wakes_its_component_on_another_node_and_says_why_a_connectio
 
 #[test]
 fn files_are_copied_through_another_node_and_a_process_keeps_its_user() {
-    let (cluster, laptop) = (two_nodes("cp", &json!("5m")), Workstation::new());
-    let (node, large) = (&cluster.nodes[0], "line\n".repeat(600_000));
+    let cluster = two_nodes("cp", &json!("5m"));
+    let laptop = Workstation::new();
+    let node = &cluster.nodes[0];
+    let large = "line\n".repeat(600_000);
     let remote = format!("web:{}", laptop.path("remote").display());
     laptop.write("site/deep/large", &large);
     std::os::unix::fs::symlink("deep/large", laptop.path("site/link")).expect("a link");
@@ -314,7 +320,8 @@ fn files_are_copied_through_another_node_and_a_process_keeps_its_user() {
 #[ignore = "requires Docker"]
 fn containers_allow_another_user_and_copying_without_a_shell() {
     let image = TestImage::get();
-    let (node, laptop) = (&Daemon::start("docker"), Workstation::new());
+    let node = &Daemon::start("docker");
+    let laptop = Workstation::new();
     let name = format!("cp{}", std::process::id());
     let service = json!({
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "stop": {"grace": "1s"}, "user": "1000",

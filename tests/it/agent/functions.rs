@@ -161,7 +161,8 @@ fn events_have_the_route_on_every_node_and_clients_cannot_forge_it() {
 #[test]
 #[ignore = "requires Chalice"]
 fn a_chalice_application_works_unchanged() {
-    let (daemon, laptop) = (Daemon::start("process"), Workstation::new());
+    let daemon = Daemon::start("process");
+    let laptop = Workstation::new();
     let python = crate::support::sample::tools_dir().join("chalice/bin/python");
     let service = json!({
         "command": [python, "-B", "-m", "awslambdaric", "chalice_app.app"],

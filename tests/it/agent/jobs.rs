@@ -112,7 +112,8 @@ fn concurrent_jobs_run_in_parallel_with_one_event_each() {
 #[test]
 fn a_job_outlives_a_killed_daemon_and_is_not_given_a_second_event() {
     let daemon = Daemon::start("process");
-    let (started_at, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
+    let started_at = daemon.dir.join("begun");
+    let ended = daemon.dir.join("ended");
     let script = format!(
         "echo x >> {}; sleep 3; echo x >> {}",
         started_at.display(),
@@ -139,7 +140,8 @@ fn a_job_outlives_a_killed_daemon_and_is_not_given_a_second_event() {
 #[test]
 fn job_is_terminated_on_timeout_or_component_removal() {
     let daemon = Daemon::start("process");
-    let (started_at, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
+    let started_at = daemon.dir.join("begun");
+    let ended = daemon.dir.join("ended");
     let script = format!(
         "trap 'echo x >> {}; exit 7' TERM; echo x >> {}; sleep 60 & wait",
         ended.display(),

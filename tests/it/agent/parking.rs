@@ -155,7 +155,8 @@ fn parking_is_limited_to_the_most_recent_eligible_components() {
 #[test]
 #[ignore = "requires Docker"]
 fn a_container_that_misses_a_run_serves_the_next() {
-    let (image, node) = (TestImage::get(), Daemon::start("docker"));
+    let image = TestImage::get();
+    let node = Daemon::start("docker");
     let name = format!("frequent{}", std::process::id());
     let script = "echo $MAELSTROM_INSTANCE_ID; sleep 2";
     deploy(

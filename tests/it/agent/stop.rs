@@ -70,7 +70,8 @@ fn stopped_component_stays_stopped_across_deploy_and_restart() {
 #[test]
 fn stopped_job_is_not_retried_and_old_revision_job_ends_with_its_component() {
     let daemon = Daemon::start("process");
-    let (start_log, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
+    let start_log = daemon.dir.join("begun");
+    let ended = daemon.dir.join("ended");
     let script = format!(
         "trap 'echo x >> {}; exit 1' TERM; echo x >> {}; sleep 60 & wait",
         ended.display(),

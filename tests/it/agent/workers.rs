@@ -89,7 +89,8 @@ fn a_server_that_opens_no_port_is_no_worker() {
 #[test]
 fn worker_processes_finish_in_flight_work() {
     let daemon = Daemon::start("process");
-    let (started_at, done) = (daemon.dir.join("begun"), daemon.dir.join("done"));
+    let started_at = daemon.dir.join("begun");
+    let done = daemon.dir.join("done");
     let task = format!(
         "echo > {}; sleep 2; echo > {}",
         started_at.display(),

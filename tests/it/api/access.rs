@@ -246,14 +246,12 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
             *command = Command::new(command.get_program());
             command.args(args).stderr(Stdio::null());
         });
-        let (socket, port) = (
-            format!("unix:{}", node.dir.join("maelstrom.sock").display()),
-            node.ports.api,
-        );
+        let socket = format!("unix:{}", node.dir.join("maelstrom.sock").display());
+        let port = node.ports.api;
         (node, socket, port)
     };
-    let ((node, socket, port), (_other, _, other_port)) =
-        (start("tls-api"), start("tls-api-other"));
+    let (node, socket, port) = start("tls-api");
+    let (_other, _, other_port) = start("tls-api-other");
     let local = |line: &str| {
         let (code, output, errors) = maelctl_at(&socket, &Vec::from_iter(line.split(' ')));
         assert_eq!(code, 0, "{line}: {errors}");

@@ -260,7 +260,8 @@ fn put_with_wait_succeeds_if_the_instance_stops_again_because_it_is_idle() {
 
 #[test]
 fn query_fails_over_if_a_node_hangs() {
-    let (hangs, responses) = (Daemon::start("process"), Daemon::start("process"));
+    let hangs = Daemon::start("process");
+    let responses = Daemon::start("process");
     hangs.signal("STOP");
     let nodes = format!("http://{},http://{}", hangs.api, responses.api);
     let (code, _, error) = maelctl_at(&nodes, &["ps"]);
@@ -335,7 +336,8 @@ fn project_rm_of_a_component_names_the_right_command() {
 
 #[test]
 fn service_names_are_implied_in_the_directory_of_a_project() {
-    let (daemon, laptop) = (Daemon::start("process"), Workstation::new());
+    let daemon = Daemon::start("process");
+    let laptop = Workstation::new();
     let run = |code: i32, line: &str| laptop.expect(code, &daemon, line);
     laptop.write(
         "compose.yaml",

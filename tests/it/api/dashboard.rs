@@ -25,7 +25,8 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     let daemon = Daemon::start("process");
     // Let `sh` write the script: a write descriptor opened by this process could leak into a forked
     // child and make execution fail with `ETXTBSY`.
-    let (browser, opened) = (daemon.dir.join("browser"), daemon.dir.join("opened"));
+    let browser = daemon.dir.join("browser");
+    let opened = daemon.dir.join("opened");
     let script = format!("#!/bin/sh\necho \"$1\" > {}\n", opened.display());
     let written = std::process::Command::new("sh")
         .args(["-c", "printf %s \"$1\" > \"$0\""])
@@ -86,7 +87,8 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
 
 #[test]
 fn the_overview_has_the_releases_of_the_projects_that_the_caller_may_see() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     // The job runs in every release that changes it, and decides the outcome.
     for (project, program, code) in [
         ("bank", "true", 0),
@@ -101,7 +103,8 @@ fn the_overview_has_the_releases_of_the_projects_that_the_caller_may_see() {
     node.put("components", "alone", r#"{"command": ["true"]}"#);
 
     let overview = node.get_json("/v1/overview");
-    let (components, shop) = (&overview["components"], &overview["projects"]["shop"]);
+    let components = &overview["components"];
+    let shop = &overview["projects"]["shop"];
     assert_eq!(components["shop-migrate"]["project"], "shop");
     assert!(components["alone"].is_object() && components["alone"]["project"].is_null());
     assert_eq!(shop["current"]["number"], 1);

@@ -106,7 +106,8 @@ fn until_joined(node: &Daemon) {
 #[test]
 fn empty_nodes_with_the_same_configuration_form_a_cluster_with_a_quorum() {
     let cluster = BootstrapFixture::new("bootstrap").start(3);
-    let (node, record) = (&cluster.nodes[0], cron::record("bootstrap", "tick"));
+    let node = &cluster.nodes[0];
+    let record = cron::record("bootstrap", "tick");
     until_joined(node);
 
     cron::component(node);

@@ -62,7 +62,8 @@ fn clone_never_replaces_the_original_and_can_start_with_new_id_or_alone() {
     assert!(!cluster.logs().contains("node is down"));
 
     let original = cluster.nodes.remove(2);
-    let (original_id, site) = (id(&original), original.site.clone());
+    let original_id = id(&original);
+    let site = original.site.clone();
     let last = original.stop();
     let data_dir = wait_for_clone_exit(Daemon::spawn(data_dir, "process", Ports::free(), &[]));
 

@@ -246,7 +246,8 @@ fn a_drain_waits_until_the_code_of_a_sleeping_application_is_on_another_node() {
         assert_eq!(actual, code, "{args:?}: {text}");
         text
     };
-    let (node, app) = (&cluster.nodes[0], app.to_str().expect("text"));
+    let node = &cluster.nodes[0];
+    let app = app.to_str().expect("text");
     let command = format!("{} hello", env!("CARGO_BIN_EXE_maelstromd"));
     run(node, 0, &["node", "cordon", "n1"]);
     run(

@@ -381,7 +381,8 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
     store
         .set_metadata(SYNC_WATERMARK_KEY, Some(b"before"))
         .expect("a few bytes");
-    let (mut changes, mut all) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut all = Vec::new();
     for n in 0..40 {
         let (change, written) = put_in_memory(&mut registry, &format!("vouched-{n}"), &[3; 60_000]);
         changes.extend(change);
@@ -443,7 +444,8 @@ fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
     // Fill the disk again, because closing the database file released some space.
     assert_eq!(disk.fill(), ballast);
     let start = |now| Store::open(&dir, 1, Wall(now)).expect("it starts").1;
-    let (first, second) = (start(5_000), start(6_000));
+    let first = start(5_000);
+    let second = start(6_000);
     assert_eq!((first.epoch, second.epoch), (5_000, 6_000));
     assert!(names(&second).len() >= 20 && second.registers == first.registers);
     fs::remove_file(ballast).expect("room");

@@ -302,9 +302,11 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
 
 #[tokio::test]
 async fn the_largest_datagram_arrives_and_a_larger_one_is_refused() {
-    let (one, mut two) = (node(1), node(2));
+    let one = node(1);
+    let mut two = node(2);
     one.dial(&two).await.expect("connected");
-    let (id, at) = (two.id, two.at);
+    let id = two.id;
+    let at = two.at;
     let send = |length: usize| one.transport.send_datagram(id, at, vec![7; length].into());
     let most = (0..2000).rfind(|length| send(*length)).expect("a datagram");
     // Gossip relies on QUIC's smallest packet (1200 bytes) minus headers and tag.
@@ -372,7 +374,8 @@ async fn only_a_peer_that_had_the_secret_can_report_it_expired() {
             ..plan(id)
         })
     };
-    let (mut late, peer) = (node(1), rotated(2, Vec::from_iter((1..=8).rev())));
+    let mut late = node(1);
+    let peer = rotated(2, Vec::from_iter((1..=8).rev()));
     assert_eq!(
         late.dial(&rotated(3, vec![2])).await,
         Err(DialError::OtherSecret)
@@ -457,7 +460,8 @@ async fn a_node_whose_id_differs_from_its_certificate_is_refused() {
 
 #[tokio::test]
 async fn another_node_at_the_address_of_a_known_one_is_not_mistaken_for_it() {
-    let (one, two) = (node(1), node(2));
+    let one = node(1);
+    let two = node(2);
     let error = one
         .transport
         .call(NodeId(7), two.at, Bytes::new(), TEST_TIMEOUT)
@@ -481,7 +485,8 @@ async fn another_node_at_the_address_of_a_known_one_is_not_mistaken_for_it() {
 
 #[tokio::test]
 async fn a_banned_node_learns_of_it_and_may_come_back_when_the_list_is_cleared() {
-    let (mut one, mut two) = (node(1), node(2));
+    let mut one = node(1);
+    let mut two = node(2);
     two.dial(&one).await.expect("connected");
     assert_eq!(one.connected().await, two.id);
     one.transport.set_banned([two.id].into());
@@ -515,7 +520,8 @@ async fn the_own_address_and_a_copied_data_directory_give_different_errors() {
 
 #[tokio::test]
 async fn clone_is_rejected_until_the_original_is_gone() {
-    let (one, far) = (node(1), node(3));
+    let one = node(1);
+    let far = node(3);
     let original = node(2);
     original.dial(&one).await.expect("connected");
     // `far` has the original node in its member list, but no connection to it.
@@ -546,7 +552,8 @@ async fn clone_is_rejected_until_the_original_is_gone() {
 
 #[tokio::test]
 async fn simultaneous_dial_keeps_one_connection_and_loses_no_message() {
-    let (one, mut two) = (node(1), node(2));
+    let one = node(1);
+    let mut two = node(2);
     for round in 0..20 {
         one.transport
             .push(two.id, two.at, format!("{round}").into())
@@ -584,7 +591,8 @@ async fn simultaneous_dial_keeps_one_connection_and_loses_no_message() {
 #[tokio::test]
 async fn a_redundant_connection_completes_its_calls_before_it_closes() {
     let scenario = async |is_dialer_calling: bool| {
-        let (mut one, mut two) = (node(1), node(2));
+        let mut one = node(1);
+        let mut two = node(2);
         two.dial(&one).await.expect("connected");
         eventually("both sides are connected", || {
             one.transport.connections().len() == 1
@@ -595,7 +603,9 @@ async fn a_redundant_connection_completes_its_calls_before_it_closes() {
         } else {
             (&one, &mut two)
         };
-        let (transport, id, at) = (caller.transport.clone(), callee.id, callee.at);
+        let transport = caller.transport.clone();
+        let id = callee.id;
+        let at = callee.at;
         let call = tokio::spawn(async move {
             transport
                 .call(id, at, Bytes::new(), Duration::from_secs(60))
@@ -622,7 +632,8 @@ async fn a_redundant_connection_completes_its_calls_before_it_closes() {
 
 #[tokio::test]
 async fn the_longest_message_arrives_whole_and_a_longer_one_is_refused() {
-    let (one, mut two) = (node(1), node(2));
+    let one = node(1);
+    let mut two = node(2);
     let long: Bytes = (0..MESSAGE_MAX)
         .map(|at| u8::try_from(at % 251).expect("small"))
         .collect::<Vec<_>>()
@@ -659,9 +670,11 @@ async fn the_longest_message_arrives_whole_and_a_longer_one_is_refused() {
 
 #[tokio::test]
 async fn a_call_without_a_response_ends_at_its_deadline_or_when_the_reply_is_dropped() {
-    let (one, mut two) = (node(1), node(2));
+    let one = node(1);
+    let mut two = node(2);
     one.dial(&two).await.expect("connected");
-    let (id, at) = (two.id, two.at);
+    let id = two.id;
+    let at = two.at;
     let call = |text: &'static [u8], deadline| {
         one.transport
             .call(id, at, Bytes::from_static(text), deadline)
@@ -683,10 +696,12 @@ async fn a_call_without_a_response_ends_at_its_deadline_or_when_the_reply_is_dro
 
 #[tokio::test]
 async fn a_peer_that_reads_nothing_uses_bounded_memory_and_is_disconnected() {
-    let (mut one, two) = (node(1), node(2));
+    let mut one = node(1);
+    let two = node(2);
     one.dial(&two).await.expect("connected");
     let message = Bytes::from(vec![1; MESSAGE_MAX]);
-    let (mut full, mut sent) = (false, 0);
+    let mut full = false;
+    let mut sent = 0;
     let how = soon(async {
         loop {
             // Record only queue-full errors. Pushes also fail once the connection is closed, which
@@ -724,7 +739,8 @@ async fn a_peer_that_reads_nothing_uses_bounded_memory_and_is_disconnected() {
 
 #[tokio::test]
 async fn a_peer_that_floods_with_datagrams_is_disconnected() {
-    let (one, two) = (node(1), node(2));
+    let one = node(1);
+    let two = node(2);
     one.dial(&two).await.expect("connected");
     let sender = one.transport.clone();
     let flood = tokio::spawn(async move {
@@ -742,7 +758,8 @@ async fn a_peer_that_floods_with_datagrams_is_disconnected() {
 
 #[tokio::test]
 async fn random_and_truncated_packets_disturb_no_connection() {
-    let (one, two) = (node(1), node(2));
+    let one = node(1);
+    let two = node(2);
     let socket = UdpSocket::bind("127.0.0.1:0").expect("loopback");
     let mut state = 1_u64;
     for round in 0..3_000_usize {
@@ -778,7 +795,8 @@ async fn random_and_truncated_packets_disturb_no_connection() {
 
 #[tokio::test]
 async fn data_streams_have_a_connection_of_their_own_and_work_in_both_directions() {
-    let (one, two) = (node(1), node(2));
+    let one = node(1);
+    let two = node(2);
     let out = one.transport.open_data(two.id, two.at, TEST_TIMEOUT).await;
     let (mut response, mut out) = out.expect("a stream").into_halves();
     out.write_all(b"request").await.expect("written");
@@ -845,7 +863,8 @@ async fn opening_a_stream_to_an_unreachable_node_fails_at_once_until_it_is_reach
 
 #[tokio::test]
 async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
-    let (one, two) = (node(1), node(2));
+    let one = node(1);
+    let two = node(2);
     let faults = Arc::default();
     let relay = Relay::start(two.at.port(), &faults);
     // Retry if the connection times out before the peer is marked unresponsive, which happens on a
@@ -925,7 +944,8 @@ async fn streams_fail_fast_after_a_handshake_timeout() {
 
 #[tokio::test]
 async fn a_stream_that_is_idle_for_long_stays_open() {
-    let (one, two) = (node(1), node(2));
+    let one = node(1);
+    let two = node(2);
     let out = one.transport.open_data(two.id, two.at, TEST_TIMEOUT).await;
     let (mut response, mut out) = out.expect("a stream").into_halves();
     out.write_all(b"slow?").await.expect("written");
@@ -943,7 +963,9 @@ async fn a_stream_that_is_idle_for_long_stays_open() {
 
 #[tokio::test]
 async fn graceful_close_reaches_all_peers_and_stops_accepting() {
-    let (one, mut two, mut three) = (node(1), node(2), node(3));
+    let one = node(1);
+    let mut two = node(2);
+    let mut three = node(3);
     one.dial(&two).await.expect("connected");
     three.dial(&one).await.expect("connected");
     one.transport.goodbye(TEST_TIMEOUT).await;
@@ -961,7 +983,8 @@ async fn graceful_close_reaches_all_peers_and_stops_accepting() {
 
 #[tokio::test]
 async fn messages_sent_before_graceful_close_arrive() {
-    let (one, mut two) = (node(1), node(2));
+    let one = node(1);
+    let mut two = node(2);
     for _ in 0..5 {
         one.transport
             .push(two.id, two.at, vec![1; 100_000].into())
@@ -976,7 +999,8 @@ async fn messages_sent_before_graceful_close_arrive() {
     goodbye
         .await
         .expect("it ends once everything is sent, not at its deadline");
-    let (mut pushes, mut datagrams) = (0, 0);
+    let mut pushes = 0;
+    let mut datagrams = 0;
     loop {
         match two.next().await {
             TransportEvent::Push { .. } => pushes += 1,
@@ -1245,7 +1269,8 @@ async fn a_new_process_that_dials_first_replaces_the_connection_of_the_old_one()
 
 #[tokio::test]
 async fn idle_connections_send_next_to_nothing() {
-    let (one, two) = (node(1), node(2));
+    let one = node(1);
+    let two = node(2);
     one.dial(&two).await.expect("connected");
     let sum = || traffic(&one);
     until_quiescent(&one).await;

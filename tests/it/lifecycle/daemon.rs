@@ -223,7 +223,8 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
     });
     assert_eq!(daemon.ask("stubborn.localhost", "/").0, 200);
     // If the definition names a port, the program must use that port.
-    let (port, chosen) = (free_port(), free_port());
+    let port = free_port();
+    let chosen = free_port();
     let mut wrong = shell(&format!(
         "PORT={port} exec {} hello",
         env!("CARGO_BIN_EXE_maelstromd")

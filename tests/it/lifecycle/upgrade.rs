@@ -56,7 +56,8 @@ fn a_replaced_daemon_refuses_no_connection_finishes_its_requests_and_leaves_inst
 
 /// Puts a job that logs its start and exit, and keeps running until the file `end` appears.
 fn put_patient_job(daemon: &Daemon, name: &str) {
-    let (dir, said) = (daemon.dir.display(), said(&daemon.dir, name));
+    let dir = daemon.dir.display();
+    let said = said(&daemon.dir, name);
     let script = format!(
         "echo begin >> {0}; until test -e {dir}/end; do sleep 0.05; done; echo end >> {0}; \
          echo all saved",
@@ -126,7 +127,8 @@ fn a_rolling_daemon_upgrade_serves_every_request_at_every_node() {
 /// Starts two nodes, of which only the first can run `api`.
 fn pinned(test: &str) -> Cluster {
     let cluster = Cluster::start(test, 2);
-    let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let owner = &cluster.nodes[0];
+    let other = &cluster.nodes[1];
     let component = json!({"command": [sample::testapp()], "constraints": ["node=n0"]});
     owner.deploy("api", &component);
     cluster.until("it is served", || other.get("api.localhost") == 200);
@@ -136,7 +138,8 @@ fn pinned(test: &str) -> Cluster {
 #[test]
 fn a_successor_holds_requests_for_a_peer_whose_upgrade_began_earlier() {
     let cluster = pinned("upgrade-overlap");
-    let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let owner = &cluster.nodes[0];
+    let other = &cluster.nodes[1];
     owner.signal("USR2");
     let paused = SuccessorProcess::of(owner);
     paused.signal("STOP");
@@ -173,7 +176,8 @@ fn nodes_that_reload_at_once_take_turns() {
 #[test]
 fn requests_at_other_nodes_wait_for_the_upgrade_of_the_only_eligible_node() {
     let cluster = pinned("upgrade-pinned");
-    let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let owner = &cluster.nodes[0];
+    let other = &cluster.nodes[1];
     let mut successors = Vec::new();
     let responses = under_load(&[other.http; 2], "/", || {
         successors.push(SuccessorProcess::upgrade(owner));

@@ -89,7 +89,8 @@ fn mail_and_heartbeats_are_sent_and_urls_stay_secret() {
     let node = Daemon::start_changed(dir("alert-mail"), "process", |command| {
         _ = command.env("PATH", path)
     });
-    let ((beat, beats), (gone, _)) = (receiver(200), receiver(404));
+    let (beat, beats) = receiver(200);
+    let (gone, _) = receiver(404);
 
     alert(
         &node,
@@ -149,7 +150,8 @@ fn an_alert_fails_over_when_the_disk_of_its_leader_is_full() {
 
 #[test]
 fn node_show_has_the_last_error_of_a_controller() {
-    let (node, (url, _)) = (Daemon::start("process"), receiver(404));
+    let node = Daemon::start("process");
+    let (url, _) = receiver(404);
     alert(
         &node,
         &format!("put beat {url} --format heartbeat --on crash --wait 1s"),

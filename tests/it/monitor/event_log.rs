@@ -131,13 +131,12 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
 
     // Kill a node that hosts an instance. A node without an instance starts the replacement.
     let locations = until_ready(&cluster, "api", 2);
-    let (dead, survivor) = (
-        locations[0].0,
-        (0..3)
-            .find(|at| locations.iter().all(|(home, _)| home != at))
-            .expect("one"),
-    );
-    let (dead_name, survivor_name) = (format!("n{dead}"), format!("n{survivor}"));
+    let dead = locations[0].0;
+    let survivor = (0..3)
+        .find(|at| locations.iter().all(|(home, _)| home != at))
+        .expect("one");
+    let dead_name = format!("n{dead}");
+    let survivor_name = format!("n{survivor}");
     let data = cluster.kill_9(dead);
     cluster.until_all("the survivors tell of its death and of the move", |node| {
         let events = events(node, "");
@@ -191,7 +190,8 @@ fn changes_by_operators_and_their_effects_are_shown_with_a_reason() {
         json!({"instances": {"min": 1, "max": 1}, "env": {"A": "1"}}),
     );
     let (node_index, _) = until_ready(&cluster, "api", 1).remove(0);
-    let (name, other) = (format!("n{node_index}"), &cluster.nodes[1 - node_index]);
+    let name = format!("n{node_index}");
+    let other = &cluster.nodes[1 - node_index];
     deploy(
         &cluster,
         "api",

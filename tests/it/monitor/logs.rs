@@ -54,7 +54,8 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
         let document = json!({"command": hello, "access_log": format});
         cluster.deploy(name, &document);
     }
-    let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let first = &cluster.nodes[0];
+    let second = &cluster.nodes[1];
     let mut page = (0, String::new());
     first.until("the shop answers", || {
         page = first.ask("shop-web.localhost", "/cart");
@@ -110,7 +111,8 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
     for node in &cluster.nodes {
         node.until("the start is stored", || count(node, path, "ready") > 0);
     }
-    let (second, first) = (cluster.kill_9(1), cluster.kill_9(0));
+    let second = cluster.kill_9(1);
+    let first = cluster.kill_9(0);
     cluster.start_again(0, first);
     cluster.start_again(1, second);
     cluster.all_alive();

@@ -139,7 +139,8 @@ fn outages_caused_by_a_stopped_node_are_reported() {
 #[test]
 fn releases_daemon_upgrades_and_scale_to_zero_send_no_alert() {
     let testbed = Testbed::start("outages-none");
-    let (cluster, workstation) = (&testbed.cluster, &testbed.workstation);
+    let cluster = &testbed.cluster;
+    let workstation = &testbed.workstation;
     let node = &cluster.nodes[0];
     let release = |version: &str| {
         let service = |host: &str, restart: &str, min: u32| {
@@ -272,16 +273,15 @@ impl Testbed {
         let start = Instant::now();
         loop {
             std::thread::sleep(Duration::from_secs(2));
-            let (elapsed, observation) = (start.elapsed(), self.observe());
+            let elapsed = start.elapsed();
+            let observation = self.observe();
             observation.assert_never_named(CONTROL);
             let pending = Vec::from_iter(rows.iter().zip(&probers).filter_map(
                 |(Row { name, .. }, prober)| {
                     let (failed, total) = failures(prober);
                     let is_outage = total >= 5 && failed * 2 > total;
-                    let (problem, alert) = (
-                        observation.has_open_problem(name),
-                        observation.has_alert(name),
-                    );
+                    let problem = observation.has_open_problem(name);
+                    let alert = observation.has_alert(name);
                     (!(is_outage && problem && alert)).then(|| {
                         format!(
                             "{name}: {failed} of {total} failed, problem: {problem}, alert: {alert}"

@@ -81,10 +81,8 @@ fn a_client_that_floods_an_instance_by_its_cookie_waits_behind_other_clients() {
     let before = served();
     // Addresses in the same IPv6 network count as one client.
     let flood = (0..40).map(|at| {
-        let (mut stream, request) = (
-            connect(),
-            request(&format!("2001:db8::{at}"), "/sleep?ms=1000"),
-        );
+        let mut stream = connect();
+        let request = request(&format!("2001:db8::{at}"), "/sleep?ms=1000");
         stream.write_all(request.as_bytes()).expect("sent");
         stream
     });

@@ -280,7 +280,8 @@ fn an_open_event_stream_keeps_its_instance_running_and_breaks_off_when_the_insta
         })
     };
     let mut reader = open(8000);
-    let (mut text, before) = (String::new(), id());
+    let mut text = String::new();
+    let before = id();
     while !text.ends_with("0\r\n\r\n") {
         assert!(
             reader.read_line(&mut text).expect("a line") > 0,

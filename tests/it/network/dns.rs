@@ -105,12 +105,15 @@ fn workstation(image: &TestImage) -> Workstation {
 #[ignore = "requires root, Docker, musl-gcc, promtool, Node.js and nginx"]
 fn services_resolve_exactly_the_names_on_their_networks() {
     let image = TestImage::get();
-    let (mut cluster, laptop) = (Cluster::start_of("dns", 2, "docker"), workstation(&image));
+    let mut cluster = Cluster::start_of("dns", 2, "docker");
+    let laptop = workstation(&image);
     let node = &cluster.nodes[0];
     laptop.expect(0, node, "deploy");
     let running = || ["dns-client", "dns-web", "dns-hidden"].map(|name| instances(node, name));
     let before = running();
-    let (client, replicas, hidden) = (&before[0][0], &before[1], &before[2][0]);
+    let client = &before[0][0];
+    let replicas = &before[1];
+    let hidden = &before[2][0];
     let run = |script: &str| output(client, script);
     let resolves = |name: &str| shell(client, &format!("getent hosts {name}")).0 == 0;
     let fetch = |host: &str| format!("curl -fsS -m 60 http://{host}:8080/hostname");
@@ -187,7 +190,8 @@ fn services_resolve_exactly_the_names_on_their_networks() {
 #[test]
 #[ignore = "requires root and Docker"]
 fn projects_that_share_a_network_name_meet_in_the_mesh() {
-    let (image, laptop) = (TestImage::get(), Workstation::new());
+    let image = TestImage::get();
+    let laptop = Workstation::new();
     let cluster = Cluster::start_of("dns-shared", 1, "docker");
     let node = &cluster.nodes[0];
     let apply = |project: &str, name: &str, mut service: serde_json::Value| {
@@ -233,10 +237,8 @@ fn other_names_resolve_without_the_daemon_or_the_responder() {
             outcome(Command::new("docker").args(["network", "rm", &self.0]));
         }
     }
-    let (image, network) = (
-        TestImage::get(),
-        Network(format!("dns-{}", std::process::id())),
-    );
+    let image = TestImage::get();
+    let network = Network(format!("dns-{}", std::process::id()));
     outcome(Command::new("docker").args(["network", "create", &network.0]));
     let mut cluster = Cluster::start_of("dns-forward", 1, "docker");
     let document = json!({
@@ -266,7 +268,8 @@ fn other_names_resolve_without_the_daemon_or_the_responder() {
 #[test]
 #[ignore = "requires root and Docker"]
 fn dependencies_are_reachable_without_nat_rules() {
-    let (image, tools) = (TestImage::get(), Workstation::new());
+    let image = TestImage::get();
+    let tools = Workstation::new();
     symlink("/bin/false", tools.path("iptables-restore")).expect("a link");
     let path = format!("{}:/usr/bin:/bin", tools.path("").display());
     let node = Daemon::start_changed(tools.path("node"), "docker", |daemon| {

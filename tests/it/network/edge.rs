@@ -48,7 +48,8 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
         &node,
         "es put cafe -c app --http-host app.test --http-path /Status/caf%C3%A9 --allow 10.0.0.1",
     );
-    let (ann, wrong) = ("Basic YW5uOmh1c2g=", "Basic YW5uOg==");
+    let ann = "Basic YW5uOmh1c2g=";
+    let wrong = "Basic YW5uOg==";
     for (client, path, login, status) in [
         ("192.0.2.7", "/", "", 200),
         ("10.0.0.1", "/count", ann, 200),
@@ -198,7 +199,8 @@ fn squat(port: u16) -> KillOnDrop {
 #[ignore = "requires root"]
 fn maelctl_sends_nothing_to_a_port_of_another_user() {
     assert_root();
-    let (node, port) = (Daemon::start("process"), free_port());
+    let node = Daemon::start("process");
+    let port = free_port();
     let _stranger = squat(port);
     node.until("it listens", || {
         TcpStream::connect(("127.0.0.1", port)).is_ok()

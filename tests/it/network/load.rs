@@ -32,7 +32,8 @@ fn start(name: &str, nodes: usize, max: usize) -> (Cluster, SocketAddr, String) 
 }
 
 fn request(path: &str, cookie: &str) -> String {
-    let (line, headers) = (format!("GET {path}"), format!("Cookie: {cookie}\r\n"));
+    let line = format!("GET {path}");
+    let headers = format!("Cookie: {cookie}\r\n");
     http_request(&line, "api.localhost", &headers)
 }
 

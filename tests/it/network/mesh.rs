@@ -206,7 +206,9 @@ fn upgrade_keeps_open_connections_and_refuses_no_new_one() {
     let outside = SocketAddr::from(([127, 0, 0, 1], port));
     node.until("the port is open", || TcpStream::connect(outside).is_ok());
     let [db] = caller(&node, ["db"], json!({}));
-    let (silent, external, mut asking) = (connect(db), connect(outside), connect(db));
+    let silent = connect(db);
+    let external = connect(outside);
+    let mut asking = connect(db);
     ping(&external).expect("an answer");
     ping(&silent).expect("an answer");
     asking.write_all(b"a slow ").expect("room");
@@ -242,7 +244,8 @@ fn upgrade_keeps_open_connections_and_refuses_no_new_one() {
 #[test]
 fn a_replaced_instance_is_signaled_and_keeps_its_connections_until_it_exits() {
     for restart in ["start-first", "stop-first"] {
-        let (node, files) = (Daemon::start("process"), Workstation::new());
+        let node = Daemon::start("process");
+        let files = Workstation::new();
         // The server ignores SIGTERM. Its parent records the signal, and ends it on demand.
         let script = r#"cd "$1"; trap 'touch signaled' TERM; IGNORE_TERM=1 ECHO=1 "$0" &
             until [ -e signaled ] && [ -e exit ]; do sleep 0.05; done; kill -9 $!"#;
@@ -267,7 +270,8 @@ fn a_replaced_instance_is_signaled_and_keeps_its_connections_until_it_exits() {
 #[test]
 fn pinned_services_respond_while_their_reloading_node_waits_for_requests() {
     let cluster = Cluster::start_with("calls-reload", 2, &["--drain-timeout", "80s"]);
-    let (node, reloading) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let node = &cluster.nodes[0];
+    let reloading = &cluster.nodes[1];
     let on = |node: &str| json!({"constraints": [format!("node={node}")], "max": 1});
     echo(node, "db", on("n1"));
     put(
@@ -312,7 +316,8 @@ fn pinned_services_respond_while_their_reloading_node_waits_for_requests() {
 #[test]
 fn request_that_reaches_a_reloading_node_last_can_still_make_calls() {
     let cluster = Cluster::start_with("calls-late", 2, &["--drain-timeout", "80s"]);
-    let (node, reloading) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let node = &cluster.nodes[0];
+    let reloading = &cluster.nodes[1];
     let on = |node: &str| json!({"constraints": [format!("node={node}")], "max": 1});
     echo(node, "db", on("n0"));
     let web = json!({"protocol": "http", "concurrency": 100, "uses": ["db"]});
@@ -352,7 +357,8 @@ fn request_that_reaches_a_reloading_node_last_can_still_make_calls() {
 
 #[test]
 fn shutdown_stops_a_client_before_the_service_that_it_uses() {
-    let (mut node, files) = (Daemon::start("process"), Workstation::new());
+    let mut node = Daemon::start("process");
+    let files = Workstation::new();
     echo(&node, "db", json!({}));
     let script = r#"cd "$1"; trap 'touch signaled' TERM; "$0" &
         until [ -e exit ]; do sleep 0.05; done"#;
@@ -458,7 +464,8 @@ fn a_caller_has_no_child_that_it_has_not_started() {
 #[test]
 fn a_route_reaches_another_port_of_its_component() {
     let node = Daemon::start("process");
-    let (port, app) = (free_port(), testapp().display().to_string());
+    let port = free_port();
+    let app = testapp().display().to_string();
     let script = format!("PORT={port} VERSION=other {app} & START_DELAY_MS=500 exec {app}");
     let source = json!({"component": "two", "http": {"host": "other", "port": port}});
     program(&node, "two", json!({}));
@@ -515,7 +522,8 @@ fn a_container_reaches_any_port_of_its_callees_by_name_and_no_other_container() 
     };
     // All containers listen on port 8080, and both callers use the name `db`.
     for project in ["one", "two"] {
-        let (db, web) = (format!("{project}-db"), format!("{project}-web"));
+        let db = format!("{project}-db");
+        let web = format!("{project}-web");
         container(&db, json!({}), &[]);
         container(&web, json!({"FORWARD": "db:8080"}), &[&format!("db={db}")]);
         let (status, text) = node.ask(&web, "/");

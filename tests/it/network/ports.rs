@@ -18,7 +18,8 @@ const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Sends a line, and returns the first line of the response.
 fn ping(host: IpAddr, port: u16) -> io::Result<String> {
-    let (mut stream, mut line) = (TcpStream::connect((host, port))?, String::new());
+    let mut stream = TcpStream::connect((host, port))?;
+    let mut line = String::new();
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
     stream.write_all(b"ping\n")?;
     BufReader::new(stream).read_line(&mut line)?;
@@ -36,7 +37,9 @@ fn put_echo(node: &Daemon) {
 
 #[test]
 fn tcp_source_enforces_its_allowlist_and_sends_a_proxy_header() {
-    let (node, laptop, port) = (Daemon::start("process"), Workstation::new(), free_port());
+    let node = Daemon::start("process");
+    let laptop = Workstation::new();
+    let port = free_port();
     put_echo(&node);
     let put = format!("es put echo -c echo --tcp {port} --proxy-protocol v1 --allow");
     laptop.expect(0, &node, &format!("{put} 10.0.0.0/8"));
@@ -55,10 +58,12 @@ fn tcp_source_enforces_its_allowlist_and_sends_a_proxy_header() {
 #[test]
 #[ignore = "requires root"]
 fn remote_client_appears_as_localhost_only_with_consent() {
-    let (hosts, laptop) = (Hosts::build(1), Workstation::new());
+    let hosts = Hosts::build(1);
+    let laptop = Workstation::new();
     hosts.enter_switch().expect("the switch");
     let cluster = Cluster::start_on("appear-local", hosts.sites(), "process", &[]);
-    let (node, host) = (&cluster.nodes[0], hosts.site(0).host);
+    let node = &cluster.nodes[0];
+    let host = hosts.site(0).host;
     put_echo(node);
     let put = "es put echo -c echo --tcp 6379";
     assert_has(&laptop.expect(0, node, put), &["--appear-local"]);
@@ -75,8 +80,10 @@ fn remote_client_appears_as_localhost_only_with_consent() {
 #[ignore = "requires root and dockerd"]
 fn published_ports_keep_client_addresses_and_their_bind_address() {
     let machines = DockerHosts::start("publish", 2);
-    let (cluster, laptop) = (machines.cluster(), Workstation::new());
-    let (node, hosts) = (&cluster.nodes[0], &machines.hosts);
+    let cluster = machines.cluster();
+    let laptop = Workstation::new();
+    let node = &cluster.nodes[0];
+    let hosts = &machines.hosts;
     let apply = |code, port: u16| {
         let mail = json!({
             "image": IMAGE,
@@ -100,9 +107,11 @@ fn published_ports_keep_client_addresses_and_their_bind_address() {
         ],
     );
     let index = usize::from(plan.contains("on node n1"));
-    let (host, client) = (hosts.site(index).host, SWITCH.to_string());
+    let host = hosts.site(index).host;
+    let client = SWITCH.to_string();
     assert_eq!(ping(host, 25).expect("a response"), client);
-    let (udp, mut buffer) = (UdpSocket::bind((SWITCH, 0)).expect("a socket"), [0; 64]);
+    let udp = UdpSocket::bind((SWITCH, 0)).expect("a socket");
+    let mut buffer = [0; 64];
     udp.set_read_timeout(Some(Duration::from_secs(60)))
         .expect("a timeout");
     udp.send_to(b"?", (host, 25)).expect("a route");
@@ -134,7 +143,8 @@ fn published_ports_keep_client_addresses_and_their_bind_address() {
 
 #[test]
 fn tcp_source_on_a_taken_port_is_a_problem_until_the_port_is_free() {
-    let (node, port) = (Daemon::start("process"), free_port());
+    let node = Daemon::start("process");
+    let port = free_port();
     let taken = TcpListener::bind((LOCALHOST, port)).expect("a free port");
     put_echo(&node);
     let source = json!({"component": "echo", "tcp": {"listen": port}});
@@ -147,7 +157,8 @@ fn tcp_source_on_a_taken_port_is_a_problem_until_the_port_is_free() {
 
 #[test]
 fn plan_rejects_a_tcp_source_on_a_port_that_the_release_publishes() {
-    let (node, laptop) = (Daemon::start("process"), Workstation::new());
+    let node = Daemon::start("process");
+    let laptop = Workstation::new();
     let file = "services:
   a: {image: a, ports: ['2222:22'], x-maelstrom: {pull: never, instances: {global: true}, publish: ['2222:22']}}
   b: {image: b, x-maelstrom: {pull: never, tcp: {listen: 2222, port: 22}}}
@@ -162,7 +173,8 @@ fn plan_rejects_a_tcp_source_on_a_port_that_the_release_publishes() {
 #[test]
 #[ignore = "requires root and dockerd"]
 fn own_proxy_gets_ports_80_and_443_unless_the_node_listens_on_them() {
-    let (machines, laptop) = (DockerHosts::start("own-proxy", 1), Workstation::new());
+    let machines = DockerHosts::start("own-proxy", 1);
+    let laptop = Workstation::new();
     let proxy =
         json!({"image": IMAGE, "ports": ["80:80", "443:443"], "x-maelstrom": {"pull": "never"}});
     laptop.write(

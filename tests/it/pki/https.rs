@@ -147,10 +147,8 @@ impl AcmeTestbed {
             .stdout(log);
         self.processes
             .push(KillOnDrop(pebble.spawn().expect("it starts")));
-        let (root, url) = (
-            self.file("root.pem"),
-            format!("https://{management}/roots/0"),
-        );
+        let root = self.file("root.pem");
+        let url = format!("https://{management}/roots/0");
         self.cluster.until("the CA answers", || {
             output(Command::new("curl").args(["-sk", "-o", &root, "-w", "%{http_code}", &url]))
                 == "200"
@@ -399,7 +397,8 @@ fn certificate_is_renewed_and_ca_errors_are_shown() {
 fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
     let testbed = AcmeTestbed::start("own-certificate", 2);
     testbed.self_signed("own", "DNS:*.own.test");
-    let (cert, key) = (testbed.file("own.pem"), testbed.file("own.key"));
+    let cert = testbed.file("own.pem");
+    let key = testbed.file("own.key");
     for (line, error) in [
         (
             format!("other.test --cert {cert} --key {key}"),
@@ -498,7 +497,8 @@ fn ordering_fails_over_when_the_disk_of_the_leader_is_full() {
 fn acme_challenges_reach_only_routes_with_the_exact_host() {
     let testbed = AcmeTestbed::start("acme-challenge", 1);
     testbed.self_signed("own", "DNS:*.own.test");
-    let (cert, key) = (testbed.file("own.pem"), testbed.file("own.key"));
+    let cert = testbed.file("own.pem");
+    let key = testbed.file("own.key");
     testbed.maelctl(&format!("cert put *.own.test --cert {cert} --key {key}"), 0);
     let node = &testbed.cluster.nodes[0];
     for (name, http) in [
@@ -575,7 +575,8 @@ fn certificates_are_issued_behind_a_cdn_or_home_router_and_after_a_dns_change() 
     let names = ["cdn.test", "strict.test", "router.test", "moved.test"];
     testbed.set_dns(&names);
     testbed.start_ca(86_400);
-    let (proxy, [https, http, ..]) = (IpAddr::from([127, 0, 0, 11]), testbed.ports);
+    let proxy = IpAddr::from([127, 0, 0, 11]);
+    let [https, http, ..] = testbed.ports;
     // Pebble resolves redirects without its DNS server, so they name an address.
     let cdn = |name: &str, address: &str, verify: &str| {
         format!(
@@ -659,7 +660,8 @@ fn project_urls_use_https_for_hosts_that_get_a_certificate() {
 fn lego_recipe_renews_a_wildcard_with_a_token_for_only_that_name() {
     let mut testbed = AcmeTestbed::start("lego", 1);
     testbed.start_ca(86_400);
-    let (node, [_, _, acme, _, dns, dns_management]) = (&testbed.cluster.nodes[0], testbed.ports);
+    let node = &testbed.cluster.nodes[0];
+    let [_, _, acme, _, dns, dns_management] = testbed.ports;
     let token = token(node, "lego", "certificates", &["*.example.com"]);
     let (_, body) = call(node, &token, "PUT certificates/bank.test", &json!({}));
     assert!(body.contains("may not use certificate bank.test"), "{body}");

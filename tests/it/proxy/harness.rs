@@ -162,7 +162,8 @@ impl IngressNode {
         far: &Arc<Forwarder>,
         endpoints: &Arc<EndpointSet>,
     ) -> Self {
-        let (near, remote) = (quic(1), quic(2));
+        let near = quic(1);
+        let remote = quic(2);
         let silence = watch::Sender::new(false);
         let drops_replies = watch::Sender::new(false);
         let peers = QuicPeers {
@@ -171,10 +172,8 @@ impl IngressNode {
             address: remote.local_addr(),
             silence: silence.clone(),
         };
-        let (local_admission, local_endpoints) = (
-            StaticAdmission::new(),
-            Arc::new(EndpointSet::new(component.name.clone())),
-        );
+        let local_admission = StaticAdmission::new();
+        let local_endpoints = Arc::new(EndpointSet::new(component.name.clone()));
         let entry = Self {
             forwarder: local_admission.forwarder(peers),
             admission: local_admission,
@@ -184,15 +183,14 @@ impl IngressNode {
             drops_replies,
         };
         *entry.admission.destinations.lock().expect("no panic") = vec![NodeId(2)];
-        let (far, live) = (
-            Arc::clone(far),
-            (Arc::clone(component), Arc::clone(endpoints)),
-        );
+        let far = Arc::clone(far);
+        let live = (Arc::clone(component), Arc::clone(endpoints));
         telemetry::spawn("serving", async move {
             while let Some((_, stream)) = remote.accept_data().await {
                 let abandoned = stream.abandoned();
                 let (receive, send) = stream.into_halves();
-                let (far, live) = (Arc::clone(&far), live.clone());
+                let far = Arc::clone(&far);
+                let live = live.clone();
                 telemetry::spawn("serve", async move {
                     let find = |_: &ComponentName| Some(live);
                     let unhandled = far
@@ -373,7 +371,8 @@ impl ProxyHarness {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let shutdown = CancellationToken::new();
-        let (mut listeners, mut secure) = (vec![(ListenerRole::Http, listener)], None);
+        let mut listeners = vec![(ListenerRole::Http, listener)];
+        let mut secure = None;
         if topology == Topology::Tls {
             let (server, client) = tls();
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -751,7 +750,8 @@ async fn serve(
             text(lines)
         }
         "/count" => {
-            let (mut trailers, mut count) = (HeaderMap::new(), 0);
+            let mut trailers = HeaderMap::new();
+            let mut count = 0;
             let mut body = request.into_body();
             while let Some(frame) = body.frame().await {
                 let Ok(frame) = frame else {

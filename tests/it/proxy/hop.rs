@@ -96,7 +96,8 @@ async fn a_post_that_fails_over_has_reached_no_instance() {
 async fn only_retryable_requests_fail_over_from_an_unresponsive_node() {
     let (held, seen) = silent().await;
     let harness = two_nodes(&[held]).await;
-    let (mut waits, mut leaves) = (harness.connect().await, harness.connect().await);
+    let mut waits = harness.connect().await;
+    let mut leaves = harness.connect().await;
     waits.send(POST).await;
     eventually("the instance has it", || seen.load(Ordering::SeqCst) == 1).await;
     leaves.send(GET).await;
@@ -215,7 +216,8 @@ async fn a_forwarded_request_is_not_forwarded_again() {
 async fn invalid_bytes_on_a_stream_close_only_that_stream() {
     let (instance, _) = well_behaved().await;
     let harness = two_nodes(&[instance]).await;
-    let (far, other) = (entrance(&harness).far.clone(), harness::quic(3));
+    let far = entrance(&harness).far.clone();
+    let other = harness::quic(3);
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
         &[0, 0, 0, 0, 0],

@@ -36,10 +36,8 @@ impl SampleProject<'_> {
 
     /// Fetches a page from the last node, waiting for the route to replicate.
     fn page(&self, path: &str) -> String {
-        let (node, mut response) = (
-            self.cluster.nodes.last().expect("a node"),
-            (0, String::new()),
-        );
+        let node = self.cluster.nodes.last().expect("a node");
+        let mut response = (0, String::new());
         node.until("the route is there", || {
             response = node.ask(&format!("{}.localhost", self.name), path);
             response.0 != 404
@@ -258,7 +256,8 @@ const SAMPLES: [(&str, &str, SampleCheckFn); 10] = [
 
 fn run_samples(test: &str, nodes: u8) {
     let machines = DockerHosts::start(test, nodes);
-    let (cluster, laptop) = (&machines.cluster(), &laptop());
+    let cluster = &machines.cluster();
+    let laptop = &laptop();
     // Use a per-test image name, because two tests build this sample from files that they modify.
     laptop.edit(
         "07-built-here.yaml",
@@ -307,7 +306,8 @@ fn sample_projects_work_on_three_nodes() {
 #[ignore = "requires root and dockerd"]
 fn container_options_take_effect_after_one_consent() {
     let machines = DockerHosts::start("options", 1);
-    let (cluster, laptop) = (machines.cluster(), laptop());
+    let cluster = machines.cluster();
+    let laptop = laptop();
     let node = &cluster.nodes[0];
     laptop.write(
         "compose.yaml",
@@ -391,7 +391,8 @@ volumes:
 #[ignore = "requires root and dockerd"]
 fn uploaded_image_survives_loss_of_the_receiving_node() {
     let machines = DockerHosts::start("blobs", 3);
-    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
     laptop.write("site/index.html", "sent along");
     laptop.write(
         "compose.yaml",
@@ -471,7 +472,8 @@ fn build_arguments_reach_the_build_and_run_nothing_on_the_host() {
     use crate::support::image::{self, TestImage};
 
     let base = TestImage::get();
-    let (laptop, node) = (Workstation::new(), Daemon::start("docker"));
+    let laptop = Workstation::new();
+    let node = Daemon::start("docker");
     laptop.write("tools/docker", "#!/bin/sh\n: >ran\n");
     let executable = std::fs::Permissions::from_mode(0o755);
     std::fs::set_permissions(laptop.path("tools/docker"), executable).expect("a file");
@@ -503,7 +505,8 @@ fn inline_dockerfile_is_built_in_the_directory_of_its_included_file() {
     use crate::support::image::{self, TestImage};
 
     let base = TestImage::get();
-    let (laptop, node) = (Workstation::new(), Daemon::start("docker"));
+    let laptop = Workstation::new();
+    let node = Daemon::start("docker");
     let built = TestImage {
         name: format!("{}-inline", base.name),
     };
@@ -527,7 +530,8 @@ fn inline_dockerfile_is_built_in_the_directory_of_its_included_file() {
 
 #[test]
 fn only_volumes_of_spread_services_are_reported_as_separate_copies() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     for mode in ["replicated", "global"] {
         laptop.write(
             "compose.yaml",

@@ -34,7 +34,8 @@ fn compare(directory: &str) {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential");
     // The last host runs Docker Compose, and builds the images for both tools.
     let machines = DockerHosts::start(directory, NODES as u8 + 1);
-    let (cluster, laptop) = (machines.cluster_of(NODES), Workstation::new());
+    let cluster = machines.cluster_of(NODES);
+    let laptop = Workstation::new();
     let engine = machines.engines[NODES].host();
     let node = maelctl::address(&cluster.nodes[0]);
     let bash = |dir: PathBuf| {

@@ -39,7 +39,8 @@ fn put_job(node: &Daemon, dir: &Path) {
 #[test]
 fn concurrent_deploys_serialize_their_jobs() {
     let cluster = Cluster::start("deploys", 3);
-    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let one = &cluster.nodes[0];
+    let two = &cluster.nodes[1];
     let dir = one.dir.clone();
     put_job(one, &dir);
     cluster.everywhere("/v1/components/migrate", 200);
@@ -80,7 +81,8 @@ fn concurrent_deploys_serialize_their_jobs() {
 #[test]
 fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_job_runs() {
     let daemon = Daemon::start("process");
-    let (dir, app) = (daemon.dir.clone(), testapp().display().to_string());
+    let dir = daemon.dir.clone();
+    let app = testapp().display().to_string();
     put_job(&daemon, &dir);
     daemon.put("components", "shop", &json!({"command": [app]}));
     let args = [
@@ -134,7 +136,8 @@ fn simultaneous_deploys_at_all_nodes_never_overlap_their_jobs() {
 #[test]
 fn a_deploy_survives_a_crash_of_its_node_and_runs_its_job_once() {
     let daemon = Daemon::start("process");
-    let (dir, site) = (daemon.dir.clone(), daemon.site.clone());
+    let dir = daemon.dir.clone();
+    let site = daemon.site.clone();
     put_job(&daemon, &dir);
     let args = ["comp", "put", "shop", "--command=true", "--before=migrate"];
     let mut deploy = spawn(&daemon, &args);

@@ -10,7 +10,8 @@ use crate::support::workstation::{Workstation, assert_has, laptop};
 
 #[test]
 fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
-    let (mut cluster, laptop) = (Cluster::start("preview", 3), Workstation::new());
+    let mut cluster = Cluster::start("preview", 3);
+    let laptop = Workstation::new();
     let file = json!({"name": "shop", "services": {"web": {
         "command": [sample::testapp()],
         "environment": {"API_TOKEN": "${TOKEN}"},
@@ -19,10 +20,8 @@ fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
     laptop.write("compose.yaml", &file.to_string());
     laptop.write(".env", "TOKEN=production");
     laptop.write("preview.env", "TOKEN=preview");
-    let (node, deploy) = (
-        &cluster.nodes[0],
-        "deploy --preview pr-1 --env-file preview.env",
-    );
+    let node = &cluster.nodes[0];
+    let deploy = "deploy --preview pr-1 --env-file preview.env";
     laptop.expect(0, node, "deploy --detach");
     assert_has(
         &laptop.expect(0, node, deploy),
@@ -137,7 +136,8 @@ fn node_refuses_a_preview_that_shares_anything_with_production() {
 #[ignore = "requires root and dockerd"]
 fn removing_a_preview_deletes_only_its_own_volumes_and_snapshots() {
     let machines = DockerHosts::start("pvol", 1);
-    let (cluster, laptop) = (machines.cluster(), laptop());
+    let cluster = machines.cluster();
+    let laptop = laptop();
     let node = &cluster.nodes[0];
     laptop.write("p/Dockerfile", "FROM sample-web:1\nVOLUME /declared");
     laptop.write(

@@ -17,8 +17,10 @@ use crate::support::{line_count, maelctl, sample};
 /// each run to the file `runs`.
 fn shop() -> Workstation {
     let laptop = Workstation::new();
-    let (app, dir) = (sample::testapp(), laptop.path(""));
-    let (app, dir) = (app.display(), dir.display());
+    let app = sample::testapp();
+    let dir = laptop.path("");
+    let app = app.display();
+    let dir = dir.display();
     laptop.write(
         "compose.yaml",
         &format!(
@@ -54,7 +56,8 @@ fn runs(laptop: &Workstation) -> usize {
 
 #[test]
 fn checkout_without_env_files_does_not_replace_stored_values() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     laptop.write(
         "compose.yaml",
         "name: shop
@@ -105,7 +108,8 @@ services:
 
 #[test]
 fn everyday_commands_take_a_project_and_follow_its_dependencies() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     // Make the dependency order differ from the alphabetical one.
     laptop.edit("compose.yaml", "api:", "zone:");
     laptop.edit("compose.yaml", "[api]", "[zone]");
@@ -138,9 +142,12 @@ fn everyday_commands_take_a_project_and_follow_its_dependencies() {
 
 #[test]
 fn a_start_from_zero_wakes_dependencies_first_and_reruns_no_job() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
-    let (app, order) = (sample::testapp(), laptop.path("order"));
-    let (app, log) = (app.display(), order.display());
+    let node = &Daemon::start("process");
+    let laptop = shop();
+    let app = sample::testapp();
+    let order = laptop.path("order");
+    let app = app.display();
+    let log = order.display();
     for (name, delay, next) in [("api", 1, "expose"), ("web", 0, "environment")] {
         let script = format!("sleep {delay}; echo {name} >> {log}; exec {app}");
         laptop.edit(
@@ -171,7 +178,8 @@ fn a_start_from_zero_wakes_dependencies_first_and_reruns_no_job() {
 
 #[test]
 fn release_is_planned_applied_once_and_undone_but_keeps_its_current_secrets() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     let arguments = laptop.path("arguments");
     let check = format!(
         "healthcheck: {{test: 'echo ${{TOKEN}} >> {}'}}",
@@ -240,7 +248,8 @@ fn release_is_planned_applied_once_and_undone_but_keeps_its_current_secrets() {
 
 #[test]
 fn a_release_prints_one_line_per_service_and_only_new_notes() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     let db =
         "  db: {command: sleep 600, ports: ['5432:5432'], x-maelstrom: {kind: worker}}\n  web:";
     laptop.edit("compose.yaml", "  web:", db);
@@ -267,7 +276,8 @@ fn a_release_prints_one_line_per_service_and_only_new_notes() {
 
 #[test]
 fn a_warning_about_the_cluster_is_repeated_by_each_deployment() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     let deploy = |service: &str, version: u32| {
         let job = format!("{{command: echo {version}, x-maelstrom: {{kind: job}}}}");
         laptop.write(
@@ -284,7 +294,8 @@ fn a_warning_about_the_cluster_is_repeated_by_each_deployment() {
 
 #[test]
 fn a_slow_start_is_not_called_failing() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     let check = format!(
         "healthcheck: {{test: 'test -e {}'}}",
         laptop.path("up").display()
@@ -301,7 +312,8 @@ fn a_slow_start_is_not_called_failing() {
 
 #[test]
 fn one_failing_component_rolls_back_all_and_prints_its_log_tail() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     laptop.expect(0, node, "deploy");
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
     let broken = "  late:\n    command: [sh, -c, 'seq 50; echo no database; exit 3']\n    depends_on: [web]\n  web:";
@@ -332,7 +344,8 @@ fn one_failing_component_rolls_back_all_and_prints_its_log_tail() {
 
 #[test]
 fn apply_runs_the_before_job_ahead_of_each_new_version() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     laptop.edit(
         "compose.yaml",
         "depends_on: [api]",
@@ -371,7 +384,8 @@ fn apply_runs_the_before_job_ahead_of_each_new_version() {
 
 #[test]
 fn the_services_of_a_project_have_no_releases_of_their_own() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     laptop.expect(0, node, "deploy");
     let note = "the next `maelctl deploy` of project shop overwrites this change";
     assert_has(
@@ -405,7 +419,8 @@ fn the_services_of_a_project_have_no_releases_of_their_own() {
 
 #[test]
 fn the_history_lists_releases_and_each_undo_goes_further_back() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     for number in 1..=3 {
         let env = serde_json::json!({"VERSION": number.to_string()});
         let doc = serde_json::json!({"command": "sleep 600", "kind": "worker", "env": env});
@@ -436,7 +451,8 @@ fn the_history_lists_releases_and_each_undo_goes_further_back() {
 
 #[test]
 fn a_waiting_release_names_its_job_and_an_unchanged_service_without_a_node() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     let db = "  db:\n    command: sleep 600\n    x-maelstrom: {kind: worker, instances: {min: 0}, constraints: [disk=ssd]}\n  web:";
     laptop.edit("compose.yaml", "  web:", db);
     laptop.expect(0, node, "deploy");
@@ -482,7 +498,8 @@ fn write_site(laptop: &Workstation, status: u16, workers: &[&str]) {
 
 #[test]
 fn errors_after_a_release_is_done_roll_nothing_back_and_the_problem_names_the_release() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     for status in [200, 500] {
         write_site(&laptop, status, &[]);
         laptop.expect(0, node, "deploy");
@@ -512,7 +529,8 @@ fn errors_after_a_release_is_done_roll_nothing_back_and_the_problem_names_the_re
 
 #[test]
 fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     write_site(&laptop, 200, &["worker", "pruned"]);
     laptop.expect(0, node, "deploy");
     write_site(&laptop, 500, &["worker", "added"]);
@@ -531,7 +549,8 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
 
 #[test]
 fn apply_fails_if_the_release_hangs_and_clients_give_up() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     write_site(&laptop, 200, &[]);
     laptop.expect(0, node, "deploy");
     assert_eq!(node.ask("api.localhost", "/release").0, 200);
@@ -555,7 +574,8 @@ fn apply_fails_if_the_release_hangs_and_clients_give_up() {
 
 #[test]
 fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     let change = || {
         let patch = r#"{"before": "shop-migrate", "env": {"VERSION": "2"}}"#;
         node.api("PATCH", "/v1/components/shop-api", patch)
@@ -596,7 +616,8 @@ fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other(
 
 #[test]
 fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
-    let (node, laptop) = (&Daemon::start("process"), shop());
+    let node = &Daemon::start("process");
+    let laptop = shop();
     laptop.expect(0, node, "comp put shop-api --command by-hand");
     assert_has(
         &laptop.expect(6, node, "deploy"),
@@ -638,7 +659,8 @@ fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
 
 #[test]
 fn stale_plan_is_rejected() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     let spec = |version: &str| {
         let doc = serde_json::json!({"command": "sleep 600", "kind": "worker", "min": 0, "env": {"V": version}});
         serde_json::json!({"components": {"p-a": {"service": "a", "definition": doc}}}).to_string()
@@ -657,7 +679,8 @@ fn stale_plan_is_rejected() {
 
 #[test]
 fn release_survives_loss_of_client_and_node_and_excludes_a_second_client() {
-    let (mut cluster, laptop) = (Cluster::start("release", 3), shop());
+    let mut cluster = Cluster::start("release", 3);
+    let laptop = shop();
     std::fs::remove_file(laptop.path("go")).expect("removed");
     // Pin the job to a surviving node.
     laptop.edit(
@@ -698,8 +721,10 @@ fn release_survives_loss_of_client_and_node_and_excludes_a_second_client() {
 #[ignore = "requires root"]
 fn a_release_fails_over_when_the_disk_of_its_node_is_full() {
     let disks = ClusterDisks::mount("release-full", 2);
-    let (cluster, laptop) = (Cluster::start("release-full", 2), shop());
-    let (full, healthy) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let cluster = Cluster::start("release-full", 2);
+    let laptop = shop();
+    let full = &cluster.nodes[0];
+    let healthy = &cluster.nodes[1];
     laptop.expect(0, full, "node cordon n0");
     std::fs::remove_file(laptop.path("go")).expect("removed");
     laptop.expect(0, full, "deploy --detach");
@@ -723,7 +748,8 @@ fn a_release_fails_over_when_the_disk_of_its_node_is_full() {
 #[ignore = "requires root"]
 fn instances_leave_a_node_with_a_full_disk_so_that_releases_finish() {
     let disks = ClusterDisks::mount("evict-full", 3);
-    let (cluster, laptop) = (Cluster::start("evict-full", 3), Workstation::new());
+    let cluster = Cluster::start("evict-full", 3);
+    let laptop = Workstation::new();
     let hosts = |node: &Daemon| {
         let list = node.get_json("/v1/instances?component=shop-worker");
         let instances = list["items"].as_array().expect("a list").iter();
@@ -753,7 +779,8 @@ fn instances_leave_a_node_with_a_full_disk_so_that_releases_finish() {
 
 #[test]
 fn a_global_service_runs_on_each_node_also_on_one_that_joins() {
-    let (cluster, laptop) = (Cluster::start("global", 2), Workstation::new());
+    let cluster = Cluster::start("global", 2);
+    let laptop = Workstation::new();
     let file = "name: each
 services:
   agent: {command: sleep 600, deploy: {mode: global}}
@@ -771,7 +798,8 @@ services:
         nodes.join(" ").replace('"', "")
     };
     assert_eq!(agents(), "n0 n1");
-    let (token, dir) = (first.token(), laptop.path("third"));
+    let token = first.token();
+    let dir = laptop.path("third");
     let seed = first.peer.to_string();
     let join = ["--name", "n2", "--join", &seed, "--token", &token];
     let third = Daemon::start_in(dir, "process", &join);
@@ -782,7 +810,8 @@ services:
 
 #[test]
 fn env_file_import_is_all_or_nothing() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     laptop.write("bad.env", "A=1\nnot a line\n");
     assert_has(
         &laptop.expect(1, node, "cfg put --env-file bad.env"),
@@ -840,7 +869,8 @@ fn with_sshd(laptop: &Workstation) -> String {
 #[test]
 #[ignore = "requires root and sshd"]
 fn context_uses_first_reachable_node_with_one_ssh_session_per_release() {
-    let (node, laptop) = (Daemon::start("process"), shop());
+    let node = Daemon::start("process");
+    let laptop = shop();
     let path = with_sshd(&laptop);
     let run = |line: &str| outcome(laptop.command(line).env("PATH", &path));
     let url = format!(

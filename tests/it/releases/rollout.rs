@@ -425,7 +425,8 @@ fn check_owner_failover(test: &str, fault: impl FnOnce(&Cluster, usize)) {
     let owner = |node: &Daemon| node.get_json("/v1/components/api/plan")["counted_by"].clone();
     let first = owner(&cluster.nodes[0]);
     let other = (index_of(&first) + 1) % 3;
-    let (node, pinned) = (&cluster.nodes[other], [format!("node=n{other}")]);
+    let node = &cluster.nodes[other];
+    let pinned = [format!("node=n{other}")];
     put(node, json!({"constraints": pinned, "env": {"MARK": "2"}}));
     cluster.until("it has left the owner", || {
         state(node) == "done" && rollout(node)["old"] == 0

@@ -45,7 +45,8 @@ fn write_server(laptop: &Workstation) {
 
 #[test]
 fn a_command_runs_in_its_uploaded_directory_without_secrets_or_ignored_files() {
-    let (cluster, laptop) = (Cluster::start("deploy-command", 3), Workstation::new());
+    let cluster = Cluster::start("deploy-command", 3);
+    let laptop = Workstation::new();
     let node = &cluster.nodes[0];
     write_server(&laptop);
     for name in [
@@ -112,7 +113,8 @@ fn a_command_runs_in_its_uploaded_directory_without_secrets_or_ignored_files() {
 
 #[test]
 fn an_empty_directory_gets_an_example_that_is_also_found_from_elsewhere() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     let refusal = laptop.expect(2, node, "deploy");
     let example = refusal.split("\n\n").nth(1).expect(&refusal);
     // The registry is not needed for a plan.
@@ -132,7 +134,8 @@ fn an_empty_directory_gets_an_example_that_is_also_found_from_elsewhere() {
 
 #[test]
 fn other_commands_imply_the_project_that_deploy_selects() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     let file = "services: {app: {command: echo, x-maelstrom: {kind: job}}}";
     laptop.write("shop/compose.yaml", file);
     laptop.write("shop/src/main.c", "");
@@ -165,7 +168,8 @@ fn lossy_proxy(upstream: SocketAddr) -> SocketAddr {
     let address = listener.local_addr().expect("an address");
     std::thread::spawn(move || -> io::Result<()> {
         for client in listener.incoming() {
-            let (client, server) = (client?, TcpStream::connect(upstream)?);
+            let client = client?;
+            let server = TcpStream::connect(upstream)?;
             for (from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
                 std::thread::spawn(move || {
                     let _ = io::copy(&mut (&from).take(64 << 10), &mut to);
@@ -180,7 +184,8 @@ fn lossy_proxy(upstream: SocketAddr) -> SocketAddr {
 
 #[test]
 fn bad_code_is_refused_and_the_running_version_stays() {
-    let (node, laptop) = (Daemon::start("process"), Workstation::new());
+    let node = Daemon::start("process");
+    let laptop = Workstation::new();
     write_server(&laptop);
     let deploy = "deploy site --command ./server";
     laptop.expect(0, &node, deploy);

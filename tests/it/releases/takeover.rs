@@ -24,8 +24,11 @@ fn documented(heading: &str) -> &'static str {
 #[ignore = "requires root, dockerd and docker-compose"]
 fn compose_project_is_taken_over_with_its_data_and_handed_back() {
     let machines = DockerHosts::start("adopt", 3);
-    let (cluster, server, laptop) = (machines.cluster(), Workstation::new(), Workstation::new());
-    let (node, engine) = (&cluster.nodes[0], &machines.engines[2]);
+    let cluster = machines.cluster();
+    let server = Workstation::new();
+    let laptop = Workstation::new();
+    let node = &cluster.nodes[0];
+    let engine = &machines.engines[2];
     let absolute = tempfile::tempdir().expect("a directory");
     let shell = |expected: i32, script: &str| {
         let script = script

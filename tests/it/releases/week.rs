@@ -86,13 +86,16 @@ impl Database {
     }
 
     fn server(&self) -> String {
-        let (bin, home, port) = (self.bin.display(), self.home.display(), self.port);
+        let bin = self.bin.display();
+        let home = self.home.display();
+        let port = self.port;
         format!("{AS_POSTGRES} {bin}/postgres -D {home}/data -p {port} -k {home}")
     }
 
     /// Builds the command line of a Postgres client such as `psql`.
     fn client(&self, program: &str) -> String {
-        let (bin, port) = (self.bin.display(), self.port);
+        let bin = self.bin.display();
+        let port = self.port;
         format!("{bin}/{program} -h 127.0.0.1 -p {port} -U postgres")
     }
 
@@ -194,7 +197,8 @@ fn deploy(cluster: &Cluster, database: &Database) {
 
 /// Test-restores a backup on a standalone node next to the live cluster.
 fn restore_test(cluster: &Cluster) {
-    let (file, data) = (dir("week-backup"), dir("week-restored"));
+    let file = dir("week-backup");
+    let data = dir("week-restored");
     ctl(
         &cluster.nodes[0],
         &["backup", "run", "--file", &file.to_string_lossy()],

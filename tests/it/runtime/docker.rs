@@ -680,7 +680,8 @@ async fn containers_of_a_removed_node_are_removed_and_those_of_other_nodes_stay(
         format!("maelstrom.node={gone}")
     };
     let gone = NodeId(node.owner.node.0 ^ 1);
-    let (removed, alive) = (left_by(gone), left_by(NodeId(node.owner.node.0 ^ 2)));
+    let removed = left_by(gone);
+    let alive = left_by(NodeId(node.owner.node.0 ^ 2));
     node.runtime
         .remove_left_by(&[gone, node.owner.node].into())
         .await
@@ -794,8 +795,10 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
     )
     .await;
     node.runtime = Arc::new(runtime.expect("Docker answers"));
-    let (stays, ends) = (node.spec(|_| {}), node.spec(|_| {}));
-    let (stays_at, ends_at) = (node.start(&stays).await, node.start(&ends).await);
+    let stays = node.spec(|_| {});
+    let ends = node.spec(|_| {});
+    let stays_at = node.start(&stays).await;
+    let ends_at = node.start(&ends).await;
     node.runtime.freeze(&stays.id).await.expect("frozen");
 
     open.close();
@@ -821,7 +824,8 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
     );
 
     let _open = DockerProxy::open(&proxy_socket);
-    let (mut back, mut exit) = (0, None);
+    let mut back = 0;
+    let mut exit = None;
     while back == 0 || exit.is_none() {
         match tokio::time::timeout(TEST_TIMEOUT, node.events.recv())
             .await

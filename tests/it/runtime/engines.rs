@@ -70,7 +70,8 @@ fn image_built_on_one_server_starts_on_another_with_either_store() {
     let machines = DockerHosts::with_stores("transfer", &STORES);
     let cluster = machines.cluster();
     for (from, to) in [(0, 1), (1, 0)] {
-        let (user, node) = (User::new(&machines.engines[from]), &cluster.nodes[from]);
+        let user = User::new(&machines.engines[from]);
+        let node = &cluster.nodes[from];
         let name = format!("app{from}");
         user.build(&name, &name);
         let put = format!("comp put {name} --image {name} --constraint node=n{to} --min 1 --wait");
@@ -92,7 +93,8 @@ fn image_built_on_one_server_starts_on_another_with_either_store() {
 fn image_built_on_the_node_survives_the_next_build() {
     let machines = DockerHosts::start("rebuild", 1);
     let cluster = machines.cluster_with(1, &["--parked-containers", "0"]);
-    let (user, node) = (User::new(&machines.engines[0]), &cluster.nodes[0]);
+    let user = User::new(&machines.engines[0]);
+    let node = &cluster.nodes[0];
     let remote = |line: &str| user.laptop.expect(0, node, line);
     user.build("rebuilt", "first");
     assert_has(&remote("comp put web --image rebuilt"), &["on this node"]);
@@ -113,7 +115,8 @@ fn image_built_on_the_node_survives_the_next_build() {
 fn registry_wins_over_a_local_build_and_its_outage_changes_nothing() {
     let machines = DockerHosts::with_stores("pin", &STORES);
     let cluster = machines.cluster_of(1);
-    let (registry, node) = (ImageRegistry::start(SWITCH, None), &cluster.nodes[0]);
+    let registry = ImageRegistry::start(SWITCH, None);
+    let node = &cluster.nodes[0];
     let image = format!("{}/app:1", registry.address);
     let project =
         json!({"name": "shop", "services": {"web": {"image": image, "ports": ["8000:8080"]}}});

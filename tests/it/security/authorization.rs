@@ -153,7 +153,8 @@ fn token_cannot_take_the_hosts_or_ports_of_another_project() {
 
 #[test]
 fn only_a_privileged_token_releases_a_project_with_a_privileged_member() {
-    let (node, laptop) = (Daemon::start("process"), Workstation::new());
+    let node = Daemon::start("process");
+    let laptop = Workstation::new();
     let write = |version: &str| {
         let job = |version: &str, privileged: bool| {
             json!({
@@ -189,7 +190,8 @@ fn only_a_privileged_token_releases_a_project_with_a_privileged_member() {
 #[test]
 #[ignore = "requires Docker"]
 fn privileged_token_deploys_and_runs_a_bind_mount() {
-    let (image, node) = (TestImage::get(), Daemon::start("docker"));
+    let image = TestImage::get();
+    let node = Daemon::start("docker");
     let host = Workstation::new();
     host.write("data/marker", "");
     let root = token(&node, "root --only shop --privileged");
@@ -250,7 +252,8 @@ volumes:
 #[ignore = "requires root and dockerd"]
 fn project_token_deploys_and_rolls_back_a_production_file_while_a_node_is_down() {
     let machines = DockerHosts::start("ci", 3);
-    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
     let ci = token(&cluster.nodes[0], "ci --only shop");
     // Without the consent that other tests give.
     let run = |code: i32, node: &Daemon, line: &str| {

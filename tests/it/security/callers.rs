@@ -37,7 +37,8 @@ fn send(node: &Daemon, request: &str) -> TcpStream {
 
 /// Reads a response head and returns its status.
 fn status(stream: &mut TcpStream) -> u16 {
-    let (mut head, mut byte) = (String::new(), [0]);
+    let mut head = String::new();
+    let mut byte = [0];
     while !head.ends_with("\r\n\r\n") {
         stream.read_exact(&mut byte).expect("a response head");
         head.push(byte[0].into());
@@ -172,7 +173,8 @@ fn exec_and_invoke_are_authorized_after_the_body_arrives() {
 #[test]
 #[ignore = "requires Docker"]
 fn deploy_token_runs_an_unprivileged_component() {
-    let (image, node) = (TestImage::get(), Daemon::start("docker"));
+    let image = TestImage::get();
+    let node = Daemon::start("docker");
     let job = json!({
         "kind": "job", "image": image.name, "pull": "never", "user": "65534",
         "entrypoint": ["/bin/sh", "-c", "id"],

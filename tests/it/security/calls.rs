@@ -28,7 +28,8 @@ fn invoke(node: &Daemon, from: &str, to: &str, kind: &str) -> String {
 #[ignore = "requires root and Docker"]
 fn function_invokes_only_its_project_and_its_uses_whoever_deployed_it() {
     assert_root();
-    let (image, node) = (TestImage::of_function(), Daemon::start("docker"));
+    let image = TestImage::of_function();
+    let node = Daemon::start("docker");
     let admin = token(&node, "admin", "admin", &[]);
     let ci = token(&node, "ci", "deploy", &["shop"]);
     let mut on_host = function(&image, &[]);

@@ -25,7 +25,8 @@ fn write(laptop: &Workstation, services: &Value) {
 
 #[test]
 fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
-    let (node, laptop) = (&Daemon::start("process"), &Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = &Workstation::new();
     let job = |file: &str| json!({"command": ["true"], "env_file": file, "x-maelstrom": {"kind": "job", "run": false}});
     laptop.write("one", "FROM_OUTSIDE=1");
     laptop.write("two", "FROM_OUTSIDE=2");
@@ -86,7 +87,8 @@ fn include_and_extends_read_outside_files_only_with_consent() {
 
 #[test]
 fn diff_lists_permissions_and_builds_nothing() {
-    let (node, laptop) = (&Daemon::start("process"), &Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = &Workstation::new();
     laptop.write("private", "not an env file");
     laptop.write("p/Dockerfile", "not a Dockerfile");
     symlink("../private", laptop.path("p/link")).expect("a symlink");

@@ -99,14 +99,13 @@ fn scoped_token_must_upload_a_blob_to_use_it() {
 fn cached_private_image_is_deployed_and_started_without_its_registry() {
     let users = "bank:$2y$05$hGsm5vydLWh0JnZV12MUiuJtHYB5K.bghlF2bpTH.4S0ti4VbIfDK";
     let registry = ImageRegistry::start(Ipv4Addr::LOCALHOST, Some(users));
-    let (laptop, address) = (Workstation::new(), registry.address.to_string());
+    let laptop = Workstation::new();
+    let address = registry.address.to_string();
     let login = json!({"auths": {&address: {"auth": BASE64_STANDARD.encode("bank:secret")}}});
     laptop.write("config.json", &login.to_string());
     let base = TestImage::get();
-    let (private, name) = (
-        base.derived(&["ENV PRIVATE=1"]),
-        format!("{address}/bank:1"),
-    );
+    let private = base.derived(&["ENV PRIVATE=1"]);
+    let name = format!("{address}/bank:1");
     let node = &Daemon::start("docker");
     for args in [&["tag", &private.name, &name][..], &["push", &name]] {
         let (code, text) = outcome(

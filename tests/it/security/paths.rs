@@ -149,7 +149,8 @@ fn template_route_inherits_the_forward_auth_of_its_prefix() {
 
 #[test]
 fn release_that_reorders_routes_never_exposes_a_protected_path() {
-    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
     let mut routes = [
         json!({"host": "app", "path": "/count", "allow": ["192.0.2.1"]}),
         json!({"host": "app"}),
@@ -251,7 +252,9 @@ fn generated_requests_never_reach_a_protected_path() {
         protect(node, name, "/admin");
         let (status, body) = get(node, name, "/admin", LOGIN);
         assert_eq!(status, 200, "{name}: {}", node.explained(body));
-        let (mut random, mut public, mut blocked) = (fastrand::Rng::with_seed(1), 0, 0);
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut public = 0;
+        let mut blocked = 0;
         for _ in 0..usize::div_ceil(total, 3) {
             let (path, headers) = generate(&mut random);
             let (status, body) = get(node, name, &path, headers);

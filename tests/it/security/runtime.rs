@@ -122,7 +122,8 @@ fn default_network_blocks_the_metadata_service_except_dns() {
         [53, 80].map(|port| TcpListener::bind((ADDRESS, port)).expect("a port"))
     };
     let _listeners = network.on(0, listen).expect("a namespace");
-    let (site, data) = (network.site(0), tempfile::tempdir().expect("a directory"));
+    let site = network.site(0);
+    let data = tempfile::tempdir().expect("a directory");
     let netns = site.netns.clone().expect("a namespace");
     let engine =
         Engine::start(data.path().to_owned(), netns, Store::Containerd).expect("an engine");
@@ -177,7 +178,9 @@ fn default_network_blocks_the_metadata_service_except_dns() {
 #[ignore = "requires root and Docker"]
 fn container_without_environment_still_has_its_port_checked() {
     assert_root();
-    let (image, node, port) = (TestImage::get(), Daemon::start("docker"), free_port());
+    let image = TestImage::get();
+    let node = Daemon::start("docker");
+    let port = free_port();
     let script = "exec env -i /bin/sh -c 'echo cleared$((1+1)); while :; do sleep 1; done'";
     let victim = json!({
         "kind": "service", "image": image.name, "pull": "never", "entrypoint": ["/bin/sh", "-c", script],

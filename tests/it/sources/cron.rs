@@ -29,7 +29,8 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
         Err(_) => (EVERY_SECOND, Duration::from_secs(1), 30),
     };
     let mut cluster = Cluster::start("cron", 3);
-    let (often, once) = (record("survive", "often"), record("survive", "once"));
+    let often = record("survive", "often");
+    let once = record("survive", "once");
     component(&cluster.nodes[0]);
     schedule(
         &cluster.nodes[0],
@@ -84,12 +85,11 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
             with_status(&runs, "running").is_empty() && with_status(&runs, "waiting").is_empty()
         });
     }
-    let (often, once) = (fired(&often), fired(&once));
+    let often = fired(&often);
+    let once = fired(&once);
     let times = planned(&often);
-    let (first, last) = (
-        *times.keys().next().expect("some"),
-        *times.keys().next_back().expect("some"),
-    );
+    let first = *times.keys().next().expect("some");
+    let last = *times.keys().next_back().expect("some");
     let step = u64::try_from(period.as_millis()).expect("short");
     let missing: Vec<u64> = (first..=last)
         .step_by(step as usize)
@@ -140,7 +140,8 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
 fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     let cluster = Cluster::start("cron-hand", 2);
     let path = record("hand", "hand");
-    let (node, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let node = &cluster.nodes[0];
+    let other = &cluster.nodes[1];
     component(node);
     let document = json!({"component": "job", "cron": {"schedule": "30 2 * * *", "timezone": "Europe/Berlin",
         "path": format!("/record?path={}", path.display())}});

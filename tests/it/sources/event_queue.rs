@@ -219,7 +219,8 @@ fn removing_a_component_reports_its_dead_letters() {
 #[test]
 fn an_event_is_not_acknowledged_without_a_copy_while_a_peer_is_alive() {
     let cluster = Cluster::start("queue-copy", 2);
-    let (entry, peer) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let entry = &cluster.nodes[0];
+    let peer = &cluster.nodes[1];
     deploy(entry, &json!({"command": [testapp()]}), "");
     expect(0, entry, "stop app");
 
@@ -244,7 +245,8 @@ fn acknowledged_events_are_handled_after_their_node_is_lost() {
     cluster.routed_everywhere("app");
     let log = cluster.nodes[0].dir.join("requests");
     let path = format!("/record?ms=20&path={}", log.display());
-    let (survivor, victim) = (cluster.nodes[1].http, cluster.nodes[2].http);
+    let survivor = cluster.nodes[1].http;
+    let victim = cluster.nodes[2].http;
     let acknowledged = parking_lot::Mutex::new(Vec::new());
 
     std::thread::scope(|scope| {

@@ -66,7 +66,8 @@ fn cluster_restores_from_backup_without_repeating_at_most_once_runs() {
 
     let fired = cron::fired(&once).len();
     cluster.until("more runs follow", || has_fired(&once, fired + 2));
-    let (token, flags) = (cluster.token.clone(), ["--name", "n1"]);
+    let token = cluster.token.clone();
+    let flags = ["--name", "n1"];
     cluster.nodes.clear();
 
     let home = kept.path().join("data");

@@ -48,7 +48,8 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
                 .count()
         }))
     };
-    let (cluster, laptop) = (machines.cluster(), Workstation::new());
+    let cluster = machines.cluster();
+    let laptop = Workstation::new();
     let node = &cluster.nodes[0];
     let mut project = json!({
         "name": "shop",
@@ -131,8 +132,10 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
 fn a_writable_host_path_pins_its_writers_and_readers() {
     let machines = DockerHosts::start("host-path", 2);
     let dir = tempfile::tempdir().expect("a directory");
-    let (cluster, laptop) = (machines.cluster(), Workstation::new());
-    let (node, path) = (&cluster.nodes[0], dir.path().display());
+    let cluster = machines.cluster();
+    let laptop = Workstation::new();
+    let node = &cluster.nodes[0];
+    let path = dir.path().display();
     let services = json!({
         "app": service(&[&format!("{path}:/files"), "data:/data"]),
         "proxy": service(&[&format!("{path}/public:/www:ro")]),

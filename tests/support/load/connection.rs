@@ -30,7 +30,8 @@ impl HttpResponse {
         let Some((head, _)) = text.split_once("\r\n\r\n") else {
             return Err(format!("the connection was closed after {text:?}"));
         };
-        let (head, (status, body)) = (head.to_ascii_lowercase(), parse(bytes));
+        let head = head.to_ascii_lowercase();
+        let (status, body) = parse(bytes);
         Ok(Self { status, head, body })
     }
 }

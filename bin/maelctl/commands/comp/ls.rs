@@ -42,7 +42,8 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .iter()
         .filter(|component| !component.exposed_on.is_empty());
     for component in exposed {
-        let (name, nodes) = (&component.name, component.exposed_on.join(", "));
+        let name = &component.name;
+        let nodes = component.exposed_on.join(", ");
         context.print_status(&format!(
             "warning: {name} listens on all interfaces of node {nodes}, so remote clients can \
              bypass the ingress; configure the application to listen on 127.0.0.1"
@@ -91,11 +92,9 @@ impl RecentMetrics {
 
     /// Summarizes request count, error count and p95 latency in one line.
     pub(super) fn sentence(&self, component: &ComponentView) -> String {
-        let (requests, errors, p95) = (
-            self.requests(component),
-            self.errors(component),
-            self.p95(component),
-        );
+        let requests = self.requests(component);
+        let errors = self.errors(component);
+        let p95 = self.p95(component);
         self.cell(component, |_, _| {
             format!("{requests} in the last 5m, {errors} failed (5xx or no response), p95 {p95}")
         })

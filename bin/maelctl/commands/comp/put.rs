@@ -76,7 +76,9 @@ impl Args {
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let (name, dry_run, expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
+    let name = args.name.clone();
+    let dry_run = args.put.dry_run;
+    let expect = args.put.expect();
     let wait = args.wait.then_some(args.time);
     let query = args.query();
     let file = args.put.document()?;
@@ -86,7 +88,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             "use --image IMAGE, --command 'CMD ARGS' or -f FILE; see `maelctl comp put --help` for examples",
         ));
     }
-    let (kind, mut document) = (DefinitionKind::Component, document.into_value());
+    let kind = DefinitionKind::Component;
+    let mut document = document.into_value();
     let is_default = document.get("kind").is_none_or(Value::is_null);
     let client = &context.client;
     let check = PutQuery {
@@ -117,7 +120,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 /// `maelctl comp set`: changes the given values and keeps the others.
 pub(crate) async fn set(mut args: Args, context: &Context) -> Result<(), Failure> {
     targets::expand([&mut args.name], context).await?;
-    let (name, mut expect) = (args.name.clone(), args.put.expect());
+    let name = args.name.clone();
+    let mut expect = args.put.expect();
     let wait = args.wait.then_some(args.time);
     let query = args.query();
     let mut changes = args.put.document()?;

@@ -18,7 +18,9 @@ pub(in crate::commands) async fn wait(
     time: WaitOptions,
     context: &Context,
 ) -> Result<(), Failure> {
-    let (mut printed, mut stable_polls, mut is_start_requested) = (String::new(), 0, false);
+    let mut printed = String::new();
+    let mut stable_polls = 0;
+    let mut is_start_requested = false;
     let mut was_ready = false;
     let problem = format!("component {name} is not ready yet");
     let hint = format!(
@@ -63,7 +65,8 @@ fn report_outcome(view: &RolloutView, context: &Context) -> Result<(), Failure> 
     for command in &view.restore_commands {
         context.print_status(&format!("note: {}", restore_advice(command)));
     }
-    let (name, message) = (&view.name, &view.message);
+    let name = &view.name;
+    let message = &view.message;
     let has_failed = matches!(view.state, RolloutState::Failed | RolloutState::RolledBack);
     if !has_failed || context.format.is_for_scripts() {
         context.show(view, name, format!("rollout {}: {message}", view.state))?;

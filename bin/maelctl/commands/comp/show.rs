@@ -118,13 +118,15 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             ),
         );
     if let Some(problem) = &component.problem {
-        let (phase, at) = (&problem.phase, context.ago(&problem.at));
+        let phase = &problem.phase;
+        let at = context.ago(&problem.at);
         let text = format!("{} (phase {phase}, {at} ago)", problem.message);
         details.field("problem", text);
         details.field("last output", problem.log.join("\n"));
     }
     let events = component.events.iter().map(|event| {
-        let (at, subject) = (context.ago(&event.at), events::subject(event));
+        let at = context.ago(&event.at);
+        let subject = events::subject(event);
         format!(
             "{at} ago on {}: {subject} {}: {}",
             event.node, event.kind, event.text

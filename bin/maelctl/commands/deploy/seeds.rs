@@ -110,10 +110,8 @@ async fn deployed(
         .values()
         .filter_map(|component| component.definition["volumes"].as_array());
     let seeds = mounts.flatten().filter_map(|mount| {
-        let (volume, seed) = (
-            mount["source"].as_str()?,
-            mount["seed"].as_str()?.parse().ok()?,
-        );
+        let volume = mount["source"].as_str()?;
+        let seed = mount["seed"].as_str()?.parse().ok()?;
         Some((volume.to_owned(), (seed, mount["options"] == SINGLE_FILE)))
     });
     Ok(seeds.collect())

@@ -238,13 +238,15 @@ impl LocalArtifacts {
         let missing = context.client.missing_blobs(&all).await?.blobs;
         let total: u64 = missing.values().sum();
         if !missing.is_empty() {
-            let (count, of) = (missing.len(), all.blobs.len());
+            let count = missing.len();
+            let of = all.blobs.len();
             context.print_status(&format!(
                 "uploading {} ({count} of {of} layers and files)",
                 round_bytes(total)
             ));
         }
-        let (mut done, bar) = (0, transfer_bar(Some(total)));
+        let mut done = 0;
+        let bar = transfer_bar(Some(total));
         for blob in self
             .blobs
             .values()

@@ -263,7 +263,9 @@ struct RequestFlags {
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     targets::expand(&mut args.component, context).await?;
-    let (name, dry_run, expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
+    let name = args.name.clone();
+    let dry_run = args.put.dry_run;
+    let expect = args.put.expect();
     let document = document(args)?;
     if !Trigger::NAMES.iter().any(|trigger| document.has(trigger)) {
         return Err(Failure::usage(

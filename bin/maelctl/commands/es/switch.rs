@@ -68,7 +68,8 @@ async fn set_hold(
     route.definition["enabled"] = true.into();
     route.definition["http"]["hold"] = is_held.into();
     let expect = VersionPrecondition::Version(route.version);
-    let (client, kind) = (&context.client, DefinitionKind::Source);
+    let client = &context.client;
+    let kind = DefinitionKind::Source;
     let put = client.put(kind, &route.name, &route.definition, &expect, false);
     Ok(put.await?)
 }

@@ -83,7 +83,8 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
     }
     context
         .each(&args.which.names, async |name| {
-            let (mode, force) = (NodeMode::Draining, args.which.force);
+            let mode = NodeMode::Draining;
+let force = args.which.force;
             let mut node = context.client.set_mode(name, mode, force).await?;
             offer_moves(&mut node, args, context).await?;
             warn_bound_components(&node, force, context).await;
@@ -222,7 +223,8 @@ async fn poll_drained(
 
 /// Error for a drain that leaves pinned components behind.
 fn partial_drain_error(node: &NodeView, can_move: bool) -> Failure {
-    let (name, bound) = (&node.name, node.bound.join(", "));
+    let name = &node.name;
+    let bound = node.bound.join(", ");
     let text =
         format!("drain incomplete: node {name} still runs {bound}, which no other node can run");
     let remedy = if can_move {

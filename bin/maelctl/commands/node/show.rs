@@ -52,7 +52,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("components", node.components)
         .field("load", ls::load(&node));
     if let Some(memory) = node.memory {
-        let (free, total) = (bytes(memory.available), bytes(memory.total));
+        let free = bytes(memory.available);
+        let total = bytes(memory.total);
         details
             .field("memory", format!("{free} of {total} free"))
             .field("memory reserved", bytes(memory.reserved));

@@ -36,6 +36,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     )?;
     let query = PurgeQuery { dlq: args.dlq };
     let purged = context.client.purge_queue(queue, &query).await?;
-    let (queue, count) = (&purged.queue, messages(purged.messages));
+    let queue = &purged.queue;
+    let count = messages(purged.messages);
     context.show(&purged, queue, format!("queue {queue} purged ({count})"))
 }

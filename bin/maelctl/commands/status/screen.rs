@@ -70,7 +70,8 @@ impl<'a> Screen<'a> {
     fn problem_lines(&self, problem: &ProblemView) -> Vec<String> {
         let title = format!("! {} (for {})", problem.title, self.since(problem.since));
         let release = problem.release.iter().map(|release| {
-            let (name, ago) = (&release.name, self.since(release.at));
+            let name = &release.name;
+            let ago = self.since(release.at);
             format!(
                 "Last deployed: {name}, {ago} ago. To roll back, run `{}`.",
                 release.rollback

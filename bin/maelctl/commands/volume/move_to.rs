@@ -101,7 +101,8 @@ async fn watch(
     mut view: VolumeMoveView,
     context: &Context,
 ) -> Result<VolumeMoveView, Failure> {
-    let (mut shown, mut requests) = (String::new(), 0);
+    let mut shown = String::new();
+    let mut requests = 0;
     let label = format!("copying to node {}", sanitized(&view.to));
     let bar = transfer_bar(None).with_message(label.clone());
     loop {

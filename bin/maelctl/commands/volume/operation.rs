@@ -33,7 +33,9 @@ pub(crate) async fn follow(
     context: &Context,
     mut view: OperationView,
 ) -> Result<OperationView, Failure> {
-    let (mut phase, mut warnings, mut bar) = (String::new(), 0, None);
+    let mut phase = String::new();
+    let mut warnings = 0;
+    let mut bar = None;
     loop {
         if view.state == OperationState::Running {
             tokio::time::sleep(POLL_INTERVAL).await;

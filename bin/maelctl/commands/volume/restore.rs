@@ -219,7 +219,8 @@ async fn watch(
 }
 
 fn show_result(plan: &RestorePlan, verb: &str, context: &Context) -> Result<(), Failure> {
-    let (mut names, mut lines) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut lines = Vec::new();
     for step in &plan.steps {
         for volume in &step.volumes {
             let note = if volume.content == VolumeContent::Empty {
@@ -261,7 +262,8 @@ async fn wait_for_component(
 ) -> Result<(), Failure> {
     let not_ready = format!("the volume data was restored, but component {name} is not ready");
     let hint = format!("check `maelctl logs {name}` and `maelctl explain {name}`");
-    let (component, mut failed_polls) = (name.parse().ok(), 0);
+    let component = name.parse().ok();
+    let mut failed_polls = 0;
     wait.until(&not_ready, &hint, async || {
         let mut nodes = context.client.rollout(name).await?.nodes.into_iter();
         let Some(status) = nodes.find(|status| status.node == step.node) else {

@@ -115,7 +115,8 @@ pub(super) fn describe(policy: &SnapshotPolicyView) -> String {
     let every = policy
         .every_ms
         .map_or_else(|| "off".to_owned(), |ms| format!("every {}", duration(ms)));
-    let (keep, freeze) = (age(policy.keep_ms), duration(policy.max_freeze_ms));
+    let keep = age(policy.keep_ms);
+    let freeze = duration(policy.max_freeze_ms);
     format!("{every}, keep {keep}, pause containers for at most {freeze}")
 }
 

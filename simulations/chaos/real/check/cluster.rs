@@ -60,7 +60,8 @@ pub(super) fn no_false_failure_detection(history: &History, verdict: &mut CheckR
             .filter(|(node, _)| !faulted.contains(node))
         {
             verdict.case(sample.at_ms, *seen as usize >= healthy, || {
-                let (name, at) = (node_name(history, *node), seconds(sample.at_ms));
+                let name = node_name(history, *node);
+                let at = seconds(sample.at_ms);
                 format!("{name} sees {seen} nodes alive at {at}, while {healthy} are well")
             });
         }
@@ -74,7 +75,8 @@ pub(super) fn membership_converges(history: &History, verdict: &mut CheckResult)
         return;
     };
     for node in 0..history.nodes.len() {
-        let (name, all) = (node_name(history, node), history.nodes.len());
+        let name = node_name(history, node);
+        let all = history.nodes.len();
         let seen = last.alive.get(&node);
         verdict.case(
             last.at_ms,

@@ -64,7 +64,8 @@ pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut Check
         {
             let times = handled(&fires);
             verdict.case(at_ms, times.len() == 1, || {
-                let (at, count) = (seconds(at_ms), times.len());
+                let at = seconds(at_ms);
+                let count = times.len();
                 format!(
                     "{source} fired what was planned at {at} ({planned}) {count} times: at {}",
                     times.join(", ")
@@ -153,7 +154,8 @@ pub(super) fn groups_keep_their_order(history: &History, verdict: &mut CheckResu
                         || "never was".to_owned(),
                         |done| format!("was at {}", seconds(done)),
                     );
-                    let (before, after) = (describe(before), describe(after));
+                    let before = describe(before);
+                    let after = describe(after);
                     format!(
                         "{after} of group {group} was handled at {}, and {before} before it {done}",
                         seconds(began)

@@ -41,7 +41,8 @@ impl Scenario {
     }
 
     fn run(&self, seed: u64) -> Report {
-        let (mut rng, mut now) = (Rng::from_seed(seed), Mono(0));
+        let mut rng = Rng::from_seed(seed);
+        let mut now = Mono(0);
         let mut queue = Queue {
             max_receives: 3,
             ..Queue::new(false)
@@ -59,7 +60,8 @@ impl Scenario {
             unreachable!()
         };
         let mut poller = poller::Poller::new(settings, 0, 1, now, rng.child("poller"));
-        let (mut receives, mut deleted_at) = (Vec::new(), Vec::new());
+        let mut receives = Vec::new();
+        let mut deleted_at = Vec::new();
         let mut running: Vec<(Mono, u64, Outcome)> = Vec::new();
         while queue.left() > 0 {
             assert!(now.since(Mono(0)) < self.outage + Duration::from_secs(600));

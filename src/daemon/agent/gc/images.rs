@@ -150,7 +150,8 @@ mod tests {
         ];
         let names = names.map(str::to_owned);
         let hours = |hours: u64| Mono(0).after(Duration::from_secs(hours * 3600));
-        let (both, only_first) = (names.clone().into(), [names[0].clone()].into());
+        let both = names.clone().into();
+        let only_first = [names[0].clone()].into();
         let mut gc_candidates = GcCandidates::default();
         assert!(gc_candidates.due(&names, &both, hours(0)).is_empty());
         assert!(

@@ -64,10 +64,8 @@ impl LocalController for LogController {
     async fn reconcile(&mut self) -> Result<(), BoxError> {
         let logs = Arc::clone(&self.agent.logs);
         let disk_space = on_disk(move || logs.disk_space()).await.flatten();
-        let (now, period) = (
-            self.agent.context.clock.mono(),
-            self.agent.logs.retention().period().min(SWEEP_INTERVAL),
-        );
+        let now = self.agent.context.clock.mono();
+        let period = self.agent.logs.retention().period().min(SWEEP_INTERVAL);
         let passed = self.swept_at.map(|at| now.since(at));
         let has_free_space = disk_space.is_none_or(|disk_space| disk_space.shortfall() == 0);
         if has_free_space && passed.is_some_and(|passed| passed < period) {
@@ -75,7 +73,8 @@ impl LocalController for LogController {
         }
         self.swept_at = Some(now);
         let known = self.agent.context.catalog.read().names().cloned().collect();
-        let (reserve, logs) = (self.reserve.clone(), Arc::clone(&self.agent.logs));
+        let reserve = self.reserve.clone();
+        let logs = Arc::clone(&self.agent.logs);
         let passed = passed.unwrap_or_default();
         let sweep = move || {
             let pruned = logs.sweep(passed, logs.disk_space(), &known);

@@ -77,7 +77,8 @@ impl InstanceTask {
                     .recently_used
                     .record_ready(component.name.clone());
                 self.report(ActivationInput::Ready(self.id.clone())).await;
-                let (agent, id) = (Arc::clone(&self.agent), self.id.clone());
+                let agent = Arc::clone(&self.agent);
+                let id = self.id.clone();
                 let component = Arc::clone(component);
                 telemetry::spawn("host ports", async move {
                     host_ports::inspect(&agent, &id, &component, address).await;
@@ -200,10 +201,13 @@ impl InstanceTask {
     where
         F: Future<Output = Result<(), HealthError>>,
     {
-        let (clock, mut failures, mut report_after) = (Clock::new(), 0, CHECK_REPORT_DELAY);
+        let clock = Clock::new();
+        let mut failures = 0;
+        let mut report_after = CHECK_REPORT_DELAY;
         while let Err(problem) = check().await {
             let elapsed = clock.mono().since(Mono(0));
-            let (agent, health) = (&self.agent, &component.health);
+            let agent = &self.agent;
+            let health = &component.health;
             let is_overdue = elapsed >= health.interval * health.failures.get()
                 && !agent.has_ready_instance(&component.name);
             if !component.replaces_unhealthy()
@@ -318,7 +322,8 @@ impl InstanceTask {
         let Ok(_connection) = TcpStream::connect(address).await else {
             return Ok(());
         };
-        let (mut is_held, mut checks) = (false, 0);
+        let mut is_held = false;
+        let mut checks = 0;
         loop {
             tokio::time::sleep(ACCEPT_CHECK_BACKOFF.pause(checks, fastrand::u64(..))).await;
             checks += 1;
@@ -343,7 +348,8 @@ impl InstanceTask {
         component: &Component,
         address: SocketAddr,
     ) -> SocketAddr {
-        let (mut waited, mut has_warned) = (Duration::ZERO, component.kind != Kind::Service);
+        let mut waited = Duration::ZERO;
+        let mut has_warned = component.kind != Kind::Service;
         let mut has_reported_unreachable = false;
         loop {
             tokio::time::sleep(PORT_POLL_INTERVAL).await;
@@ -447,7 +453,8 @@ impl InstanceTask {
 
 /// Formats the hint for a process that listens on an unexpected port.
 fn other_port(component: &Component, found: SocketAddr, expected: SocketAddr) -> String {
-    let (found, expected) = (found.port(), expected.port());
+    let found = found.port();
+    let expected = expected.port();
     let hint = port_hint(found, component.is_compose_service());
     format!("the process is listening on port {found}, not on {expected}: {hint}")
 }

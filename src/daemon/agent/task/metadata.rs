@@ -48,7 +48,8 @@ impl PeerMetadata {
                 }
                 if peer_metadata.peers != stored.peers {
                     writer.note(PEERS_KEY, &peer_metadata.peers).await;
-                    let (dir, peers) = (data_dir.clone(), peer_metadata.peers.clone());
+                    let dir = data_dir.clone();
+                    let peers = peer_metadata.peers.clone();
                     let write = move || join_token::write_peers(&dir, &peers);
                     if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                         tracing::warn!(%error, "cannot persist peer addresses");

@@ -233,7 +233,8 @@ impl NodeTask {
     }
 
     fn note_event(&self, event: Event) {
-        let (log, cluster) = (&self.context.event_log, &self.context.cluster);
+        let log = &self.context.event_log;
+        let cluster = &self.context.cluster;
         let name = |peer: &Peer| {
             let info = self.peers.get(&peer.node);
             info.map_or_else(|| peer.node.to_string(), |info| info.hello.name.to_string())
@@ -336,7 +337,8 @@ impl NodeTask {
     /// Publishes the members to the rest of the daemon.
     pub(super) fn publish_members(&mut self) {
         let context = &self.context;
-        let (now, membership) = (context.clock.mono(), self.node.membership());
+        let now = context.clock.mono();
+        let membership = self.node.membership();
         let known = &self.node.known().others;
         self.names.retain(|node, _| !membership.is_banned(*node));
         for (node, info) in self.peers.iter().filter(|(node, _)| known.contains(node)) {
@@ -411,7 +413,8 @@ impl NodeTask {
     /// Exchanges node names through the status, because a handshake names only a live peer.
     fn share_names(&mut self) {
         let members = self.node.known().members(self.node.view().me());
-        let (names, membership) = (&mut self.names, self.node.membership());
+        let names = &mut self.names;
+        let membership = self.node.membership();
         let count = names.len();
         for info in self.node.view().status().nodes.values() {
             for (node, name) in &info.absent {

@@ -109,7 +109,8 @@ impl ApiContext {
         component: &Component,
         id: &InstanceId,
     ) -> Result<(), ApiError> {
-        let (caller, status) = (Caller::current()?, self.view.status());
+        let caller = Caller::current()?;
+        let status = self.view.status();
         let current = self.catalog.read().fingerprint(component);
         let mut reports = status.instance_reports(&component.name);
         if caller.role() == Role::Admin
@@ -129,7 +130,8 @@ impl ApiContext {
         &self,
         describe: impl FnOnce(&mut Change<'_>),
     ) -> Result<(), ApiError> {
-        let (principal, definitions) = (self.principal()?, self.catalog.read());
+        let principal = self.principal()?;
+        let definitions = self.catalog.read();
         let mut change = Change::new(&definitions);
         describe(&mut change);
         Ok(change.check(&principal, Clock::wall())?)
@@ -152,7 +154,8 @@ impl ApiContext {
         owner: &ReleaseOwner,
         target: &ProjectSnapshot,
     ) -> Result<(), ApiError> {
-        let (principal, definitions) = (self.principal()?, self.catalog.read());
+        let principal = self.principal()?;
+        let definitions = self.catalog.read();
         let mut change = Change::new(&definitions);
         change.release(owner, target)?;
         Ok(change.check(&principal, Clock::wall())?)

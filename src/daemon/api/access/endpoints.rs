@@ -24,7 +24,8 @@ use ResourceScope::{
 impl Endpoint {
     /// Whether a request is for this endpoint. `HEAD` does not match a `GET` endpoint.
     pub(super) fn matches(&self, method: &Method, path: &str) -> bool {
-        let (wanted, parts) = (self.path.split('/'), path.split('/'));
+        let wanted = self.path.split('/');
+        let parts = path.split('/');
         MethodFilter::try_from(method.clone()).is_ok_and(|method| method == self.method)
             && wanted.clone().count() == parts.clone().count()
             && wanted

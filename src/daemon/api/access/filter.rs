@@ -115,7 +115,8 @@ pub(super) async fn apply(
     let (mut head, body) = response.into_parts();
     head.headers.remove(CONTENT_LENGTH);
     if filter == ScopeFilter::Events {
-        let (catalog, caller) = (Arc::clone(catalog), caller.clone());
+        let catalog = Arc::clone(catalog);
+        let caller = caller.clone();
         // `StreamPermit::lines` sends one event per frame.
         let events = body.into_data_stream().try_filter(move |line| {
             let event = serde_json::from_slice::<Value>(line);

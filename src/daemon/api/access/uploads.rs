@@ -40,7 +40,8 @@ fn is_usable(
     store: &BlobStore,
 ) -> impl Fn(&Digest) -> bool {
     let blobs = own.iter().filter_map(|artifact| store.blobs(*artifact));
-    let (used, uploader) = (BTreeSet::from_iter(blobs.flatten()), uploader(token));
+    let used = BTreeSet::from_iter(blobs.flatten());
+    let uploader = uploader(token);
     move |digest| used.contains(digest) || store.has_uploader(*digest, &uploader)
 }
 
@@ -105,7 +106,8 @@ impl ApiContext {
         &self,
         work: impl FnOnce(&Catalog, &BlobStore) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (catalog, store) = (Arc::clone(&self.catalog), self.agent.blobs.store().clone());
+        let catalog = Arc::clone(&self.catalog);
+        let store = self.agent.blobs.store().clone();
         let done = on_disk(move || work(&catalog, &store)).await;
         done.ok_or_else(|| unavailable("cannot access the blob store; see the maelstromd log"))
     }

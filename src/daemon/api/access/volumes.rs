@@ -49,7 +49,8 @@ impl ApiContext {
             if volumes.is_empty() {
                 continue;
             }
-            let (name, found) = (self.cluster.name(node), FindForeignVolume(volumes));
+            let name = self.cluster.name(node);
+            let found = FindForeignVolume(volumes);
             let found = self.cluster.call(node, &found).await.map_err(|error| {
                 let message = format!(
                     "cannot check the volumes of {} on node {name}: {error}",

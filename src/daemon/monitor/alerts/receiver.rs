@@ -62,7 +62,8 @@ impl Receiver {
         match (url.strip_prefix("mailto:"), format == AlertFormat::Mail) {
             (None, false) => {}
             (Some(list), true) if !list.contains('?') && !list.split(',').any(str::is_empty) => {
-                let (url, to) = (url.parse().map_err(|_| NO_URL)?, list.replace(',', ", "));
+                let url = url.parse().map_err(|_| NO_URL)?;
+                let to = list.replace(',', ", ");
                 return Ok(Self { format, url, to });
             }
             (_, true) => {
@@ -159,7 +160,8 @@ impl Receiver {
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         let mut child = command.spawn()?;
-        let (mut written, errors) = (Ok(()), child.stderr.take());
+        let mut written = Ok(());
+        let errors = child.stderr.take();
         if let Some(mut input) = child.stdin.take() {
             written = input.write_all(message.mail(&self.to).as_bytes()).await;
         }

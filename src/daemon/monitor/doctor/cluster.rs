@@ -14,7 +14,8 @@ pub(crate) async fn check_nodes(context: &Context, nodes: &[NodeView]) -> Vec<Ch
     const RESTART: &str = "run `systemctl status maelstrom` on the node, and check that the cluster UDP port (8374 by default) is open";
     let cluster = &context.cluster;
     let mut responses = cluster.broadcast(cluster.live_nodes(), &Diagnose).await;
-    let (me, is_isolated) = (&context.name, cluster.members.load().is_isolated());
+    let me = &context.name;
+    let is_isolated = cluster.members.load().is_isolated();
     let mut checks = Vec::new();
     for node in nodes {
         let is_replaced = !node.state.is_live()

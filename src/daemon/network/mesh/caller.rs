@@ -107,10 +107,8 @@ impl CallerSockets {
         self.holder = None;
         let listener = socket_holder::listen(&self.dir)?;
         let agent = &self.shared.agent;
-        let (mut changes, mut yielded) = (
-            agent.context.catalog.changes(),
-            agent.host_ports.yielded.subscribe(),
-        );
+        let mut changes = agent.context.catalog.changes();
+        let mut yielded = agent.host_ports.yielded.subscribe();
         while self.dir.exists() {
             self.update_names();
             let next_holder = async {
@@ -239,7 +237,8 @@ impl CallerSockets {
         } else {
             for callee in self.names.callees.clone() {
                 let ports = self.ports_of(&callee).await;
-                let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
+                let name = &callee.name;
+                let all = ports.iter().map(u16::to_string);
                 let all = all.collect::<Vec<_>>().join(", ");
                 self.log_once(format!(
                     "{name} is reachable on port(s) {all}; to use other ports, add them to the `expose` field of {name}"
@@ -279,7 +278,8 @@ impl CallerSockets {
         if let Some((component, _)) = agent.context.catalog.live(&callee.component) {
             ports.extend(component.declared_ports());
             if let Workload::Image(image) = &component.workload {
-                let (runtime, image) = (Arc::clone(&agent.context.runtime), image.clone());
+                let runtime = Arc::clone(&agent.context.runtime);
+                let image = image.clone();
                 let exposed = {
                     // Run the query on the main runtime, so that the Docker client does not pool a
                     // connection tied to this thread's runtime.
@@ -339,7 +339,8 @@ impl CallerSockets {
             return Ok(Ok(()));
         };
         Ok(listen(socket).map(|listener| {
-            let (shared, cancel) = (Arc::clone(&self.shared), self.shared.stop.child_token());
+            let shared = Arc::clone(&self.shared);
+            let cancel = self.shared.stop.child_token();
             *task = Some(cancel.clone().drop_guard());
             let serve = shared.listen(listener, Arc::clone(&self.client), self.is_redirected);
             telemetry::spawn_supervised("calls", cancel.run_until_cancelled_owned(serve));

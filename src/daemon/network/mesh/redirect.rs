@@ -63,7 +63,8 @@ pub(super) async fn set_hostname(pid: i32, name: String) -> io::Result<()> {
 }
 
 fn dns_rules(action: &str) -> String {
-    let (source, resolver) = (RESPONDER.ip(), DOCKER_RESOLVER.ip());
+    let source = RESPONDER.ip();
+    let resolver = DOCKER_RESOLVER.ip();
     let rule =
         format!("! -s {source} -d {resolver} --dport 53 -j DNAT --to-destination {RESPONDER}");
     format!("{action} OUTPUT -p udp {rule}\n{action} OUTPUT -p tcp {rule}\n")

@@ -69,7 +69,8 @@ impl SocketHolderClient {
     async fn receive(&mut self) -> io::Result<Option<OwnedFd>> {
         let receive = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let (mut rights, mut message) = (RecvAncillaryBuffer::new(&mut space), [0]);
+            let mut rights = RecvAncillaryBuffer::new(&mut space);
+            let mut message = [0];
             let buffer = &mut [IoSliceMut::new(&mut message)];
             if recvmsg(&self.0, buffer, &mut rights, RecvFlags::CMSG_CLOEXEC)?.bytes == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());

@@ -84,10 +84,13 @@ impl HealthTracker {
         revision: &Revision,
     ) -> Health {
         let context = &agent.context;
-        let (name, now) = (&component.name, context.clock.mono());
-        let (placement, needs) = (context.view.placement(), needs(component));
+        let name = &component.name;
+        let now = context.clock.mono();
+        let placement = context.view.placement();
+        let needs = needs(component);
         let status = context.view.status();
-        let (reports, failures) = (status.instance_reports(name), status.start_failures(name));
+        let reports = status.instance_reports(name);
+        let failures = status.start_failures(name);
         let (_, nodes) = progress(revision, Some(0), reports, failures);
         let is_pulling =
             (status.instance_reports(name)).any(|report| report.state == InstanceState::Pulling);
@@ -128,7 +131,8 @@ impl HealthTracker {
             && !has_enough
             && self.start_requested.insert((name.clone(), node))
         {
-            let (agent, name) = (Arc::clone(agent), name.clone());
+            let agent = Arc::clone(agent);
+            let name = name.clone();
             // Start an instance in the background. The result is ignored, because start failures
             // are reported through node status.
             telemetry::spawn("release start", async move {

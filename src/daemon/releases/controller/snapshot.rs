@@ -92,7 +92,8 @@ async fn poll(
     volume: &str,
     state: &SnapshotState,
 ) -> Result<Update, TransientError> {
-    let (cluster, only) = (&context.cluster, vec![volume.to_owned()]);
+    let cluster = &context.cluster;
+    let only = vec![volume.to_owned()];
     let unavailable = |node, error| TransientError::Unavailable(cluster.name(node), error);
     if let SnapshotState::Running { node, operation } = state {
         let response = cluster.call(*node, &GetOperation(operation.clone())).await;

@@ -175,7 +175,8 @@ impl ReleasePlanner<'_> {
                 ));
             }
         }
-        let (placement, needs) = (self.view.placement(), scheduler::needs(new));
+        let placement = self.view.placement();
+        let needs = scheduler::needs(new);
         if !placement.fits_anywhere(&needs) {
             let replaced = new
                 .home
@@ -194,7 +195,8 @@ impl ReleasePlanner<'_> {
         binding: &NodeBinding,
         live: &BTreeSet<NodeId>,
     ) -> Option<String> {
-        let (old, name) = (binding.node, &binding.name);
+        let old = binding.node;
+        let name = &binding.name;
         if live.contains(&old) {
             return None;
         }

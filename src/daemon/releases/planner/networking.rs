@@ -56,7 +56,8 @@ impl ReleasePlanner<'_> {
 
     /// Makes a release restart the services whose dependency gives up its fixed address.
     pub(super) fn restart_stale_callers(&self, target: &mut ProjectSnapshot) {
-        let (definitions, mut stale) = (self.catalog.read(), Vec::new());
+        let definitions = self.catalog.read();
+        let mut stale = Vec::new();
         for (name, wanted) in &target.components {
             if let (Some(old), Ok(new)) = (
                 definitions.component(name),
@@ -154,7 +155,8 @@ impl ReleasePlanner<'_> {
             let listener = self.listener_on(component, mapping);
             let is_ingress = listener.is_some();
             if let Some(owner) = listener.or_else(|| self.port_owner(component, mapping, coming)) {
-                let (name, port) = (&component.name, mapping.host_port);
+                let name = &component.name;
+                let port = mapping.host_port;
                 let message =
                     format!("component {name}: published port {port} is already used by {owner}");
                 let hint = if is_ingress {
@@ -187,7 +189,8 @@ impl ReleasePlanner<'_> {
 
     /// Names a listener of the daemon that has this port on a node where the component may run.
     fn listener_on(&self, component: &Component, mapping: &PortMapping) -> Option<String> {
-        let (placement, status) = (self.view.placement(), self.view.status());
+        let placement = self.view.placement();
+        let status = self.view.status();
         let (_, info) = status.nodes.iter().find(|(node, info)| {
             let mut ports = info.ports.iter().copied().chain([CALL_PORT]);
             ports.any(|port| mapping.uses_tcp_port(port))

@@ -41,7 +41,8 @@ impl ReleasePlanner<'_> {
         confirmed: Option<&str>,
         origin: Option<NodeId>,
     ) -> Result<(), ApiError> {
-        let (components, unreachable) = (&search.components, &search.unreachable);
+        let components = &search.components;
+        let unreachable = &search.unreachable;
         let preferred = confirmed.and_then(|base| base.split_once(BASE_SEPARATOR)?.1.parse().ok());
         let current = self.catalog.read().project_nodes.node(name);
         let ProjectPlacement {
@@ -117,7 +118,8 @@ impl ReleasePlanner<'_> {
         direct: &[&Component],
         chosen: Option<NodeId>,
     ) -> Result<(), ApiError> {
-        let (placement, needs) = (self.view.placement(), combined_needs(direct));
+        let placement = self.view.placement();
+        let needs = combined_needs(direct);
         let status = self.view.status();
         let sizes = status.nodes.iter().filter(|(node, _)| {
             chosen.is_none_or(|chosen| chosen == **node)
@@ -125,7 +127,8 @@ impl ReleasePlanner<'_> {
         });
         match sizes.map(|(_, info)| (info.memory, &info.name)).max() {
             Some((memory, node)) if memory < needs.reserve => {
-                let (needed, memory) = (format_bytes(needs.reserve), format_bytes(memory));
+                let needed = format_bytes(needs.reserve);
+                let memory = format_bytes(memory);
                 let message = format!(
                     "project {project} fits no node: its direct services run together and reserve {needed} of memory, but node {node} has {memory}"
                 );
@@ -166,7 +169,8 @@ impl ReleasePlanner<'_> {
         target: &ProjectSnapshot,
         DataSearch { data, live, .. }: &DataSearch,
     ) -> Result<(), ApiError> {
-        let (placement, needs) = (self.view.placement(), needs(component));
+        let placement = self.view.placement();
+        let needs = needs(component);
         for volume in component
             .data_sources()
             .filter(|source| target.external_volumes.contains(*source))

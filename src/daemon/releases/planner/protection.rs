@@ -160,7 +160,8 @@ impl ReleasePlanner<'_> {
 }
 
 fn changed_fields(old: &SnapshotPolicy, new: &SnapshotPolicy) -> Vec<String> {
-    let (from, to) = (new.diff(old), old.diff(new));
+    let from = new.diff(old);
+    let to = old.diff(new);
     [
         ("every", from.every, to.every),
         ("keep", from.keep, to.keep),

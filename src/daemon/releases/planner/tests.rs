@@ -79,7 +79,8 @@ fn plan_with_data(
             catalog,
         },
     };
-    let (name, no_events) = (shop(), |_: &ComponentName| Vec::new());
+    let name = shop();
+    let no_events = |_: &ComponentName| Vec::new();
     let project = catalog.read().projects.get(&name).cloned();
     let project = project.as_deref();
     let (mut plan, _) = planner.plan(&name, project, &mut target, false, None, &no_events)?;

@@ -93,7 +93,8 @@ impl<'a> EmbeddedQueue<'a> {
     }
 
     pub(crate) async fn redrive(&self, max: Option<u64>) -> Result<RedriveResponse, EnqueueError> {
-        let (mut events, now) = (self.events(true), Clock::wall());
+        let mut events = self.events(true);
+        let now = Clock::wall();
         events.truncate(
             max.and_then(|max| max.try_into().ok())
                 .unwrap_or(usize::MAX),
@@ -165,7 +166,9 @@ impl<'a> EmbeddedQueue<'a> {
     }
 
     fn view(&self, source: String, in_flight: u64) -> QueueView {
-        let (name, events, now) = (self.name(false), self.events(false), Clock::wall());
+        let name = self.name(false);
+        let events = self.events(false);
+        let now = Clock::wall();
         let delayed = events
             .iter()
             .filter(|event| event.state == EventState::Delayed && event.at > now)

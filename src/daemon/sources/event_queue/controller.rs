@@ -141,7 +141,8 @@ impl Controller for EventQueueController {
 
     fn keys(&mut self) -> BTreeSet<ComponentName> {
         let context = &self.sources.context;
-        let (now, definitions) = (context.clock.mono(), context.catalog.read());
+        let now = context.clock.mono();
+        let definitions = context.catalog.read();
         self.active.extend(
             definitions
                 .queued_events
@@ -304,8 +305,8 @@ impl Delivery {
         let sender = self.sources.event_sender.clone().with_port(request.port);
         let missing = || Failure::NoComponent(to.clone());
         let kind = sender.component(to).ok_or_else(missing)?.kind;
-        let (mut headers, mut event_headers) =
-            (request.headers.to_map(), request.event_headers.to_map());
+        let mut headers = request.headers.to_map();
+        let mut event_headers = request.event_headers.to_map();
         if kind == Kind::Job {
             // These select a streamed response, whose status does not reflect the exit code.
             headers.remove(header::ACCEPT);

@@ -197,7 +197,8 @@ async fn check_host_paths(
     group: &VolumeGroup,
     to: NodeId,
 ) -> Result<(), HostPathError> {
-    let (me, paths) = (context.me.node, group.host_paths());
+    let me = context.me.node;
+    let paths = group.host_paths();
     if paths.is_empty() {
         return Ok(());
     }
@@ -211,7 +212,8 @@ async fn check_host_paths(
             return Err(HostPathError::Shared(other.name.clone()));
         }
     }
-    let (cluster, request) = (&context.cluster, FindData(paths));
+    let cluster = &context.cluster;
+    let request = FindData(paths);
     let (here, there) = tokio::try_join!(cluster.call(me, &request), cluster.call(to, &request))?;
     let missing = here.difference(&there).next().cloned();
     missing.map_or(Ok(()), |path| Err(HostPathError::Missing(path)))

@@ -46,7 +46,8 @@ pub(super) async fn begin(
     let move_lock = manager.agent.acquire_move_lock().await;
     let move_lock =
         move_lock.map_err(|cause| MoveError::OnNode(manager.own_name(), Box::new(cause.into())))?;
-    let (manager, (reply, started)) = (Arc::clone(manager), oneshot::channel());
+    let manager = Arc::clone(manager);
+    let (reply, started) = oneshot::channel();
     telemetry::spawn("volume move", async move {
         let edit = volume_moves::begin(group.volumes.clone(), manager.context.me.node, to.node);
         let edited = manager.context.registry_writer.edit(edit).await;
@@ -259,7 +260,8 @@ async fn count_instances(agent: &Agent, name: ComponentName) -> Result<usize, Mo
 }
 
 fn in_use(writer: VolumeWriter) -> MoveError {
-    let (volume, container) = (writer.volume, writer.container);
+    let volume = writer.volume;
+    let container = writer.container;
     CopyError::InUse { volume, container }.into()
 }
 

@@ -61,7 +61,8 @@ impl VolumeManager {
         offer: &VolumeOffer,
         stream: &mut FrameStream,
     ) -> Result<(), MoveError> {
-        let (copier, me) = (self.agent.copier()?, self.context.me.node);
+        let copier = self.agent.copier()?;
+        let me = self.context.me.node;
         let names: Vec<String> = offer.volumes.keys().cloned().collect();
         copier.check_access()?;
         copier.clear().await?;
@@ -147,10 +148,8 @@ async fn displace(manager: &VolumeManager, names: &[String]) -> Result<(), MoveE
     if names.is_empty() {
         return Ok(());
     }
-    let (lock, progress) = (
-        manager.snapshots.lock(names.to_vec()).await,
-        Progress::default(),
-    );
+    let lock = manager.snapshots.lock(names.to_vec()).await;
+    let progress = Progress::default();
     let saved = snapshots::create(manager, &lock, Trigger::Restore, &progress).await;
     for name in names {
         manager.agent.copier()?.discard_staging(name).await?;

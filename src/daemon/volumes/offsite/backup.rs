@@ -272,7 +272,8 @@ impl Offsite<'_> {
         artifacts: BTreeSet<Artifact>,
         dir: &Path,
     ) -> Result<(BTreeSet<Digest>, Vec<String>), OffsiteError> {
-        let (mut available, mut missing) = (Vec::new(), Vec::new());
+        let mut available = Vec::new();
+        let mut missing = Vec::new();
         for artifact in artifacts {
             let Err(error) = self.manager.agent.blobs.fetch_quietly(artifact).await else {
                 available.push(artifact);
@@ -284,10 +285,8 @@ impl Offsite<'_> {
                 .find(|entry| entry.value.artifacts().contains(&artifact));
             missing.extend(user.map(|user| format!("component {}: {error}", user.value.name)));
         }
-        let (store, dir) = (
-            self.manager.agent.blobs.store().clone(),
-            dir.join(BLOBS_DIR),
-        );
+        let store = self.manager.agent.blobs.store().clone();
+        let dir = dir.join(BLOBS_DIR);
         try_on_disk(move || {
             let digests = available
                 .into_iter()

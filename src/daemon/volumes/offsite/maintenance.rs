@@ -54,7 +54,8 @@ impl Offsite<'_> {
     }
 
     async fn collect_garbage(&self) -> Result<(), OffsiteError> {
-        let (restic, repository) = (&self.restic, &self.repository);
+        let restic = &self.restic;
+        let repository = &self.repository;
         let mut needed = self.in_use();
         let all = list(restic, repository).await?;
         let is_missing = |id: &&String| !all.iter().any(|snapshot| snapshot.id.starts_with(*id));

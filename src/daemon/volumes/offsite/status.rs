@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn a_backup_that_never_runs_becomes_overdue() {
-        let (mut definitions, late) = (Definitions::default(), Wall(0).after(DAY));
+        let mut definitions = Definitions::default();
+        let late = Wall(0).after(DAY);
         assert_eq!(problem(&definitions, late), None);
         definitions.offsite.config = Some(OffsiteConfig {
             sealed: String::new(),

@@ -443,7 +443,8 @@ impl Planner<'_> {
         name: &String,
         group_has_data: bool,
     ) -> Result<VolumeContent, ApiError> {
-        let (source, is_lost) = (self.source(name), self.lost.contains(name));
+        let source = self.source(name);
+        let is_lost = self.lost.contains(name);
         let has_none = self.history(source).is_empty();
         let is_implied = has_none && group_has_data && !self.selector.volumes.contains(name);
         // A mistyped --at must not empty a volume.

@@ -148,7 +148,8 @@ impl<'a> Takeover<'a> {
     /// caller may replace the data.
     pub(crate) async fn stop_writers(&mut self, agent: &Agent) -> Result<(), TakeoverError> {
         self.confirm().await?;
-        let (context, mut local) = (&agent.context, self.quorum.volumes());
+        let context = &agent.context;
+        let mut local = self.quorum.volumes();
         let me = context.me.node;
         local.retain(|volume| match self.owners.get(volume) {
             Some(owner) => *owner == me,
@@ -193,7 +194,8 @@ impl<'a> Takeover<'a> {
 
     /// Removes the copies that this restore has created in vain.
     async fn remove_incoming(&self) {
-        let (context, me) = (self.context, self.context.me.node);
+        let context = self.context;
+        let me = self.context.me.node;
         for volume in self.quorum.volumes() {
             let is_owned = self.owners.get(&volume) == Some(&me)
                 || volume_restores::owners(&context.catalog.read(), &volume).contains(&me);
@@ -224,14 +226,16 @@ impl<'a> Takeover<'a> {
     async fn await_quorum(&mut self) -> Result<(), TakeoverError> {
         let Context { cluster, clock, .. } = self.context;
         let request = GetEpochs(self.quorum.volumes());
-        let (deadline, mut interval) = (clock.mono().after(QUORUM_TIMEOUT), POLL_INTERVAL_MIN);
+        let deadline = clock.mono().after(QUORUM_TIMEOUT);
+        let mut interval = POLL_INTERVAL_MIN;
         loop {
             let responses = cluster.gather_all(&request).await.responses;
             for (node, epochs) in &responses {
                 self.quorum.handle_response(*node, epochs)?;
             }
             self.reachable = responses.into_keys().collect();
-            let (members, is_late) = (members(self.context), clock.mono() >= deadline);
+            let members = members(self.context);
+            let is_late = clock.mono() >= deadline;
             let is_waived = self.force && (is_late || !is_majority(&self.reachable, &members));
             if is_waived || self.quorum.is_reached(&members) {
                 return Ok(());

@@ -41,7 +41,8 @@ async fn stage(
 ) -> Result<BTreeMap<String, Staged>, SnapshotError> {
     let copier = super::copier(manager)?;
     copier.check_access()?;
-    let (mut names, mut skipped) = (Vec::new(), None);
+    let mut names = Vec::new();
+    let mut skipped = None;
     for volume in &lock.volumes {
         manager.agent.volume_guard.check_not_missing(volume).await?;
         match copier.has(volume).await {
@@ -204,11 +205,13 @@ async fn capture(
         check_expansion(manager, volume, staged.usage.expanded_bytes).await?;
     }
 
-    let (definitions, now) = (context.catalog.read(), Clock::wall());
+    let definitions = context.catalog.read();
+    let now = Clock::wall();
     let key = definitions.snapshot_keys.current();
     let key = key.ok_or(SnapshotError::Key)?;
     let id = format!("{:08x}", fastrand::u32(..));
-    let (mut new, mut unchanged) = (Captured::new(), Captured::new());
+    let mut new = Captured::new();
+    let mut unchanged = Captured::new();
     for (volume, staged) in staged {
         let epoch = epochs.get(&volume).copied().unwrap_or_default();
         let history = definitions.snapshots.get(&volume);
@@ -328,7 +331,8 @@ async fn replicate(
     let is_offsite = !(is_urgent && (peers > 0 || is_local))
         && offsite::repository(context).is_some()
         && upload.store(Location::Offsite).await;
-    let (is_remote, has_failed) = (peers > 0 || is_offsite, !upload.problems.is_empty());
+    let is_remote = peers > 0 || is_offsite;
+    let has_failed = !upload.problems.is_empty();
     problems.extend(upload.problems);
     if !is_remote && !is_local {
         return Err(SnapshotError::NotStored(problems.join("; ")));
@@ -362,7 +366,8 @@ impl Upload<'_> {
     /// Uploads all volumes and then records them in one edit, so that every recorded location can
     /// restore the whole group.
     async fn try_store(&mut self, location: Location) -> Result<(), SnapshotError> {
-        let (manager, mut records) = (self.manager, BTreeMap::new());
+        let manager = self.manager;
+        let mut records = BTreeMap::new();
         for (volume, (snapshot, dir)) in &*self.captured {
             let mut record = snapshot.clone();
             record.replicas.clear();
@@ -379,7 +384,8 @@ impl Upload<'_> {
             }
             records.insert(volume.clone(), record);
         }
-        let (volumes, stored) = (Vec::from_iter(records.keys().cloned()), records.clone());
+        let volumes = Vec::from_iter(records.keys().cloned());
+        let stored = records.clone();
         let edit = snapshots::update(volumes, move |volume, history, now| {
             let Some(mut record) = records.get(volume).cloned() else {
                 return;

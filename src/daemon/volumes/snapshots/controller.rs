@@ -122,7 +122,8 @@ impl Controller for SnapshotController {
     type State = VolumeState;
 
     fn keys(&mut self) -> BTreeSet<String> {
-        let (context, me) = (&self.manager.context, self.manager.context.me.node);
+        let context = &self.manager.context;
+        let me = self.manager.context.me.node;
         let local = context
             .view
             .status()
@@ -153,7 +154,8 @@ impl Controller for SnapshotController {
         if state.running.is_some() {
             return Ok(());
         }
-        let (manager, context) = (&self.manager, &self.manager.context);
+        let manager = &self.manager;
+        let context = &self.manager.context;
         let policy = context.catalog.read().snapshot_policies.get(volume);
         let is_owned = self.owned.contains(volume)
             && match capture::observe(manager, volume).await {

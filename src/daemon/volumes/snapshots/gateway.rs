@@ -63,7 +63,8 @@ impl Gateway {
         mode: Mode,
     ) -> Result<Self, SnapshotError> {
         let context = &manager.context;
-        let (volume, key) = (volume.to_owned(), snapshot.key.clone());
+        let volume = volume.to_owned();
+        let key = snapshot.key.clone();
         let request = SessionRequest { volume, key, mode };
         let password = snapshot_keys::password(&context.catalog, &request.key);
         let password = password.ok_or(SnapshotError::Key)?;

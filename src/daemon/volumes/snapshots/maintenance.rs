@@ -110,7 +110,8 @@ async fn run(
     let lock = lock_exclusive(&parent).await?;
     let dir = parent.clone();
     let spare = try_on_disk(move || disk_space(&dir)).await?.spare;
-    let (expected, found) = (recorded(&manager.context, volume), scan(&parent).await?);
+    let expected = recorded(&manager.context, volume);
+    let found = scan(&parent).await?;
     let stored = found.iter().flat_map(|local| local.snapshots.clone());
     let garbage = garbage(&stored.collect(), &expected, Clock::wall());
     for local in found {
@@ -242,7 +243,8 @@ async fn record_health(
 /// [`StoreError::Busy`] if a session is using the repository that is next.
 async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
     let context = &manager.context;
-    let (store, here) = (&manager.snapshots.store, Location::Node(context.me.node));
+    let store = &manager.snapshots.store;
+    let here = Location::Node(context.me.node);
     let wanted = store.wanted.load(Ordering::Relaxed);
     while wanted > 0
         && let Some((volume, id)) = oldest_expendable(context)
@@ -277,7 +279,8 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
 
 /// The volume and the ID of the next snapshot that this node gives up.
 fn oldest_expendable(context: &Context) -> Option<(String, String)> {
-    let (definitions, here) = (context.catalog.read(), Location::Node(context.me.node));
+    let definitions = context.catalog.read();
+    let here = Location::Node(context.me.node);
     let all = definitions
         .snapshots
         .iter()
@@ -352,7 +355,8 @@ impl Controller for RepositoryController {
         volume: &String,
         state: &mut RepositoryState,
     ) -> Result<(), BoxError> {
-        let (manager, now) = (&*self.0, self.0.context.clock.mono());
+        let manager = &*self.0;
+        let now = self.0.context.clock.mono();
         let store = &manager.snapshots.store;
         store.take_requested(volume, &mut state.requested);
         let recorded = recorded(&manager.context, volume);

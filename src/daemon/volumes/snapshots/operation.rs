@@ -113,7 +113,8 @@ impl Operations {
             (view.node, view.volumes) = (self.name.clone(), Vec::from_iter(volumes));
         }
         self.register(&progress)?;
-        let (started, work) = (progress.view(), Box::pin(work(progress.clone())));
+        let started = progress.view();
+        let work = Box::pin(work(progress.clone()));
         let work = self.stop.clone().run_until_cancelled_owned(work);
         let task = telemetry::spawn("volume operation", work);
         // A second task records the result, so that a panic also ends the operation.

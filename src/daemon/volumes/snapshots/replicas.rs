@@ -24,7 +24,8 @@ const ZONE_LABEL: &str = "zone";
 /// The live peers that can store a volume's snapshots, best first. Prefers other zones, then nodes
 /// that need only an incremental backup, then the rendezvous order.
 pub(super) fn candidates(context: &Context, volume: &str) -> Vec<NodeId> {
-    let (me, live) = (context.me.node, context.cluster.live_nodes());
+    let me = context.me.node;
+    let live = context.cluster.live_nodes();
     let latest = {
         let definitions = context.catalog.read();
         let history = definitions.snapshots.get(volume);
@@ -114,7 +115,10 @@ pub(super) async fn upload(
             let restic_id = id.clone();
             let mode = Mode::Restore { restic_id };
             let mut source = Gateway::open(manager, node, volume, snapshot, mode).await?;
-            let (from, restic, id, tags) = (&source.repository.clone(), &restic, &id, &tags);
+            let from = &source.repository.clone();
+            let restic = &restic;
+            let id = &id;
+            let tags = &tags;
             let copy = |to| async move { restic.copy(from, id, &to, tags).await };
             source
                 .serve(write(manager, volume, snapshot, location, copy))
@@ -127,11 +131,9 @@ pub(super) async fn upload(
         // Copies keep the tags, and the off-site repository needs this one.
         let cluster = context.catalog.cluster_key.cluster;
         let lineage = offsite::lineage_tag(context.catalog.read().offsite.lineage(cluster));
-        let (args, restic, bytes) = (
-            &["--tag", &tags, "--tag", &lineage, "data"],
-            &restic,
-            &bytes,
-        );
+        let args = &["--tag", &tags, "--tag", &lineage, "data"];
+        let restic = &restic;
+        let bytes = &bytes;
         let backup = |to| async move { restic.backup(&to, dir, args, Arc::clone(bytes)).await };
         Box::pin(write(manager, volume, snapshot, location, backup)).await?
     };
@@ -156,7 +158,8 @@ async fn write<F: Future<Output = Result<String, ResticError>> + Send>(
             .write(|| command(offsite.repository.clone()))
             .await?);
     };
-    let (restic, epoch) = (manager.snapshots.restic().await?, snapshot.epoch);
+    let restic = manager.snapshots.restic().await?;
+    let epoch = snapshot.epoch;
     let write = async {
         let mode = Mode::Backup { epoch };
         let mut gateway = Gateway::open(manager, node, volume, snapshot, mode).await?;
@@ -186,10 +189,8 @@ pub(crate) async fn download(
     if needed > spare {
         return Err(SnapshotError::NoSpace { needed, spare });
     }
-    let (here, live) = (
-        Location::Node(manager.context.me.node),
-        manager.context.cluster.live_nodes(),
-    );
+    let here = Location::Node(manager.context.me.node);
+    let live = manager.context.cluster.live_nodes();
     let mut replicas = snapshot.replicas.clone();
     replicas.sort_by_key(|replica| {
         let is_down = matches!(replica.location, Location::Node(node) if !live.contains(&node));
@@ -240,7 +241,8 @@ async fn fetch(
     dir: &Path,
     progress: &Progress,
 ) -> Result<(), SnapshotError> {
-    let (restic, id) = (manager.snapshots.restic().await?, &replica.restic_id);
+    let restic = manager.snapshots.restic().await?;
+    let id = &replica.restic_id;
     let phase = format!(
         "restoring {volume} from {}",
         describe(&manager.context, replica.location)

@@ -140,7 +140,8 @@ impl Restic {
         args: &[&str],
         stdin: Stdio,
     ) -> Result<String, ResticError> {
-        let (mut command, mut stdout) = (command(repository, args), String::new());
+        let mut command = command(repository, args);
+        let mut stdout = String::new();
         command.stdin(stdin);
         let collect = |line: &str| stdout.extend([line, "\n"]);
         supervise(command, BACKGROUND, collect, |_| 0).await?;
@@ -299,7 +300,8 @@ async fn for_each_line(pipe: Option<impl AsyncRead + Unpin>, mut handle: impl Fn
 
 /// Resolves when the process has not read, computed or advanced for [`STALL_TIMEOUT`].
 async fn stalled(pid: i32, position: impl Fn(u64) -> u64) {
-    let (mut last, mut idle) = ((0, 0, 0), Duration::ZERO);
+    let mut last = (0, 0, 0);
+    let mut idle = Duration::ZERO;
     while idle < STALL_TIMEOUT {
         sleep(POLL_INTERVAL).await;
         let process = procfs::process::Process::new(pid).ok();

@@ -70,7 +70,8 @@ impl RepositoryStore {
 
     /// Serves a session until the client ends it.
     pub(crate) async fn serve(self: Arc<Self>, request: SessionRequest, stream: PeerStream) {
-        let (mut stream, mut needed) = (FrameStream::from(stream), Requested::default());
+        let mut stream = FrameStream::from(stream);
+        let mut needed = Requested::default();
         if let Err(error) = self.run(&request, &mut stream, &mut needed).await {
             tracing::debug!(%error, volume = request.volume, "snapshot repository session ended");
         }
@@ -94,7 +95,8 @@ impl RepositoryStore {
             }
         };
         respond(stream, Ok((0, Vec::new()))).await?;
-        let (mut written, mut is_first) = (0, false);
+        let mut written = 0;
+        let mut is_first = false;
         loop {
             let (next, payload) = session::read_request(stream).await?;
             let dir = dir.clone();
@@ -144,7 +146,8 @@ impl RepositoryStore {
         if matches!(mode, Mode::Backup { epoch } if epoch < current) {
             return Err(StoreError::StaleEpoch);
         }
-        let (parent, dir) = (self.root.join(&volume), self.root.join(&volume));
+        let parent = self.root.join(&volume);
+        let dir = self.root.join(&volume);
         let lock = try_on_disk(move || create_dir(&dir).and_then(|()| File::open(dir))).await?;
         let acquire = async {
             loop {
@@ -236,7 +239,8 @@ fn path(dir: &Path, file: &RepositoryFile) -> PathBuf {
     let RepositoryFile::Hashed(kind, hash) = file else {
         return dir.join("config");
     };
-    let (mut path, name) = (dir.join(kind.as_ref()), hex::encode(hash));
+    let mut path = dir.join(kind.as_ref());
+    let name = hex::encode(hash);
     if *kind == FileKind::Data {
         path.push(&name[..2]);
     }

@@ -92,7 +92,8 @@ fn is_literal(segment: &[u8]) -> bool {
 
 /// Accepts `orders`, `SayHello` and `oauth2`, but not `42` or `x7Kq2`.
 fn is_word(word: &[u8]) -> bool {
-    let (mut uppercase, mut digits) = (0, 0);
+    let mut uppercase = 0;
+    let mut digits = 0;
     for byte in word {
         match byte {
             b'a'..=b'z' if digits == 0 => {}

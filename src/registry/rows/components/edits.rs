@@ -191,7 +191,8 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
             return Err(EditError::RunsBefore { users });
         }
         let mut edit_outcome = EditOutcome::default();
-        let (writes, mut also_removed) = (&mut edit_outcome.writes, Vec::new());
+        let writes = &mut edit_outcome.writes;
+        let mut also_removed = Vec::new();
         for source in definitions.sources.of(&name) {
             writes.extend(sources::removed(
                 definitions,
@@ -343,10 +344,8 @@ mod tests {
         let name: ComponentName = "db".parse().expect("a name");
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
         let put = |registry: &mut Registry, max: u32| {
-            let (before, doc) = (
-                Definitions::of(registry),
-                json!({"image": "db", "max": max}),
-            );
+            let before = Definitions::of(registry);
+            let doc = json!({"image": "db", "max": max});
             let component = Component::parse_with(&name, &doc, before.image_volumes.of(&name));
             let put = PutComponent {
                 component: component.expect("valid"),

@@ -61,7 +61,8 @@ impl Definitions {
 
     /// Computes the transitive closure of `volumes` and the components that mount them.
     pub fn group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
-        let (mut group, mut open) = (VolumeGroup::default(), Vec::from_iter(volumes));
+        let mut group = VolumeGroup::default();
+        let mut open = Vec::from_iter(volumes);
         while let Some(volume) = open.pop() {
             if !group.volumes.insert(volume.clone()) {
                 continue;
@@ -154,8 +155,10 @@ impl Definitions {
         let volumes = |component: &Component| {
             BTreeSet::from_iter(component.named_volumes().map(|mount| mount.source.clone()))
         };
-        let (mut sharers, own) = (self.sharers(component), volumes(component));
-        let (mut joined, mut others) = (own.clone(), Vec::from_iter(pending));
+        let mut sharers = self.sharers(component);
+        let own = volumes(component);
+        let mut joined = own.clone();
+        let mut others = Vec::from_iter(pending);
         while let Some(at) = others
             .iter()
             .position(|other| !volumes(other).is_disjoint(&joined))

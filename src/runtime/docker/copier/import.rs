@@ -131,7 +131,8 @@ impl VolumeCopier {
         names: &[String],
         archives: impl AsyncRead + Unpin + Send + 'static,
     ) -> Result<PendingImport, CopyError> {
-        let (import, names) = (self.begin_import(names).await?, names.to_vec());
+        let import = self.begin_import(names).await?;
+        let names = names.to_vec();
         consume(archives, move |input, cancel| {
             for name in names {
                 extract(input, &import.dir(&name).join("data"), Origin::Move, cancel)?;
@@ -157,7 +158,8 @@ impl VolumeCopier {
             return self.upload(&helper, archive).await;
         }
         let import = self.create_targets(&names).await?;
-        let (tree, prefix) = (import.dir(name).join("data"), Path::new(VOLUMES).join(name));
+        let tree = import.dir(name).join("data");
+        let prefix = Path::new(VOLUMES).join(name);
         consume(archive, move |input, cancel| {
             extract(input, &tree, Origin::Seed(&prefix), cancel)
         })
@@ -223,7 +225,8 @@ impl VolumeCopier {
     async fn create_targets(&self, names: &[String]) -> Result<PendingImport, CopyError> {
         let mut targets = BTreeMap::new();
         for name in names {
-            let (live, imports) = (self.data_dir(name).await?, self.imports_name());
+            let live = self.data_dir(name).await?;
+            let imports = self.imports_name();
             let target = blocking(move |_| Ok(Target::create(live, &imports)?)).await?;
             targets.insert(name.clone(), target);
         }

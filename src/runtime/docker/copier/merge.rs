@@ -55,7 +55,8 @@ impl VolumeCopier {
         store: BlobStore,
         desired: DesiredSeed,
     ) -> Result<(), CopyError> {
-        let (dir, names) = (self.data_dir(name).await?, [name.to_owned()]);
+        let dir = self.data_dir(name).await?;
+        let names = [name.to_owned()];
         let no_freeze = self.0.freeze_locks.for_start(&names).await;
         let scratch = private_dir(&dir).join(format!("merge-{}", self.0.owner.node));
         blocking(move |cancel| {

@@ -26,11 +26,14 @@ fn a_stream_survives_upgrades_and_outages() {
     let count = std::env::var("INTERRUPTIONS").map_or(4, |count| count.parse().expect("a number"));
     let cluster = Cluster::start_behind_relays("resume", 2);
     let db = remote_echo(&cluster);
-    let (idle, busy, echoed) = (connect(db), connect(db), AtomicU64::new(0));
+    let idle = connect(db);
+    let busy = connect(db);
+    let echoed = AtomicU64::new(0);
     ping(&idle).expect("a response");
     let line = |number: u64| format!("{number} ").repeat(2000);
     let interrupt = || {
-        let (mut rng, mut successors) = (Rng::from_seed(1), [None, None]);
+        let mut rng = Rng::from_seed(1);
+        let mut successors = [None, None];
         let mut upgrades = [0; 2];
         let [first, other] = [0, 1].map(|index| [cluster.nodes[index].ports.peer]);
         for round in 0..count {

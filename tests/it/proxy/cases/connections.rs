@@ -107,7 +107,8 @@ async fn connections_to_instances_are_reused_and_dropped_when_the_instance_is_fo
     let mut time = Duration::MAX;
     while time > Duration::from_secs(1) {
         has(&harness.ask(GET).await, "HTTP/1.1 200");
-        let (begun, first) = (SystemTime::now(), connections());
+        let begun = SystemTime::now();
+        let first = connections();
         for _ in 0..5 {
             eventually("its connection rests", rests).await;
             has(&harness.ask(GET).await, "HTTP/1.1 200");

@@ -242,7 +242,10 @@ async fn an_upload_that_nodejs_closes_over_http2_never_looks_complete() {
         let length = u8::try_from(payload.len()).expect("a short frame");
         [&[0, 0, length, kind, flags, 0, 0, 0, stream], payload].concat()
     };
-    let (data, headers, reset, settings) = (0, 1, 3, 4);
+    let data = 0;
+    let headers = 1;
+    let reset = 3;
+    let settings = 4;
     let post = b"\x83\x86\x04\x07/upload\x01\x01a";
     let mut client = harness.connect().await;
     client.send("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;

@@ -60,7 +60,8 @@ fn a_name_keeps_its_address_until_its_service_is_scaled() {
         .hosts
         .on(0, || outcome(Command::new("ip").args(route)));
     assert_eq!(added.expect("a host").0, 0);
-    let (cluster, laptop) = (machines.cluster(), laptop());
+    let cluster = machines.cluster();
+    let laptop = laptop();
     let node = &cluster.nodes[0];
     laptop.write("compose.yaml", SHOP);
     assert_has(
@@ -132,7 +133,8 @@ networks: {default: {name: shop_default, external: true}}";
 #[ignore = "requires root and dockerd"]
 fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
     let machines = DockerHosts::start("relocates", 3);
-    let (mut cluster, laptop) = (machines.cluster_with(3, &["--memory", "1GiB"]), laptop());
+    let mut cluster = machines.cluster_with(3, &["--memory", "1GiB"]);
+    let laptop = laptop();
     laptop.write(
         "compose.yaml",
         &SHOP.replace("restart: always", "mem_reservation: 600m"),
@@ -186,7 +188,8 @@ fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
 #[ignore = "requires root and dockerd"]
 fn a_failing_check_or_a_final_exit_is_reported_and_restarts_nothing() {
     let machines = DockerHosts::start("unhealthy", 1);
-    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
     let file = "name: p
 services:
   web:

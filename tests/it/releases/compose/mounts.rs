@@ -45,7 +45,8 @@ impl SampleProject<'_> {
 #[ignore = "requires root and dockerd"]
 fn local_edits_and_writes_of_containers_are_both_kept() {
     let machines = DockerHosts::start("mounts", 2);
-    let (cluster, laptop) = (&machines.cluster(), &laptop());
+    let cluster = &machines.cluster();
+    let laptop = &laptop();
     let m = SampleProject {
         laptop,
         cluster,

@@ -175,7 +175,8 @@ async fn a_successor_adopts_claimed_containers_and_removes_parked_ones() {
     node.start(&claimed).await;
     node.runtime.detach();
 
-    let (dir, (sender, _events)) = (tempfile::tempdir().expect("a directory"), mpsc::channel(64));
+    let dir = tempfile::tempdir().expect("a directory");
+    let (sender, _events) = mpsc::channel(64);
     let successor = node
         .fixture
         .open(dir.path(), node.owner, Arc::clone(&node.logs), sender)

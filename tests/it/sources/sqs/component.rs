@@ -21,8 +21,10 @@ await app.listen({ port: process.env.PORT, host: '127.0.0.1' });";
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn queue_service_is_reached_by_name_from_every_node_without_the_node_credentials() {
-    let (cluster, laptop) = (Cluster::start("sqs-component", 2), Workstation::new());
-    let (node, tools) = (&cluster.nodes[0], tools_dir().join("fauxqs"));
+    let cluster = Cluster::start("sqs-component", 2);
+    let laptop = Workstation::new();
+    let node = &cluster.nodes[0];
+    let tools = tools_dir().join("fauxqs");
     let read = |name| std::fs::read_to_string(laptop.path(name)).unwrap_or_default();
     let path = format!("/job?log={}", laptop.path("handled").display());
     let source =

@@ -147,10 +147,8 @@ async fn messages_of_a_truncated_response_are_redelivered_and_handled_once() {
         .await;
     testbed.proxy.heal();
     testbed.until_empty(&jobs).await;
-    let (deliveries, lost) = (
-        testbed.deliveries(),
-        testbed.proxy.count("ReceiveMessage").lost,
-    );
+    let deliveries = testbed.deliveries();
+    let lost = testbed.proxy.count("ReceiveMessage").lost;
     assert_eq!(
         deliveries.keys().collect::<Vec<_>>(),
         bodies.iter().collect::<Vec<_>>(),

@@ -157,7 +157,8 @@ async fn a_long_poll_ends_with_the_message_it_waited_for(kind: Kind) {
     let proxy = Proxy::start(server.address);
     let clients = queue::clients(proxy.address).await;
     let url = queue::create(&clients.calls, "late", &[]).await;
-    let (polls, node_index) = (clients.polls.clone(), url.clone());
+    let polls = clients.polls.clone();
+    let node_index = url.clone();
     let waiting = tokio::spawn(async move { receive(&polls, &node_index, 20).await });
     // Wait until the poll has reached the server before there is anything to receive.
     let end = Instant::now() + Duration::from_secs(30);
@@ -179,16 +180,15 @@ async fn a_long_poll_ends_with_the_message_it_waited_for(kind: Kind) {
 fn stub(body: &'static str) -> (SocketAddr, std::sync::Arc<std::sync::atomic::AtomicU64>) {
     use std::sync::atomic::{AtomicU64, Ordering};
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let (address, seen) = (
-        listener.local_addr().expect("an address"),
-        std::sync::Arc::<AtomicU64>::default(),
-    );
+    let address = listener.local_addr().expect("an address");
+    let seen = std::sync::Arc::<AtomicU64>::default();
     let count = std::sync::Arc::clone(&seen);
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let count = std::sync::Arc::clone(&count);
             std::thread::spawn(move || {
-                let (mut got, mut part) = (Vec::new(), [0; 4096]);
+                let mut got = Vec::new();
+                let mut part = [0; 4096];
                 while let Ok(length @ 1..) = stream.read(&mut part) {
                     got.extend_from_slice(&part[..length]);
                     // Requests are not pipelined and each ends with a JSON body, so a closing brace
@@ -244,7 +244,8 @@ async fn a_fault_affects_the_actions_it_names_until_it_is_removed() {
         proxy.heal();
         assert_eq!(receive().await.expect("healed").messages().len(), 2);
     }
-    let (receives, deletes) = (proxy.count("ReceiveMessage"), proxy.count("DeleteMessage"));
+    let receives = proxy.count("ReceiveMessage");
+    let deletes = proxy.count("DeleteMessage");
     assert_eq!(
         (
             receives.calls,

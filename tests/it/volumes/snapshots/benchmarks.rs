@@ -45,7 +45,9 @@ fn measure(fleet: &Fleet, label: &str, line: &str) {
         let ticks = stat.utime + stat.stime + (stat.cutime + stat.cstime).unsigned_abs();
         ticks / procfs::ticks_per_second()
     };
-    let (start, cpu_before, mut peak) = (Instant::now(), cpu(), 0);
+    let start = Instant::now();
+    let cpu_before = cpu();
+    let mut peak = 0;
     let mut client = fleet.spawn(0, line);
     while client.try_wait().expect("a child").is_none() {
         peak = peak.max(used());
@@ -53,7 +55,8 @@ fn measure(fleet: &Fleet, label: &str, line: &str) {
     }
     let output = client.wait_with_output().expect("a status");
     assert!(output.status.success(), "{output:?}");
-    let (time, cpu) = (start.elapsed(), cpu() - cpu_before);
+    let time = start.elapsed();
+    let cpu = cpu() - cpu_before;
     let snapshot = fleet.snapshots(0, "data").remove(0);
     let size = snapshot["bytes"].as_u64().expect("a size");
     println!(

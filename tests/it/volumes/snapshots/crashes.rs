@@ -126,7 +126,8 @@ fn a_move_survives_a_kill_at_each_step() {
     let mut fleet = start("kill-move");
     for round in 0..6 {
         // Each move but the first finds the stale copy of the previous one.
-        let (source, target) = (round % 2, 1 - round % 2);
+        let source = round % 2;
+        let target = 1 - round % 2;
         let step = [
             Step::Stopping(source),
             Step::Restic(target, "backup"),

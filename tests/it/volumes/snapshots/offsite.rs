@@ -25,7 +25,8 @@ struct Bucket {
 impl Bucket {
     async fn configure(host: Ipv4Addr, node: &Daemon) -> Self {
         let server = S3Server::start(host).await;
-        let (url, laptop) = (server.url("backup"), Workstation::new());
+        let url = server.url("backup");
+        let laptop = Workstation::new();
         for (name, value) in CREDENTIALS {
             laptop.expect(0, node, &format!("secret put {name}={value}"));
         }
@@ -166,7 +167,8 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
 async fn bad_input_changes_nothing_and_an_outage_is_a_problem() {
     let node = Daemon::start("process");
     let bucket = Bucket::configure(Ipv4Addr::LOCALHOST, &node).await;
-    let (laptop, url) = (&bucket.laptop, bucket.url.as_str());
+    let laptop = &bucket.laptop;
+    let url = bucket.url.as_str();
     let mode = laptop.path("key").metadata().expect("a file").mode();
     assert_eq!(mode & 0o777, 0o600);
     laptop.write("wrong", r#"{"url": "", "password": "wrong"}"#);
@@ -219,7 +221,8 @@ async fn pruning_spares_recent_uploads_and_the_data_of_other_clusters() {
     await_task(&node, "prune");
     let state = bucket.snapshots("state").remove(0);
     let own = state["tags"][0].as_str().expect("the lineage");
-    let (other, old) = ("lineage=1", "--time=2020-01-01 00:00:00");
+    let other = "lineage=1";
+    let old = "--time=2020-01-01 00:00:00";
     let plant = |name: &str, lineage: &str, flag: &str| {
         bucket.restic(&[
             "backup",

@@ -36,11 +36,9 @@ fn start_tls_proxy(laptop: &Workstation, port: u16, server: &S3Server) -> KillOn
 #[ignore = "requires root, dockerd, restic, Postgres, pgBackRest, socat and an S3 server"]
 async fn postgres_recovers_its_archived_commits_after_its_node_is_lost() {
     let mut fleet = Fleet::start("pitr", 3);
-    let (server, laptop, port) = (
-        S3Server::start(SWITCH).await,
-        Workstation::new(),
-        free_port(),
-    );
+    let server = S3Server::start(SWITCH).await;
+    let laptop = Workstation::new();
+    let port = free_port();
     let _proxy = start_tls_proxy(&laptop, port, &server);
     // This creates the bucket.
     let mut restic = Command::new("restic");

@@ -87,7 +87,8 @@ fn the_schedule_replicates_changes_and_prunes_expired_snapshots() {
 fn a_restore_survives_bit_rot_and_the_damaged_repository_is_replaced() {
     let mut fleet = Fleet::start("rot", 3);
     let owner = fleet.deploy("db", "data");
-    let (damaged, intact) = ((owner + 1) % 3, (owner + 2) % 3);
+    let damaged = (owner + 1) % 3;
+    let intact = (owner + 2) % 3;
     fleet.write(owner, "data", "first");
     // Otherwise the replica could be repaired before the test sees the damage.
     fleet.ok(owner, "volume set data --every off");
@@ -141,7 +142,8 @@ fn dead_nodes_and_full_disks_never_cost_the_last_good_snapshot() {
     let peers_except = |host| &BTreeSet::from([1, 2, 3]) - &BTreeSet::from([host]);
 
     let first = Vec::from_iter(stored_on(&snapshot(&fleet, "first")));
-    let (full, dead) = (first[0], first[1]);
+    let full = first[0];
+    let dead = first[1];
     let ballast = fleet.disks[full].fill();
     assert_eq!(stored_on(&snapshot(&fleet, "second")), peers_except(full));
     std::fs::remove_file(ballast).expect("removed");
@@ -179,7 +181,8 @@ fn dead_nodes_and_full_disks_never_cost_the_last_good_snapshot() {
 fn a_moved_volume_is_snapshotted_and_a_replica_on_a_down_node_is_marked() {
     let mut fleet = Fleet::start("moved", 3);
     let source = fleet.deploy("db", "data");
-    let (target, other) = ((source + 1) % 3, (source + 2) % 3);
+    let target = (source + 1) % 3;
+    let other = (source + 2) % 3;
     fleet.write(source, "data", "first");
     fleet.ok(source, &format!("volume move data n{target} --yes"));
     let snapshot = await_snapshot(&fleet, target, |_| true);

@@ -81,11 +81,10 @@ fn clone_leaves_the_original_unchanged(fleet: &Fleet, owner: usize, via: usize) 
 }
 
 fn cp_moves_data_between_volumes(fleet: &Fleet, owner: usize, via: usize) {
-    let (source, target) = (
-        fleet.volume_dir(owner, "data"),
-        fleet.volume_dir(via, "copy"),
-    );
-    let (file, content) = (source.join("file"), vec![7; 3 << 20]);
+    let source = fleet.volume_dir(owner, "data");
+    let target = fleet.volume_dir(via, "copy");
+    let file = source.join("file");
+    let content = vec![7; 3 << 20];
     fs::write(&file, &content).expect("a file");
     chown(&file, Some(70), Some(71)).expect("root");
     fs::set_permissions(&file, Permissions::from_mode(0o640)).expect("a mode");

@@ -93,7 +93,8 @@ async fn a_shop_survives_reboots_a_dead_disk_and_the_loss_of_all_hosts() {
     }
     laptop.expect(0, fleet.node(0), "deploy --yes");
     let owner = data_host(&fleet);
-    let (survivor, other) = ((owner + 1) % 3, (owner + 2) % 3);
+    let survivor = (owner + 1) % 3;
+    let other = (owner + 2) % 3;
     let mut orders = reboot_under_load(&mut fleet, survivor);
     orders.extend(reboot_under_load(&mut fleet, other));
     assert_orders(&fleet, &orders);
@@ -109,7 +110,8 @@ async fn a_shop_survives_reboots_a_dead_disk_and_the_loss_of_all_hosts() {
     orders.insert(order(fleet.node(other).http).expect("an order"));
 
     let s3 = S3Server::start(SWITCH).await;
-    let (url, recovery_file) = (s3.url("shop"), laptop.path("recovery"));
+    let url = s3.url("shop");
+    let recovery_file = laptop.path("recovery");
     let mut put = format!(
         "backup put {url} --recovery-file {}",
         recovery_file.display()
