@@ -288,8 +288,9 @@ impl Simulation {
                 return Err("in the end every certificate is from the configured CA");
             }
             let orders = self.orders.iter().filter(|order| order.name == name);
-            let mut issued =
-                Vec::from_iter(orders.filter_map(|order| Some((order.issued?, order.ca))));
+            let mut issued: Vec<_> = orders
+                .filter_map(|order| Some((order.issued?, order.ca)))
+                .collect();
             issued.sort_unstable_by_key(|(tick, _)| *tick);
             if !self.has_partitions
                 && issued.windows(2).any(|pair| {

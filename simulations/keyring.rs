@@ -97,18 +97,20 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
     let count = 3 + rng.below(4);
     let has_late_node = rng.below(3) == 0;
     let is_rotated_alone = has_late_node && seed % 2 == 1;
-    let mut nodes = Vec::from_iter((0..count).map(|index| {
-        let from = rng.below(FAULTY_TICKS);
-        Node {
-            join_secret: FIRST_SECRET,
-            registry: Registry::restore(NodeId(index), Hlc::default(), []),
-            keyring: Keyring::new(FIRST_SECRET, []),
-            isolated: match index {
-                0 if has_late_node => 0..FAULTY_TICKS + GRACE + SHORT_FAULT,
-                _ => from..from + rng.below(2) * rng.below(SHORT_FAULT),
-            },
-        }
-    }));
+    let mut nodes: Vec<_> = (0..count)
+        .map(|index| {
+            let from = rng.below(FAULTY_TICKS);
+            Node {
+                join_secret: FIRST_SECRET,
+                registry: Registry::restore(NodeId(index), Hlc::default(), []),
+                keyring: Keyring::new(FIRST_SECRET, []),
+                isolated: match index {
+                    0 if has_late_node => 0..FAULTY_TICKS + GRACE + SHORT_FAULT,
+                    _ => from..from + rng.below(2) * rng.below(SHORT_FAULT),
+                },
+            }
+        })
+        .collect();
     // The isolated node is forced to rotate as well, which forks the keyring.
     let is_forked = has_late_node && seed % 4 == 2;
     for _ in 0..if is_forked { 1 + rng.below(4) } else { 0 } {
@@ -159,11 +161,10 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                         && is_connected(&nodes[at])
                         && other.accepts(&nodes[at]))
             };
-            let holders = Vec::from_iter(
-                nodes
-                    .iter()
-                    .map(|node| reaches(node).then(|| node.keyring.newest().id())),
-            );
+            let holders: Vec<_> = nodes
+                .iter()
+                .map(|node| reaches(node).then(|| node.keyring.newest().id()))
+                .collect();
             let peer = Some(&nodes[rng.below(count) as usize]).filter(|peer| reaches(peer));
             let register = peer.and_then(|peer| peer.registry.register(&key()).cloned());
             let node = &mut nodes[at];

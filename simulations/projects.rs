@@ -250,8 +250,9 @@ impl Simulation {
         if self.nodes[to].full_until <= self.tick && self.reached(to).contains(&NodeId(from as u64))
         {
             let rows = self.nodes[from].registry.registers();
-            for (key, register) in
-                Vec::from_iter(rows.map(|(key, register)| (key.clone(), register.clone())))
+            for (key, register) in rows
+                .map(|(key, register)| (key.clone(), register.clone()))
+                .collect::<Vec<_>>()
             {
                 self.nodes[to].registry.merge(key, register);
             }
@@ -277,8 +278,9 @@ impl Simulation {
             .candidates
             .iter()
             .filter(|node| is_locking && !node.lacks_disk);
-        let holders =
-            Vec::from_iter(voters.map(|node| self.nodes[node.id.0 as usize].lock_holder()));
+        let holders: Vec<_> = voters
+            .map(|node| self.nodes[node.id.0 as usize].lock_holder())
+            .collect();
         let node = &mut self.nodes[at];
         let open = node.project().filter(|project| project.release.is_open());
         node.queue
@@ -415,7 +417,7 @@ impl Simulation {
 /// disks.
 fn simulate_replication(rng: &mut Rng) -> Result<(), Violation> {
     let digest = Digest(std::array::from_fn(|_| rng.below(256) as u8));
-    let mut nodes = BTreeSet::from_iter((0..4).map(NodeId));
+    let mut nodes: BTreeSet<_> = (0..4).map(NodeId).collect();
     let mut holders = BTreeSet::from([NodeId(0)]);
     for added in 4..20 {
         let pick = |rng: &mut Rng, all: &BTreeSet<NodeId>| {

@@ -276,7 +276,7 @@ fn request_status_goes_only_to_the_owner_at_any_cluster_size() {
         let [small, large] = [3, 30].map(|size| {
             let mut sim = Simulation::new(size, concurrency);
             sim.serve(20);
-            assert_eq!(Vec::from_iter(sim.calls.keys()), [&sim.owner()]);
+            assert_eq!(sim.calls.keys().collect::<Vec<_>>(), [&sim.owner()]);
             sim.bytes()
         });
         assert!(large <= small + small / 10, "{small} and {large} bytes");

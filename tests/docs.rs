@@ -44,7 +44,10 @@ fn anchors(text: &str) -> BTreeSet<String> {
 #[test]
 fn anchors_drop_punctuation_and_number_duplicates() {
     let found = anchors("# Use `--wait`?\n## CI\ntext\n## CI\n```sh\n# comment\n```");
-    assert_eq!(Vec::from_iter(found), ["ci", "ci-1", "use---wait"]);
+    assert_eq!(
+        found.into_iter().collect::<Vec<_>>(),
+        ["ci", "ci-1", "use---wait"]
+    );
 }
 
 #[test]
@@ -82,6 +85,9 @@ fn every_page_is_in_the_summary() {
     for link in relative_links(&summary) {
         files.remove(&docs.join(link));
     }
-    let missing = Vec::from_iter(files.keys().filter(|path| path.starts_with(&docs)));
+    let missing: Vec<_> = files
+        .keys()
+        .filter(|path| path.starts_with(&docs))
+        .collect();
     assert!(missing.is_empty(), "not in docs/SUMMARY.md: {missing:#?}");
 }

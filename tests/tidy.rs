@@ -145,14 +145,13 @@ fn every_test_runs_in_some_tier() {
 #[test]
 fn every_security_guarantee_names_existing_tests() {
     let files = rust_files(&["bin", "src", "tests"]);
-    let source = String::from_iter(files.into_iter().map(|file| file.text));
+    let source: String = files.into_iter().map(|file| file.text).collect();
     let policy = fs::read_to_string(root().join("SECURITY.md")).expect("a file");
     let cells = policy.lines().filter_map(|line| line.split('|').nth(2));
-    let mut tests = Vec::from_iter(
-        cells
-            .flat_map(|cell| cell.split(','))
-            .map(|name| name.trim_matches([' ', '`'])),
-    );
+    let mut tests: Vec<_> = cells
+        .flat_map(|cell| cell.split(','))
+        .map(|name| name.trim_matches([' ', '`']))
+        .collect();
     tests.retain(|name| !["Test", "---"].contains(name));
     assert!(!tests.is_empty());
     tests.retain(|name| !source.contains(&format!("fn {name}(")));

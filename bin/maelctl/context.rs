@@ -150,7 +150,11 @@ impl Context {
         names: &[impl Display],
         yes: bool,
     ) -> Result<(), Failure> {
-        let names = Vec::from_iter(names.iter().map(ToString::to_string)).join(", ");
+        let names = names
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(", ");
         let prompt = format!("Remove {kind} {names}?");
         self.require_confirmation(&prompt, yes)
     }

@@ -148,7 +148,7 @@ fn mentions(text: &str) -> Vec<Vec<String>> {
         // A command can continue on the next line of a comment.
         let parts = command.split_whitespace();
         let parts = parts.filter(|part| !part.starts_with("//") && !["*", "..."].contains(part));
-        Some(words(&Vec::from_iter(parts).join(" ")))
+        Some(words(&parts.collect::<Vec<_>>().join(" ")))
     };
     text.match_indices("maelctl").filter_map(mention).collect()
 }
@@ -159,7 +159,11 @@ fn dashboard_commands(script: &str) -> Vec<Vec<String>> {
     let command = |call: &str| {
         let arguments = call.split([',', ')']).map(str::trim);
         let literals = arguments.map_while(|text| text.strip_prefix('\'')?.strip_suffix('\''));
-        Vec::from_iter(["maelctl"].into_iter().chain(literals).map(str::to_owned))
+        ["maelctl"]
+            .into_iter()
+            .chain(literals)
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
     calls.map(command).collect()
 }

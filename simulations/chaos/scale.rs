@@ -138,7 +138,7 @@ fn boot(nodes: usize) -> Simulation {
         };
         process
             .node
-            .preload(&Vec::from_iter(peers.iter().map(member)), now);
+            .preload(&peers.iter().map(member).collect::<Vec<_>>(), now);
         for peer in peers.iter().filter(|peer| peer.node != process.id) {
             process.connected_peers.insert(peer.node, peer.start);
             process.node.set_rtt(peer.node, Duration::from_micros(500));

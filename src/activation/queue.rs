@@ -336,7 +336,7 @@ mod tests {
         }
         assert!(queue.push(waiter(7, 9, 1), 3).is_err());
         let order = std::iter::from_fn(|| queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket));
-        assert_eq!(Vec::from_iter(order), [4, 1, 5, 2, 6, 3]);
+        assert_eq!(order.collect::<Vec<_>>(), [4, 1, 5, 2, 6, 3]);
     }
 
     #[test]
@@ -356,7 +356,7 @@ mod tests {
                 queue.push(waiter, 10).expect("room");
             }
             let order = std::iter::from_fn(|| queue.pop_unbound(now).map(|waiter| waiter.ticket));
-            assert_eq!(Vec::from_iter(order), expected);
+            assert_eq!(order.collect::<Vec<_>>(), expected);
         }
     }
 

@@ -135,13 +135,13 @@ impl Diagnostics {
 
     /// Takes all diagnostics, sorted by severity (errors last) and then by location.
     pub fn take(&self) -> Vec<Diagnostic> {
-        let harmless = Vec::from_iter(self.harmless.take());
+        let harmless: Vec<_> = self.harmless.take().into_iter().collect();
         if !harmless.is_empty() {
             self.note_global(format!(
                 "ignored keys that have no effect in Maelstrom: {}",
                 harmless.join(", ")
             ));
         }
-        Vec::from_iter(self.all.take())
+        self.all.take().into_iter().collect()
     }
 }

@@ -92,7 +92,7 @@ impl Rules {
         let path = tree.path.as_path();
         let mut rules = Self(name, Vec::new());
         let mut is_excluded = false;
-        for step in Vec::from_iter(path.ancestors()).into_iter().rev() {
+        for step in path.ancestors().collect::<Vec<_>>().into_iter().rev() {
             is_excluded |= rules.verdict(step, !step.is_file()) == Some(true);
             // Rules that exclude the whole project belong to another one.
             if is_excluded && tree.project_dir.starts_with(step) {

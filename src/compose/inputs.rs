@@ -36,9 +36,9 @@ pub fn check_inputs(
         .components
         .values()
         .flat_map(|component| component.secrets.values().flatten());
-    let secrets = Vec::from_iter(
-        secrets.filter_map(|encoded| String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()),
-    );
+    let secrets: Vec<_> = secrets
+        .filter_map(|encoded| String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok())
+        .collect();
     for (name, Input { value, location }) in diagnostics.inputs.take() {
         if value.is_empty() {
             if required.contains(&name) {

@@ -149,7 +149,7 @@ impl ComposeFiles {
             .files
             .iter()
             .map(|file| options.working_dir.join(file));
-        let mut paths = Vec::from_iter(given);
+        let mut paths: Vec<_> = given.collect();
         let mut dir = match paths.first().and_then(|first| first.parent()) {
             Some(dir) => dir.to_owned(),
             None => options.working_dir.clone(),
@@ -301,9 +301,9 @@ fn project_name_from_dir(dir: &Path) -> String {
         .unwrap_or_default()
         .to_string_lossy()
         .to_lowercase();
-    let name = String::from_iter(
-        name.chars()
-            .filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)),
-    );
+    let name: String = name
+        .chars()
+        .filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c))
+        .collect();
     name.trim_start_matches(['-', '_']).to_owned()
 }

@@ -56,7 +56,7 @@ impl<'a> Mount<'a> {
     fn parse(node: &'a Node) -> Option<Self> {
         let (source, target, read_only) = match node
             .text()
-            .map(|text| Vec::from_iter(text.split(':')))
+            .map(|text| text.split(':').collect::<Vec<_>>())
             .as_deref()
         {
             Some([target]) => (None, *target, false),
@@ -181,16 +181,14 @@ pub(super) fn translate(
     top: &Node,
     project: &mut Project,
 ) {
-    let nodes = BTreeMap::from_iter(
-        services
-            .iter()
-            .map(|service| (service.name, service.node.clone())),
-    );
-    let mut mounts = Vec::from_iter(
-        services
-            .iter()
-            .map(|service| mounts_of(service.name, &nodes, &mut BTreeSet::new())),
-    );
+    let nodes: BTreeMap<_, _> = services
+        .iter()
+        .map(|service| (service.name, service.node.clone()))
+        .collect();
+    let mut mounts: Vec<_> = services
+        .iter()
+        .map(|service| mounts_of(service.name, &nodes, &mut BTreeSet::new()))
+        .collect();
     for (_, mount) in mounts.iter_mut().flatten() {
         mount.resolve_device(top);
     }
@@ -198,9 +196,9 @@ pub(super) fn translate(
         .iter()
         .flatten()
         .filter_map(|(_, mount)| Some((mount.local_path(files)?, mount)));
-    let local = Vec::from_iter(local);
+    let local: Vec<_> = local.collect();
     let writable = local.iter().filter(|(_, mount)| !mount.read_only);
-    let writable = BTreeSet::from_iter(writable.map(|(path, _)| path.as_path()));
+    let writable: BTreeSet<_> = writable.map(|(path, _)| path.as_path()).collect();
     let mut volumes = BTreeMap::new();
     for (path, mount) in &local {
         if path.ancestors().any(|ancestor| writable.contains(ancestor)) {
@@ -269,7 +267,10 @@ fn local_volume_name(path: &Path, mount: &Mount<'_>, files: &ComposeFiles, top: 
 /// Sanitizes a string for use in a volume or setting name.
 fn plain(text: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c));
-    let plain = Vec::from_iter(words.filter(|word| !["", ".", ".."].contains(word))).join("_");
+    let plain = words
+        .filter(|word| !["", ".", ".."].contains(word))
+        .collect::<Vec<_>>()
+        .join("_");
     if text.is_ascii() {
         plain
     } else {
@@ -325,7 +326,7 @@ impl MountTranslator<'_> {
                     service,
                     item,
                     target,
-                    &Vec::from_iter(size.into_iter().chain(mode)).join(","),
+                    &size.into_iter().chain(mode).collect::<Vec<_>>().join(","),
                 );
             } else {
                 service.diagnostics.error(

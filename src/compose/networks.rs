@@ -53,7 +53,10 @@ impl Service<'_> {
                 .chain([self.name])
                 .chain(container)
                 .chain(node.get_text("hostname"));
-            for alias in BTreeSet::from_iter(aliases.map(str::to_ascii_lowercase)) {
+            for alias in aliases
+                .map(str::to_ascii_lowercase)
+                .collect::<BTreeSet<_>>()
+            {
                 if ServiceDependency::is_valid_name(&alias) {
                     self.push("network_aliases", entry, format!("{alias}@{name}"));
                 }
@@ -71,10 +74,10 @@ impl Service<'_> {
     /// them.
     pub(super) fn warn_about_proxy_labels(&self) {
         let keys = ["labels", "deploy.labels", "environment"].into_iter();
-        let pairs = Vec::from_iter(
-            keys.filter_map(|key| self.node.get(key))
-                .flat_map(Node::pairs),
-        );
+        let pairs: Vec<_> = keys
+            .filter_map(|key| self.node.get(key))
+            .flat_map(Node::pairs)
+            .collect();
         let find = |is_match: fn(&str) -> bool| pairs.iter().find(|(name, _)| is_match(name));
         let is_router = |name: &str| {
             name.starts_with("traefik.http.routers.")

@@ -35,7 +35,7 @@ impl Service<'_> {
         }
         for (key, value) in given(LIST_KEYS) {
             let items = value.items().iter().filter(|item| item.text() != Some(""));
-            self.set(key, value, Json::from_iter(items.map(Node::json)));
+            self.set(key, value, items.map(Node::json).collect::<Json>());
         }
         for (key, value) in given(SCALAR_KEYS) {
             self.set(key, value, value.json());
@@ -192,7 +192,7 @@ impl Service<'_> {
             .into_iter()
             .filter_map(|key| mount.get_text(key));
         let create = (creates && !is_system && !is_socket).then_some(CREATE);
-        let options = Vec::from_iter(create.into_iter().chain(short).chain(long));
+        let options: Vec<_> = create.into_iter().chain(short).chain(long).collect();
         (!options.is_empty()).then(|| options.join(","))
     }
 }

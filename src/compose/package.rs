@@ -37,7 +37,10 @@ impl Service<'_> {
                 );
                 continue;
             };
-            let mut paths = Vec::from_iter(paths.into_iter().map(|path| files.local_path(path)));
+            let mut paths: Vec<_> = paths
+                .into_iter()
+                .map(|path| files.local_path(path))
+                .collect();
             paths.retain(|path| self.may_read(path, &files.dir));
             let mut filter = filter.clone();
             filter.only_sources = true;
@@ -66,7 +69,7 @@ impl Service<'_> {
             let omitted = &package.listing.omitted;
             if !omitted.is_empty() {
                 let shown = omitted.iter().take(OMITTED_SHOWN);
-                let mut names = Vec::from_iter(shown.map(|path| path.to_string_lossy()));
+                let mut names: Vec<_> = shown.map(|path| path.to_string_lossy()).collect();
                 if omitted.len() > OMITTED_SHOWN {
                     names.push("...".into());
                 }
@@ -146,8 +149,10 @@ impl Package {
         for index in 0..zip.len() {
             let mut file = zip.by_index(index)?;
             let written = PathBuf::from(file.name().replace('\\', "/"));
-            let name =
-                PathBuf::from_iter(written.components().filter(|part| *part != Part::CurDir));
+            let name: PathBuf = written
+                .components()
+                .filter(|part| *part != Part::CurDir)
+                .collect();
             if !name
                 .components()
                 .all(|part| matches!(part, Part::Normal(_)))

@@ -102,7 +102,7 @@ impl Permission {
             };
             new(kind, value)
         };
-        let mut all = Vec::from_iter(component.privileges().into_iter().map(convert));
+        let mut all: Vec<_> = component.privileges().into_iter().map(convert).collect();
         if let Workload::Image(image) = &component.workload {
             let ports = public_database_ports(image);
             all.extend(ports.map(|port| new(PermissionKind::DatabasePorts, port.to_string())));

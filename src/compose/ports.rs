@@ -88,7 +88,7 @@ fn range(text: &str) -> Option<Vec<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let first: u16 = first.parse().ok()?;
     let last: u16 = last.parse().ok()?;
-    (first > 0 && last.checked_sub(first)? < RANGE_MAX).then(|| Vec::from_iter(first..=last))
+    (first > 0 && last.checked_sub(first)? < RANGE_MAX).then(|| (first..=last).collect::<Vec<_>>())
 }
 
 fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
@@ -228,7 +228,11 @@ impl Service<'_> {
             ports.extend(self.declared_ports());
         }
         if ports.len() > 1 {
-            let ports = Vec::from_iter(ports.iter().map(u16::to_string)).join(", ");
+            let ports = ports
+                .iter()
+                .map(u16::to_string)
+                .collect::<Vec<_>>()
+                .join(", ");
             let text = format!(
                 "which port of {} gets these events: {ports}? Add `port: PORT` to its `x-maelstrom`",
                 self.name
@@ -245,8 +249,9 @@ impl Service<'_> {
             return;
         }
         let explicit = self.node.list("x-maelstrom.publish").iter();
-        let explicit =
-            Vec::from_iter(explicit.filter_map(|entry| PortMapping::parse(entry.text()?)));
+        let explicit: Vec<_> = explicit
+            .filter_map(|entry| PortMapping::parse(entry.text()?))
+            .collect();
         for port in self.ports() {
             let is_same = |mapping: &PortMapping| {
                 (mapping.container_port.get(), mapping.is_udp) == (port.target, port.is_udp)
@@ -327,7 +332,7 @@ pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &st
         let ports = services[index].http_candidates().into_iter();
         ports.map(move |port| (index, port))
     });
-    let candidates = preferred(Vec::from_iter(candidates), |(_, port)| port);
+    let candidates = preferred(candidates.collect(), |(_, port)| port);
     let remedy = "add `x-maelstrom: {http: {port: PORT}}` to the service that gets the requests";
     match (&candidates[..], services.first()) {
         ([(index, port)], _) => {
@@ -360,7 +365,7 @@ pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &st
                 .map(|(index, port)| format!("{}:{}", services[*index].name, port.target));
             let text = format!(
                 "which port serves {host}: {}? To choose, {remedy}",
-                Vec::from_iter(names).join(", ")
+                names.collect::<Vec<_>>().join(", ")
             );
             service.diagnostics.error(&first.node, text);
         }

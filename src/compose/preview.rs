@@ -159,13 +159,12 @@ impl Preview {
                     .to_ascii_lowercase(),
             )
         };
-        let hosts = BTreeSet::from_iter(
-            project
-                .spec
-                .sources
-                .values()
-                .filter_map(|doc| host_of(&doc["http"])),
-        );
+        let hosts: BTreeSet<_> = project
+            .spec
+            .sources
+            .values()
+            .filter_map(|doc| host_of(&doc["http"]))
+            .collect();
         let shortest = hosts
             .iter()
             .map(|name| name.trim_start_matches("*."))
@@ -180,10 +179,13 @@ impl Preview {
             }
             None => format!("{}.{old}", self.name),
         };
-        let renamed = BTreeMap::from_iter(hosts.iter().map(|name| {
-            let start = subdomain(name, old).map_or_else(|| format!("{name}."), str::to_owned);
-            (name.clone(), format!("{start}{new}"))
-        }));
+        let renamed: BTreeMap<_, _> = hosts
+            .iter()
+            .map(|name| {
+                let start = subdomain(name, old).map_or_else(|| format!("{name}."), str::to_owned);
+                (name.clone(), format!("{start}{new}"))
+            })
+            .collect();
         let rename = |value: &mut Json| {
             let text = value.as_str().unwrap_or_default().to_ascii_lowercase();
             let (scheme, host) = text.split_at(text.rfind('/').map_or(0, |at| at + 1));

@@ -155,7 +155,7 @@ impl Service<'_> {
             let pairs = labels.pairs().into_iter();
             let pairs =
                 pairs.map(|(name, value)| (name, Json::from(value.text().unwrap_or_default())));
-            self.set("labels", labels, Json::from_iter(pairs));
+            self.set("labels", labels, pairs.collect::<Json>());
         }
         if let Some((policy, text)) = node.get("pull_policy").zip(node.get_text("pull_policy")) {
             // Warn about other pull policies, which have no effect: tags are resolved and pinned at
@@ -184,7 +184,7 @@ impl Service<'_> {
             self.set(
                 "ulimits",
                 all,
-                Json::from_iter(all.entries().iter().map(limit)),
+                all.entries().iter().map(limit).collect::<Json>(),
             );
         }
         for entry in node.list("extra_hosts") {
@@ -221,7 +221,7 @@ impl Service<'_> {
                 device,
                 device
                     .text()
-                    .map_or_else(|| Vec::from_iter(parts).join(":"), str::to_owned),
+                    .map_or_else(|| parts.collect::<Vec<_>>().join(":"), str::to_owned),
             );
         }
         for constraint in node.list("deploy.placement.constraints") {
@@ -238,7 +238,7 @@ impl Service<'_> {
         let Some(check) = node.get("healthcheck") else {
             return;
         };
-        let words = Vec::from_iter(check.list("test").iter().filter_map(Node::text));
+        let words: Vec<_> = check.list("test").iter().filter_map(Node::text).collect();
         let command = match (check.get_text("test"), &words[..]) {
             (_, ["NONE"]) => None,
             _ if check.is_on("disable") => None,
@@ -293,8 +293,9 @@ impl Service<'_> {
         let labels = self
             .read_env_files(list.items(), &|_| None, files)
             .into_iter();
-        let mut labels =
-            BTreeMap::from_iter(labels.map(|(name, value)| (name, list.with(Value::Text(value)))));
+        let mut labels: BTreeMap<_, _> = labels
+            .map(|(name, value)| (name, list.with(Value::Text(value))))
+            .collect();
         labels.extend(self.node.pairs_at("labels"));
         self.node.insert(
             "labels",
@@ -342,7 +343,7 @@ impl Service<'_> {
     }
 
     fn read_environment(&mut self, node: &Node, files: &ComposeFiles) {
-        let own = BTreeMap::from_iter(node.pairs_at("environment"));
+        let own: BTreeMap<_, _> = node.pairs_at("environment").into_iter().collect();
         let mut environment = BTreeMap::new();
         if let Some(list) = node.get("env_file") {
             let lookup = |name: &str| files.variables.get(name).or_else(|| own.get(name)?.text());

@@ -38,7 +38,11 @@ fn read_in(dir: &Path, files: &[(&str, &str)], options: Options) -> (Option<Proj
         .and_then(|mut files| files.translate(None, true, &diagnostics));
     (
         project,
-        String::from_iter(diagnostics.take().iter().map(|note| format!("{note}\n"))),
+        diagnostics
+            .take()
+            .iter()
+            .map(|note| format!("{note}\n"))
+            .collect::<String>(),
     )
 }
 
@@ -174,7 +178,7 @@ fn compose_reference_is_up_to_date() {
             KeySupport::Ignored(_) => format!("{IGNORED}{advice}"),
             KeySupport::Unsupported(_) => format!("{REJECTED}{advice}"),
         };
-        [Vec::from_iter(keys).join(", "), behavior]
+        [keys.collect::<Vec<_>>().join(", "), behavior]
     };
     let mut page = INTRODUCTION.to_owned();
     for (title, keys) in [
@@ -213,7 +217,7 @@ fn interpolation_matches_docker_compose() {
 #[test]
 fn errors_include_line_numbers() {
     let bomb = (1..30).map(|n| format!("x-{n}: &a{n} [*a{0}, *a{0}]\n", n - 1));
-    let bomb = format!("x-0: &a0 x\n{}", String::from_iter(bomb));
+    let bomb = format!("x-0: &a0 x\n{}", bomb.collect::<String>());
     let service = |more: &str| format!("services:\n  a:\n    image: x\n    {more}\n");
     for (file, note) in [
         (
@@ -352,7 +356,7 @@ volumes:
         .iter()
         .map(|permission| format!("{}={}", permission.kind, permission.value));
     assert_eq!(
-        Vec::from_iter(requested),
+        requested.collect::<Vec<_>>(),
         [
             "host-paths=/:ro:rslave",
             "host-access=",
@@ -373,7 +377,7 @@ fn many_aliases_of_few_anchors_are_read() {
     let services = (0..71).map(|n| format!("  s{n}: {{<<: *a, environment: *e}}\n"));
     let file = format!(
         "x-a: &a {{image: x, command: w}}\nx-e: &e {{A: b}}\nservices:\n{}",
-        String::from_iter(services)
+        services.collect::<String>()
     );
     assert_eq!(
         doc(&good(&[("compose.yaml", &file)]), "s70")["env"]["A"],
@@ -397,13 +401,12 @@ fn a_second_file_and_extends_are_merged_as_by_docker_compose() {
 ";
     let project = good(&[("compose.yaml", first), ("compose.override.yml", second)]);
     let doc = doc(&project, "a");
-    let sources = Vec::from_iter(
-        doc["volumes"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(|mount| &mount["source"]),
-    );
+    let sources: Vec<_> = doc["volumes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|mount| &mount["source"])
+        .collect();
     assert_eq!(
         json!([
             doc["user"],
@@ -576,7 +579,11 @@ fn publishing_a_database_port_needs_consent() {
     let file =
         "services: {db: {image: own, ports: ['5432:5432'], x-maelstrom: {publish: ['1:5432']}}}";
     let project = good(&[("compose.yaml", file)]);
-    let permissions = Vec::from_iter(project.permissions.iter().map(ToString::to_string));
+    let permissions: Vec<_> = project
+        .permissions
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     assert_eq!(permissions, ["p-db requires database-ports=1:5432"]);
 }
 
@@ -599,7 +606,7 @@ fn mounts(project: &Project, service: &str) -> String {
         };
         format!("{source}:{}{mode}", mount["target"]).replace('"', "")
     });
-    Vec::from_iter(all).join(" ")
+    all.collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -646,7 +653,10 @@ fn passwords_become_secrets_and_sizes_match_docker() {
     let doc = doc(&project, "a");
     assert_eq!(doc["env"], json!({"KEY_FILE": "/run/key", "HOST": "db"}));
     assert_eq!(
-        Vec::from_iter(project.spec.components["p-a"].secrets.keys()),
+        project.spec.components["p-a"]
+            .secrets
+            .keys()
+            .collect::<Vec<_>>(),
         ["DB_PASSWORD", "URL"]
     );
     assert_eq!(
@@ -683,7 +693,7 @@ fn value_derived_from_secret_is_secret_or_warns() {
     );
     let secrets = &project.spec.components["p-a"].secrets;
     assert_eq!(
-        Vec::from_iter(secrets.keys()),
+        secrets.keys().collect::<Vec<_>>(),
         ["COMPOSE_DB_PASSWORD", "DB"]
     );
 }
@@ -755,7 +765,7 @@ fn services_with_the_same_build_share_it() {
         "d": {"build": {"args": {"A": "1"}}},
     }});
     let project = good(&[("compose.yaml", &file.to_string()), ("Dockerfile", "")]);
-    let mut names = Vec::from_iter(project.distinct_builds().into_values());
+    let mut names: Vec<_> = project.distinct_builds().into_values().collect();
     names.sort();
     assert_eq!(names, [vec!["p-a", "p-b"], vec!["p-c"], vec!["p-d"]]);
 }
@@ -816,7 +826,11 @@ fn outside_paths_are_listed_and_not_read_without_consent() {
         let declared = json!({"s": {"file": file}});
         let text = json!({"services": {"a": service}, "secrets": declared, "configs": declared});
         let project = good(&[("compose.yaml", &text.to_string())]);
-        let kinds = Vec::from_iter(project.permissions.iter().map(|permission| permission.kind));
+        let kinds: Vec<_> = project
+            .permissions
+            .iter()
+            .map(|permission| permission.kind)
+            .collect();
         assert_eq!(kinds, [PermissionKind::LocalPaths], "{service}");
         assert!(
             project.blobs.is_empty() && project.builds.is_empty() && project.folders.is_empty()
@@ -839,7 +853,9 @@ fn file_cannot_read_the_token_or_inject_docker_options() {
 fn expansion_is_bounded_in_total() {
     let large = "x".repeat(500_000);
     for service in [json!({"image": "$A"}), json!({"extends": "base"})] {
-        let mut services = Json::from_iter((0..200).map(|n| (format!("s{n}"), service.clone())));
+        let mut services: Json = (0..200)
+            .map(|n| (format!("s{n}"), service.clone()))
+            .collect();
         services["base"] = json!({"image": "app", "x-padding": large});
         let text = json!({"services": services}).to_string();
         let (project, errors) = read(&[("compose.yaml", &text), (".env", &format!("A={large}"))]);

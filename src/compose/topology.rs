@@ -29,7 +29,10 @@ impl Service<'_> {
 
     pub(super) fn networks(&self) -> BTreeMap<String, Option<Node>> {
         let named = self.node.pairs_at("networks");
-        let mut all = BTreeMap::from_iter(named.into_iter().map(|(name, node)| (name, Some(node))));
+        let mut all: BTreeMap<_, _> = named
+            .into_iter()
+            .map(|(name, node)| (name, Some(node)))
+            .collect();
         if all.is_empty() && !self.is_detached() {
             // `network_mode: bridge` takes a service off the project's default network.
             let name = self
@@ -208,20 +211,21 @@ impl<'n> Topology<'_, 'n> {
     /// Whether each service is a direct service, given their `kinds`.
     pub(super) fn direct(&self, kinds: &[Kind]) -> Vec<bool> {
         let all = self.services.iter().zip(kinds);
-        let constraints = Vec::from_iter(all.map(|(service, kind)| {
-            (!self.is_preview && !service.needs_mesh(*kind)).then(|| service.constraints())
-        }));
+        let constraints: Vec<_> = all
+            .map(|(service, kind)| {
+                (!self.is_preview && !service.needs_mesh(*kind)).then(|| service.constraints())
+            })
+            .collect();
         let is_shared = |own: &BTreeSet<String>| {
             constraints
                 .iter()
                 .flatten()
                 .all(|other| own.is_subset(other))
         };
-        Vec::from_iter(
-            constraints
-                .iter()
-                .map(|own| own.as_ref().is_some_and(is_shared)),
-        )
+        constraints
+            .iter()
+            .map(|own| own.as_ref().is_some_and(is_shared))
+            .collect()
     }
 
     /// Maps all host names on the networks of `caller`, including its own, to their components.

@@ -106,7 +106,10 @@ impl ComposeFiles {
             services: &services,
             is_preview: self.preview.is_some(),
         };
-        let kinds = Vec::from_iter(services.iter().map(|service| topology.kind(service)));
+        let kinds: Vec<_> = services
+            .iter()
+            .map(|service| topology.kind(service))
+            .collect();
         let runs = |(service, kind): (&Service<'_>, &Kind)| match service.extension("run") {
             Some(run) => run.is_true(),
             None => {
@@ -114,14 +117,17 @@ impl ComposeFiles {
                     && (topology.must_complete(service) || service.own_sources().is_empty())
             }
         };
-        let runs = Vec::from_iter(services.iter().zip(&kinds).map(runs));
+        let runs: Vec<_> = services.iter().zip(&kinds).map(runs).collect();
         let host = self.host_or_default(&project);
         if top.get("x-maelstrom.infer").is_none_or(Node::is_true) {
             parse_host(&host)
                 .map_err(|error| diagnostics.fail(format!("the hostname {error}")))
                 .ok()?;
             let direct = topology.direct(&kinds);
-            let peers = Vec::from_iter(services.iter().map(|service| topology.peers(service)));
+            let peers: Vec<_> = services
+                .iter()
+                .map(|service| topology.peers(service))
+                .collect();
             if project.spec.host.is_some() {
                 ports::route_host(&mut services, &kinds, &host);
             }
@@ -143,7 +149,7 @@ impl ComposeFiles {
         }
         for (service, runs) in services.into_iter().zip(runs) {
             let (name, mut spec) = service.finish(&mut project.permissions);
-            (spec.runs, spec.after) = (runs, Vec::from_iter(after[&name].iter().cloned()));
+            (spec.runs, spec.after) = (runs, after[&name].iter().cloned().collect());
             project.spec.components.insert(name, spec);
         }
         (!diagnostics.has_errors()).then_some(project)
@@ -263,12 +269,15 @@ impl ComposeFiles {
             after.insert(service.component.clone(), before);
         }
         if let Some(names) = find_cycle(&after) {
-            let members = Vec::from_iter(
-                services
-                    .iter()
-                    .filter(|service| names.contains(&service.component)),
-            );
-            let names = Vec::from_iter(members.iter().map(|service| service.name)).join(", ");
+            let members: Vec<_> = services
+                .iter()
+                .filter(|service| names.contains(&service.component))
+                .collect();
+            let names = members
+                .iter()
+                .map(|service| service.name)
+                .collect::<Vec<_>>()
+                .join(", ");
             let text =
                 format!("dependency cycle between {names}; remove one of the `depends_on` entries");
             members
@@ -287,9 +296,9 @@ impl Service<'_> {
         let entry = |(name, component): (&String, &String)| format!("{name}={component}");
         if self.doc.get("image").is_some() {
             let node = self.node.clone();
-            return self.set("peers", &node, Json::from_iter(peers.iter().map(entry)));
+            return self.set("peers", &node, peers.iter().map(entry).collect::<Json>());
         }
-        let dependencies = BTreeMap::from_iter(self.dependencies());
+        let dependencies: BTreeMap<_, _> = self.dependencies().into_iter().collect();
         for (name, node) in dependencies {
             // A request would run such a job again.
             if node.get_text("condition") != Some("service_completed_successfully")
@@ -317,7 +326,11 @@ impl Service<'_> {
             Kind::Service => {
                 let mut ports = self.declared_ports();
                 ports.retain(|port| self.doc["port"] != *port);
-                self.set("expose", &node, Json::from_iter(ports.into_iter().take(32)));
+                self.set(
+                    "expose",
+                    &node,
+                    ports.into_iter().take(32).collect::<Json>(),
+                );
             }
             Kind::Worker if node.get("stop_grace_period").is_none() => {
                 self.set("stop.grace", &node, "10s");

@@ -245,7 +245,7 @@ impl Listing {
             let mut archive = tar::Builder::new(file);
             for (name, item) in &self.items {
                 // `join` would add a trailing slash to the root.
-                let path = PathBuf::from_iter(prefix.iter().chain(name));
+                let path: PathBuf = prefix.iter().chain(name).collect();
                 item.append(&mut archive, &path, keep).map_err(at(name))?;
             }
             archive.finish()

@@ -348,7 +348,7 @@ impl Node {
                         .map(|scope| hash64(scope.dir.as_os_str().as_encoded_bytes()));
                     (item.json().to_string(), dir)
                 };
-                let repeated = BTreeSet::from_iter(new.iter().map(key));
+                let repeated: BTreeSet<_> = new.iter().map(key).collect();
                 items.retain(|item| !repeated.contains(&key(item)));
                 items.extend(new);
             }

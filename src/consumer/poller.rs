@@ -439,7 +439,7 @@ impl Poller {
     fn divide(&mut self, now: Mono) {
         let allowed = self.allowed() as usize;
         let uses: Vec<QueueUsage> = self.queues().map(PolledQueue::used).collect();
-        let shares = Vec::from_iter(divide(allowed, &uses).into_iter().zip(uses));
+        let shares: Vec<_> = divide(allowed, &uses).into_iter().zip(uses).collect();
         self.is_starved = shares
             .iter()
             .any(|(limit, used)| *limit == 0 && used.requested == 0 && !used.is_closed);

@@ -309,7 +309,7 @@ fn a_batch_counts_once_against_the_concurrency() {
 #[test]
 fn the_messages_that_wait_behind_their_group_block_no_other_group() {
     let (mut consumer, effects) = new_consumer(options(true), 10);
-    let big = Vec::from_iter((0..10).map(|id| message(id, id, Some(1), 1)));
+    let big: Vec<_> = (0..10).map(|id| message(id, id, Some(1), 1)).collect();
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(big));
     consumer.handle_tick(at(200));
     let effects = drain(&mut consumer);

@@ -329,7 +329,10 @@ fn router(context: Arc<ApiContext>) -> Router {
     let router = routes().into_iter().fold(Router::new(), &mut register);
     let router = router.layer(middleware::from_fn(deadline));
     let router = waiting_routes().into_iter().fold(router, register);
-    let paths = BTreeSet::from_iter(endpoints.iter().map(|endpoint| endpoint.path.clone()));
+    let paths: BTreeSet<_> = endpoints
+        .iter()
+        .map(|endpoint| endpoint.path.clone())
+        .collect();
     let paths: Arc<[String]> = paths.into_iter().collect();
     let endpoints: Arc<[Endpoint]> = endpoints.into();
     router
@@ -559,7 +562,7 @@ curl --unix-socket /run/maelstrom/maelstrom.sock http://localhost/v1/components
         for (path, item) in object(&mut document["paths"]) {
             for (method, operation) in object(item).iter().filter(|(key, _)| *key != "parameters") {
                 let texts = ["summary", "description"].map(|key| operation[key].as_str());
-                let description = Vec::from_iter(texts.into_iter().flatten()).join(" ");
+                let description = texts.into_iter().flatten().collect::<Vec<_>>().join(" ");
                 rows.push([format!("`{} {path}`", method.to_uppercase()), description]);
             }
         }

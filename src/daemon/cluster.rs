@@ -137,7 +137,7 @@ impl Cluster {
 
     /// The sorted names of these nodes.
     pub(crate) fn names(&self, nodes: &BTreeSet<NodeId>) -> Vec<String> {
-        let mut names = Vec::from_iter(nodes.iter().map(|node| self.name(*node)));
+        let mut names: Vec<_> = nodes.iter().map(|node| self.name(*node)).collect();
         names.sort();
         names
     }

@@ -269,7 +269,10 @@ impl Release {
             let is_baking = components
                 .values()
                 .any(|part| part.health == Health::Baking);
-            return Vec::from_iter((is_steady && !is_baking).then_some(ReleaseAction::Finish));
+            return (is_steady && !is_baking)
+                .then_some(ReleaseAction::Finish)
+                .into_iter()
+                .collect();
         }
         *ready_since = None;
         let step = |(name, part): (&ComponentName, &ReleaseComponent)| {
@@ -337,7 +340,11 @@ impl Release {
 impl Project {
     /// The project after `release` has begun.
     pub fn begin(previous: Option<&Self>, release: Release, members: ProjectResources) -> Self {
-        let mut history = Vec::from_iter(previous.into_iter().flat_map(Self::releases).cloned());
+        let mut history: Vec<_> = previous
+            .into_iter()
+            .flat_map(Self::releases)
+            .cloned()
+            .collect();
         // Evict the oldest release other than the currently deployed one, which must survive a
         // series of failed releases.
         if history.len() > HISTORY_MAX
@@ -398,7 +405,7 @@ impl Project {
     /// One release wins. Components are merged separately by last-writer-wins and may come from
     /// either side, so the release is reopened until a node has reconciled them all.
     pub fn merge(siblings: impl IntoIterator<Item = Self>) -> Option<Self> {
-        let mut siblings = Vec::from_iter(siblings);
+        let mut siblings: Vec<_> = siblings.into_iter().collect();
         siblings.sort_by_cached_key(|sibling| {
             let Release { number, id, .. } = sibling.release;
             // An aborted sibling wins over others of the same release.
@@ -453,8 +460,7 @@ pub fn find_cycle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Ve
                 .any(|dependency| before.contains(dependency))
         });
         if remaining.len() == before.len() {
-            return Some(Vec::from_iter(remaining.into_iter().cloned()))
-                .filter(|all| !all.is_empty());
+            return (!remaining.is_empty()).then(|| remaining.into_iter().cloned().collect());
         }
     }
 }

@@ -447,7 +447,7 @@ proptest! {
             let mut expected: Vec<Peer> = node.swim.foca.iter_members().map(|entry| *entry.id()).collect();
             expected.sort_by_key(|peer| peer.node);
             prop_assert_eq!(node.alive_count(), expected.len());
-            prop_assert_eq!(Vec::from_iter(node.live_members().map(|member| member.peer)), expected);
+            prop_assert_eq!(node.live_members().map(|member| member.peer).collect::<Vec<_>>(), expected);
             prop_assert_eq!(node.state(NodeId(0)), None);
             prop_assert!(node.poll_timeout() > Some(ms(now)));
         }

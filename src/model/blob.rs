@@ -128,7 +128,7 @@ impl Component {
             Workload::Image(image) if image.pull == PullPolicy::Cluster => image.pinned.as_deref(),
             Workload::Image(_) => None,
             Workload::Command(command) => {
-                return Vec::from_iter(command.files.map(Artifact::Archive));
+                return command.files.map(Artifact::Archive).into_iter().collect();
             }
         };
         let image = image.and_then(|digest| digest.parse().ok());

@@ -308,7 +308,10 @@ impl<'a> Field<'a> {
         parse: impl Fn(&str) -> Result<T, ValueError>,
     ) -> Vec<T> {
         let items = self.items(e, form);
-        Vec::from_iter(items.iter().filter_map(|item| item.parsed(e, &parse)))
+        items
+            .iter()
+            .filter_map(|item| item.parsed(e, &parse))
+            .collect()
     }
 
     /// Reads a string, number or boolean as a string, because YAML parses unquoted values such as
@@ -420,7 +423,7 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn choice<T: NamedEnum>(&self, e: &mut Errors) -> Option<T> {
-        self.parsed(e, |text| choose(text, &Vec::from_iter(T::choices())))
+        self.parsed(e, |text| choose(text, &T::choices().collect::<Vec<_>>()))
     }
 
     /// Maps the keyword `word` to `None`, and parses anything else with `read`.

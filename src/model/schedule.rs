@@ -243,7 +243,8 @@ mod tests {
                 panic!("{text} has no fields")
             };
             let days = jiff::civil::date(2027, 1, 1).series(1.day()).take(365);
-            Vec::from_iter(days.map(|day| fields.first_from(day.at(0, 0, 0, 0))))
+            days.map(|day| fields.first_from(day.at(0, 0, 0, 0)))
+                .collect::<Vec<_>>()
         };
         for (wrapped, listed) in [
             ("0 0 * * fri-sun", "0 0 * * fri,sat,sun"),

@@ -137,7 +137,7 @@ impl FieldType {
             Self::Boolean => json!({"type": ["boolean", "null"]}),
             Self::Switch => json!({"enum": [true, false, "on", "off", null]}),
             Self::Enum(names) => {
-                json!({"enum": Vec::from_iter(names.iter().map(Some).chain([None]))})
+                json!({"enum": names.iter().map(Some).chain([None]).collect::<Vec<_>>()})
             }
             Self::CommandLine => {
                 json!({"type": ["string", "array", "null"], "items": {"type": ["string", "number"]}})

@@ -229,9 +229,11 @@ impl Merge {
                 .copied()
                 .filter(|path| live.content(path).is_some() && !live.is_directory(path))
         };
-        let in_use = BTreeSet::from_iter(files().flat_map(ancestors));
+        let in_use: BTreeSet<_> = files().flat_map(ancestors).collect();
         let new_mounts = &local.mount_points - &base.mount_points;
-        let hidden = Vec::from_iter(files().filter(|path| is_within(path, &new_mounts)));
+        let hidden: Vec<_> = files()
+            .filter(|path| is_within(path, &new_mounts))
+            .collect();
         // Without a base, nothing says that the files were visible before.
         if !hidden.is_empty() && !base.entries.is_empty() {
             return Self::blocked(Obstacle::HiddenFiles, hidden);
@@ -321,7 +323,7 @@ impl Merge {
                 .to_owned()
         };
         let edited = self.updates.union(&self.conflicts).map(OsString::as_os_str);
-        let edited = BTreeSet::from_iter(edited.filter(|path| is_binary(path)).map(stem));
+        let edited: BTreeSet<_> = edited.filter(|path| is_binary(path)).map(stem).collect();
         let is_related = |path: &OsStr| {
             let is_modified = base.content(path).is_some() && live.content(path).is_some();
             is_modified || !self.conflicts.is_empty() || edited.contains(&stem(path))
@@ -386,7 +388,11 @@ mod tests {
     /// Checks rows of base, local tree, volume, and the expected `UPDATES|CONFLICTS`.
     fn check(obstacle: Option<Obstacle>, rows: &[[&str; 4]]) {
         let list = |paths: &BTreeSet<OsString>| {
-            Vec::from_iter(paths.iter().map(|path| path.to_string_lossy())).join(" ")
+            paths
+                .iter()
+                .map(|path| path.to_string_lossy())
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         for row @ [base, local, live, expected] in rows {
             let merge = Merge::new(&tree(base), &tree(local), &tree(live), None);

@@ -131,7 +131,11 @@ impl Source {
     /// The settings that hold the credentials of this source.
     pub fn credentials(&self) -> Vec<&CfgName> {
         let Trigger::Http(http) = &self.trigger else {
-            return Vec::from_iter(self.sqs().and_then(|sqs| sqs.credentials.as_ref()));
+            return self
+                .sqs()
+                .and_then(|sqs| sqs.credentials.as_ref())
+                .into_iter()
+                .collect();
         };
         http.guards
             .basic_auth

@@ -77,7 +77,7 @@ impl VolumeMove {
     pub fn read<'a>(siblings: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let siblings = siblings.into_iter();
         let moves = siblings.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
-        let mut moves = Vec::from_iter(moves);
+        let mut moves: Vec<_> = moves.collect();
         moves.sort_by_key(|volume_move| {
             (
                 volume_move.epoch,

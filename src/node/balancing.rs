@@ -39,7 +39,7 @@ impl Node {
         }
         self.next_outlier_check = now.after(OUTLIER_CHECK_INTERVAL);
         let routed = self.view.status().routes.expire(now);
-        for name in BTreeSet::from_iter(self.reported.keys().chain(&routed)) {
+        for name in self.reported.keys().chain(&routed).collect::<BTreeSet<_>>() {
             self.detect_outliers(name, now);
         }
     }

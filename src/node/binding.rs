@@ -345,7 +345,7 @@ mod tests {
             planner.handle_node(*id, node_of(*id, info));
         }
         planner.settle();
-        let components = Vec::from_iter(docs.iter().enumerate().map(numbered));
+        let components: Vec<_> = docs.iter().enumerate().map(numbered).collect();
         let mut data = DataLocations::default();
         for (source, node) in existing {
             data.nodes

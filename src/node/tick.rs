@@ -117,7 +117,7 @@ impl Node {
         self.check_outliers(now.mono);
         if is_due(self.next_load_check) {
             self.next_load_check = None;
-            for name in Vec::from_iter(self.reported.keys().cloned()) {
+            for name in self.reported.keys().cloned().collect::<Vec<_>>() {
                 self.offer_peer_capacity(&name, now);
                 self.publish_load(&name, now.mono);
             }

@@ -440,7 +440,7 @@ impl Notifier {
                 .checked_sub(alert.quiet * factor)?;
             (entry.is_open() && entry.is_told).then_some((entry, last.wall, overdue))
         });
-        let resolving = Vec::from_iter(resolving);
+        let resolving: Vec<_> = resolving.collect();
         // Batch resolutions before recording them, then send immediately. Otherwise a problem that
         // recurred in between would be notified twice.
         if self.sending.is_none()

@@ -419,7 +419,9 @@ mod tests {
         let records = BTreeMap::from([("*.own.example".to_owned(), certificate(0, true))]);
         let hosts = "shop.example a.own.example a.b.own.example *.example intranet a.localhost 192.0.2.7 [::1]";
         assert_eq!(
-            Vec::from_iter(wanted(hosts.split(' '), &records)),
+            wanted(hosts.split(' '), &records)
+                .into_iter()
+                .collect::<Vec<_>>(),
             ["a.b.own.example", "shop.example"]
         );
     }

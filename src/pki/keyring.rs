@@ -63,7 +63,7 @@ impl Keyring {
     /// that this node joined with, is appended if missing, which happens if the row predates the
     /// join or there has been no rotation.
     pub fn new(own: [u8; 32], stored: impl IntoIterator<Item = SecretGeneration>) -> Self {
-        let mut all = Vec::from_iter(stored);
+        let mut all: Vec<_> = stored.into_iter().collect();
         // Among duplicates of a secret, sort the completed, highest-numbered generation first,
         // because `dedup` keeps the first.
         all.sort_by_key(|generation| {
@@ -166,11 +166,14 @@ impl Keyring {
 /// a holder of an expired secret could have obtained them. Once demoted, they only decrypt. For a
 /// secret that the cluster also has, the cluster's entry wins the merge.
 pub fn demoted(own: [u8; 32], stored: &[SecretGeneration]) -> Option<Vec<SecretGeneration>> {
-    let demoted = Vec::from_iter(stored.iter().map(|generation| SecretGeneration {
-        number: 0,
-        is_complete: false,
-        ..*generation
-    }));
+    let demoted: Vec<_> = stored
+        .iter()
+        .map(|generation| SecretGeneration {
+            number: 0,
+            is_complete: false,
+            ..*generation
+        })
+        .collect();
     (stored.iter().all(|generation| generation.secret != own) && demoted != stored)
         .then_some(demoted)
 }

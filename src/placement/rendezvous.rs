@@ -161,7 +161,7 @@ pub(crate) fn elected(
 
 /// Equally weighted nodes in order of preference.
 pub fn ranked(key: &Key, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-    let mut nodes = Vec::from_iter(nodes);
+    let mut nodes: Vec<_> = nodes.into_iter().collect();
     nodes.sort_by_cached_key(|node| (key.cost(*node, InverseWeight::of(NonZeroU32::MIN)), *node));
     nodes
 }

@@ -16,7 +16,7 @@ pub(crate) const REPLICATION_FACTOR: usize = 2;
 
 /// Ranks the nodes for fetching or storing a blob.
 pub fn ranked(digest: Digest, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-    let mut nodes = Vec::from_iter(nodes);
+    let mut nodes: Vec<_> = nodes.into_iter().collect();
     nodes.sort_by_cached_key(|node| {
         let mut hash = Hash64::default();
         hash.bytes(&digest.0);

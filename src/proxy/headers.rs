@@ -200,7 +200,7 @@ pub(crate) fn set_client_ip(headers: &mut HeaderMap, proxies: &TrustedProxies) {
 pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
     if let Some(template) = &target.template {
         let route = format!("{} {}", template.method, template.path);
-        let parameters = serde_json::Value::from_iter(template.parameters(parts.uri.path()));
+        let parameters: serde_json::Value = template.parameters(parts.uri.path()).collect();
         for (name, value) in [(ROUTE, route), (PATH_PARAMETERS, parameters.to_string())] {
             if let Ok(value) = HeaderValue::try_from(value) {
                 parts.headers.insert(name, value);

@@ -525,7 +525,9 @@ mod tests {
             ("6.6.6.6, 192.0.2.7:4711", "192.0.2.7"),
             ("6.6.6.6, unknown", "0.0.0.0"),
         ] {
-            let headers = HeaderMap::from_iter([(FORWARDED_FOR, HeaderValue::from_static(way))]);
+            let headers: HeaderMap = [(FORWARDED_FOR, HeaderValue::from_static(way))]
+                .into_iter()
+                .collect();
             let found = TrustedProxies::default().client_behind([127, 0, 0, 1].into(), &headers);
             assert_eq!(found.to_string(), client, "{way}");
         }

@@ -75,8 +75,8 @@ pub(crate) fn changed_fields(before: &Value, after: &Value) -> String {
             "pinned" => "image digest",
             field => field,
         });
-    let names = BTreeSet::from_iter(changed.map(|field| format!(" {field}")));
-    Vec::from_iter(names).join(",")
+    let names: BTreeSet<_> = changed.map(|field| format!(" {field}")).collect();
+    names.into_iter().collect::<Vec<_>>().join(",")
 }
 
 pub fn fingerprint(definitions: &Definitions, name: &ComponentName) -> Option<String> {

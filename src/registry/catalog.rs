@@ -250,7 +250,7 @@ impl Catalog {
     /// Visits the current and earlier definitions of all components, holding the read lock. Those
     /// of a newer version lack the fields that this one does not know.
     pub fn for_each_revision(&self, mut visit: impl FnMut(&Definitions, &Component)) {
-        let names = Vec::from_iter(self.read().names().cloned());
+        let names: Vec<_> = self.read().names().cloned().collect();
         for name in names {
             // Lock per component to avoid blocking the writer.
             let definitions = self.read();

@@ -237,7 +237,7 @@ impl Table {
                 host,
                 prefix,
                 method,
-                method.map(|_| Vec::from_iter(Segment::split(&http.path))),
+                method.map(|_| Segment::split(&http.path).collect::<Vec<_>>()),
             );
             match routes.get_mut(&key) {
                 Some(served) if rank(source) < rank(served.0) => {
@@ -754,15 +754,19 @@ mod tests {
 
     /// Builds sources named `s0`, `s1` and so on. A leading `!` protects a route.
     fn numbered(routes: &[&str]) -> Vec<Source> {
-        Vec::from_iter(routes.iter().enumerate().map(|(n, route)| {
-            let mut source = source(&format!("s{n}"), Some("h"), route.trim_start_matches('!'));
-            if let Trigger::Http(http) = &mut source.trigger
-                && route.starts_with('!')
-            {
-                http.guards.bearer_auth = Some("T".parse().expect("a name"));
-            }
-            source
-        }))
+        routes
+            .iter()
+            .enumerate()
+            .map(|(n, route)| {
+                let mut source = source(&format!("s{n}"), Some("h"), route.trim_start_matches('!'));
+                if let Trigger::Http(http) = &mut source.trigger
+                    && route.starts_with('!')
+                {
+                    http.guards.bearer_auth = Some("T".parse().expect("a name"));
+                }
+                source
+            })
+            .collect()
     }
 
     fn is_protected(table: &Table, request: &str) -> bool {
@@ -838,7 +842,7 @@ mod tests {
                 "GET /a/b%20c,GET /a/1/keys",
             ),
         ] {
-            let table = table(&numbered(&Vec::from_iter(routes.split(','))));
+            let table = table(&numbered(&routes.split(',').collect::<Vec<_>>()));
             for (requests, expected) in [(protected, true), (open, false)] {
                 for request in requests.split(',') {
                     assert_eq!(
@@ -916,7 +920,7 @@ mod tests {
             routes in proptest::collection::vec("GET (/(x|xy|y|\\{p\\})){1,3}(/\\{r\\+\\})?", 1..20),
             paths in proptest::collection::vec("(/[xy]{1,2}){1,5}", 20),
         ) {
-            let table = table(&numbered(&Vec::from_iter(routes.iter().map(String::as_str))));
+            let table = table(&numbered(&routes.iter().map(String::as_str).collect::<Vec<_>>()));
             let http = |route: &str| route_of(&source("s", None, route)).expect("a route").0.clone();
             for path in paths {
                 let request = http(&format!("GET {path}"));

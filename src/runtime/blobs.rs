@@ -112,9 +112,12 @@ impl BlobStore {
     pub fn blobs(&self, artifact: Artifact) -> Option<Vec<Digest>> {
         match artifact {
             Artifact::Archive(digest) => Some(vec![digest]),
-            Artifact::Image(digest) => Some(Vec::from_iter(
-                [digest].into_iter().chain(self.manifest(digest)?.blobs()),
-            )),
+            Artifact::Image(digest) => Some(
+                [digest]
+                    .into_iter()
+                    .chain(self.manifest(digest)?.blobs())
+                    .collect::<Vec<_>>(),
+            ),
         }
     }
 

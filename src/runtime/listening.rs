@@ -178,13 +178,15 @@ fn descriptors(pid: Pid) -> impl Iterator<Item = (RawFd, u64)> {
 /// The listening sockets according to `/proc`.
 fn table(pid: &str) -> Vec<Listener> {
     let sockets = tcp_table::listeners(pid).into_iter().flatten();
-    Vec::from_iter(sockets.map(|socket| Listener {
-        address: socket.local_address,
-        queued: socket.rx_queue,
-        inode: socket.inode,
-        user: socket.uid,
-        is_on_loopback: false,
-    }))
+    sockets
+        .map(|socket| Listener {
+            address: socket.local_address,
+            queued: socket.rx_queue,
+            inode: socket.inode,
+            user: socket.uid,
+            is_on_loopback: false,
+        })
+        .collect()
 }
 
 /// Recommended action for an instance that is not responding yet.

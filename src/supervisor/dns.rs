@@ -85,10 +85,9 @@ impl DnsTable {
             let addresses = addresses
                 .iter()
                 .filter(|_| matches!(kind, RecordType::A | RecordType::ANY));
-            Vec::from_iter(
-                addresses
-                    .map(|&ip| RData::A(A(if ip == OWN_ADDRESS { own_address() } else { ip }))),
-            )
+            addresses
+                .map(|&ip| RData::A(A(if ip == OWN_ADDRESS { own_address() } else { ip })))
+                .collect::<Vec<_>>()
         } else if kind == RecordType::PTR {
             vec![RData::PTR(PTR(self.reverse(&name)?))]
         } else {
@@ -318,7 +317,7 @@ fn encode(response: &Message, size_max: u16) -> Vec<u8> {
 }
 
 fn key(name: &Name) -> String {
-    let labels = Vec::from_iter(name.iter().map(String::from_utf8_lossy));
+    let labels: Vec<_> = name.iter().map(String::from_utf8_lossy).collect();
     labels.join(".").to_ascii_lowercase()
 }
 

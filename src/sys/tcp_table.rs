@@ -33,7 +33,7 @@ fn read(path: &str) -> io::Result<Vec<TcpNetEntry>> {
         .lines()
         .map_while(Result::ok);
     let wanted = |line: &String| matches!(line.split_whitespace().nth(3), Some("st" | LISTEN));
-    let text = Vec::from_iter(lines.take_while(wanted)).join("\n");
+    let text = lines.take_while(wanted).collect::<Vec<_>>().join("\n");
     let table = TcpNetEntries::from_buf_read(text.as_bytes(), &PARSER_SYSTEM_INFO);
     Ok(table.map_err(io::Error::other)?.0)
 }

@@ -435,7 +435,7 @@ impl Transport {
 
     /// Closes the connections to all nodes for which `is_kept` returns false.
     pub fn close_others(&self, is_kept: impl Fn(NodeId) -> bool) {
-        let mut nodes = BTreeSet::from_iter(self.0.table.lock().connected());
+        let mut nodes: BTreeSet<_> = self.0.table.lock().connected().into_iter().collect();
         nodes.extend(self.0.data_links.lock().iter().map(|link| link.node));
         nodes
             .into_iter()

@@ -156,7 +156,7 @@ impl TlsIdentity {
             webpki::EndEntityCert::try_from(der)
                 .is_ok_and(|certificate| certificate.serial() == EXPIRED_SERIAL)
         };
-        let live = Vec::from_iter(chain.iter().filter(|der| !is_ended(der)).cloned());
+        let live: Vec<_> = chain.iter().filter(|der| !is_ended(der)).cloned().collect();
         let verify = || {
             let (leaf, signed) = live.split_first()?;
             let verifier =
@@ -419,8 +419,12 @@ mod tests {
     #[test]
     fn peer_chain_reveals_that_all_local_secrets_expired() {
         let wall = Wall(1_800_000_000_000);
-        let secrets =
-            |bytes: &[u8]| Vec::from_iter(bytes.iter().map(|byte| Secret::from_bytes([*byte; 32])));
+        let secrets = |bytes: &[u8]| {
+            bytes
+                .iter()
+                .map(|byte| Secret::from_bytes([*byte; 32]))
+                .collect::<Vec<_>>()
+        };
         let trust = |newest: u8, live: &[u8], expired: &[u8]| {
             TlsIdentity::new(ClusterId(1), &secrets(&[newest])[0], NodeId(1), wall)
                 .and_then(|trust| trust.with_earlier(&secrets(live), &secrets(expired)))

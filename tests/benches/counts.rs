@@ -314,7 +314,7 @@ impl Node {
         let callgrind = "valgrind --quiet --tool=callgrind --vgdb=no --compress-strings=no \
             --compress-pos=no --dump-before=getsockname";
         let out = format!("--callgrind-out-file={}.out", dir.join(name).display());
-        let mut program = Vec::from_iter(callgrind.split(' ').map(OsStr::new));
+        let mut program: Vec<_> = callgrind.split(' ').map(OsStr::new).collect();
         program.extend([OsStr::new(&out), binary.as_os_str()]);
         let daemon = launch(&program, dir, name, |command| {
             // Skip connection draining on shutdown, which would take too long with the slowed

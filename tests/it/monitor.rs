@@ -375,7 +375,7 @@ fn top_paths_are_normalized_merged_across_nodes_and_shown_with_resource_usage() 
     let rows = |list: &str| top[list].as_array().expect("a list").iter();
     let counts = |row: &Value| json!([row["path"], row["requests"], row["errors"]]);
     assert_eq!(
-        Vec::from_iter(rows("failing").map(counts)),
+        rows("failing").map(counts).collect::<Vec<_>>(),
         [json!(["POST /status/:id", 2, 2])]
     );
     let sleep = rows("slowest")

@@ -391,7 +391,10 @@ fn a_recreated_volume_blocks_its_component_until_the_operator_accepts_it() {
         follow_remedy(node, "removed and recreated");
         together(&cluster, 1);
         let files = data.read_dir().expect("a directory").flatten();
-        assert_eq!(Vec::from_iter(files.map(|file| file.file_name())), ["rows"]);
+        assert_eq!(
+            files.map(|file| file.file_name()).collect::<Vec<_>>(),
+            ["rows"]
+        );
     }
 
     while_down(&mut cluster, engine, |engine| {

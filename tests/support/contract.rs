@@ -201,12 +201,11 @@ pub async fn a_line_of_one_mebibyte_is_logged_whole_and_once(fixture: impl Runti
     node.end(&spec.id).await;
     let lengths = || {
         let lines = node.logs.last_lines(&spec.id, 1000);
-        Vec::from_iter(
-            lines
-                .iter()
-                .filter(|line| line.contains("xx"))
-                .map(String::len),
-        )
+        lines
+            .iter()
+            .filter(|line| line.contains("xx"))
+            .map(String::len)
+            .collect::<Vec<_>>()
     };
     eventually("both lines are stored", || async { lengths().len() >= 2 }).await;
     assert_eq!(lengths(), [1 << 20; 2]);

@@ -370,7 +370,7 @@ impl Daemon {
     /// The last 40 lines of the log.
     pub fn log_tail(&self) -> String {
         let log = self.log();
-        let lines = Vec::from_iter(log.lines());
+        let lines: Vec<_> = log.lines().collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
     }
 

@@ -217,9 +217,11 @@ impl Load {
         };
         let progress = Arc::<Progress>::default();
         let clients = clients.into_iter();
-        let loops = Vec::from_iter(clients.map(|client| run(client, Arc::clone(&progress))));
+        let loops: Vec<_> = clients
+            .map(|client| run(client, Arc::clone(&progress)))
+            .collect();
         Self::start(progress, async move {
-            JoinSet::from_iter(loops).join_all().await;
+            loops.into_iter().collect::<JoinSet<_>>().join_all().await;
         })
     }
 

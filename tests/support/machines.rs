@@ -65,7 +65,7 @@ impl DockerHosts {
 
     /// Like [`Self::cluster_of`], with additional daemon flags.
     pub fn cluster_with(&self, count: usize, flags: &[&str]) -> Cluster {
-        let sites = Vec::from_iter((0..count).map(|index| self.hosts.site(index)));
+        let sites: Vec<_> = (0..count).map(|index| self.hosts.site(index)).collect();
         let socket = self.socket_template();
         let flags = [&["--docker-host", &socket], flags].concat();
         Cluster::start_on(&self.test, sites, "docker", &flags)

@@ -75,7 +75,7 @@ fn outcome(output: &Output) -> CommandOutput {
 /// Runs `maelctl` with whitespace-separated arguments and asserts the exit code. Returns stdout
 /// followed by stderr.
 pub fn expect(code: i32, node: &Daemon, line: &str) -> String {
-    let (found, text) = code_and_text(node, &Vec::from_iter(line.split_whitespace()));
+    let (found, text) = code_and_text(node, &line.split_whitespace().collect::<Vec<_>>());
     assert_eq!(found, code, "{line}: {text}");
     text
 }
@@ -97,16 +97,19 @@ pub fn until_diagnosed(node: &Daemon, expected: &[&str]) {
             checks.iter().filter_map(exit_code).min().unwrap_or(0),
             "{output}"
         );
-        let lines = Vec::from_iter(checks.iter().map(|check| {
-            assert_eq!(
-                check["remedy"].is_string(),
-                exit_code(check).is_some(),
-                "{check}"
-            );
-            ["check", "subject", "state", "detail"]
-                .map(|field| check[field].as_str().expect(field))
-                .join(" ")
-        }));
+        let lines: Vec<_> = checks
+            .iter()
+            .map(|check| {
+                assert_eq!(
+                    check["remedy"].is_string(),
+                    exit_code(check).is_some(),
+                    "{check}"
+                );
+                ["check", "subject", "state", "detail"]
+                    .map(|field| check[field].as_str().expect(field))
+                    .join(" ")
+            })
+            .collect();
         expected
             .iter()
             .all(|start| lines.iter().any(|line| line.starts_with(start)))

@@ -33,7 +33,7 @@ fn is_free(port: u16) -> bool {
 /// Reserves a block of ports. The lock is an abstract Unix socket, which the kernel releases on
 /// process exit and which is shared by all users and checkouts on the machine.
 fn reserve_block() -> Range<u16> {
-    let mut blocks = Vec::from_iter(PORTS.step_by(PORT_BLOCK_SIZE.into()));
+    let mut blocks: Vec<_> = PORTS.step_by(PORT_BLOCK_SIZE.into()).collect();
     // Try blocks in random order, to avoid reusing the previous test's block while its processes
     // are still exiting.
     fastrand::shuffle(&mut blocks);

@@ -41,7 +41,9 @@ pub fn command(definition: &Command, level: usize) -> String {
 
 /// Renders one table per help heading.
 pub fn options<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
-    let mut args = Vec::from_iter(args.filter(|arg| !arg.is_hide_set() && arg.get_id() != "help"));
+    let mut args: Vec<_> = args
+        .filter(|arg| !arg.is_hide_set() && arg.get_id() != "help")
+        .collect();
     args.sort_by_key(|arg| arg.get_help_heading().is_some());
     let row = |arg: &&Arg| {
         let short = arg.get_short().map(|short| format!("-{short}"));
@@ -93,5 +95,9 @@ pub fn split_default(help: &str) -> (String, String) {
 }
 
 pub fn code_list(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
-    Vec::from_iter(items.into_iter().map(|item| format!("`{item}`"))).join(", ")
+    items
+        .into_iter()
+        .map(|item| format!("`{item}`"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -21,7 +21,7 @@ pub fn samples(name: &str) -> Vec<Sample> {
     let all = lines
         .filter(|line| line.contains(name))
         .map(|line| serde_json::from_str::<Sample>(line).expect(line));
-    let samples = Vec::from_iter(all.filter(|sample| sample.r#type == name));
+    let samples: Vec<_> = all.filter(|sample| sample.r#type == name).collect();
     assert!(!samples.is_empty(), "{name} has no samples");
     samples
 }

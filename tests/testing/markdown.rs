@@ -9,7 +9,9 @@ pub fn files() -> BTreeMap<PathBuf, String> {
     let root = crate::root().canonicalize().expect("the repository");
     let children = |dir: &Path| {
         let entries = fs::read_dir(dir).expect("a directory");
-        Vec::from_iter(entries.map(|entry| entry.expect("an entry").path()))
+        entries
+            .map(|entry| entry.expect("an entry").path())
+            .collect::<Vec<_>>()
     };
     let mut pending = children(&root);
     pending.retain(|path| path.is_file());

@@ -70,7 +70,7 @@ fn with_short_help(mut command: Command, path: &str) -> Command {
     }
     if let Some(examples) = command.get_before_help().map(ToString::to_string) {
         let first = examples.split_inclusive('\n').take(1 + SHORT_EXAMPLES);
-        let first = String::from_iter(first);
+        let first: String = first.collect();
         command = command.before_help(first).before_long_help(examples);
     }
     let common = COMMON_FLAGS.iter().find(|(name, _)| *name == path);
@@ -134,8 +134,12 @@ mod tests {
     fn every_command_is_in_exactly_one_group() {
         let command = command();
         let visible = command.get_subcommands().filter(|it| !it.is_hide_set());
-        let mut visible = Vec::from_iter(visible.map(Command::get_name));
-        let mut grouped = Vec::from_iter(GROUPS.iter().flat_map(|(_, names)| *names).copied());
+        let mut visible: Vec<_> = visible.map(Command::get_name).collect();
+        let mut grouped: Vec<_> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| *names)
+            .copied()
+            .collect();
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);

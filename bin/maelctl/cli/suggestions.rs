@@ -41,7 +41,7 @@ pub(super) fn add(mut error: clap::Error, root: &Command, words: &[OsString]) ->
     let Some(ContextValue::String(unknown)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;
     };
-    let words = Vec::from_iter(words.iter().filter_map(|word| word.to_str()));
+    let words: Vec<_> = words.iter().filter_map(|word| word.to_str()).collect();
     if let Some(command) = replacement(root, &words, unknown) {
         let tip = format!("use `maelctl {command}`");
         error.remove(ContextKind::SuggestedSubcommand);

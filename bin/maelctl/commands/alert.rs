@@ -202,7 +202,11 @@ fn kinds(view: &AlertView) -> String {
     if view.on.len() == ProblemKind::VARIANTS.len() {
         "all".to_owned()
     } else {
-        Vec::from_iter(view.on.iter().map(ToString::to_string)).join(",")
+        view.on
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(",")
     }
 }
 

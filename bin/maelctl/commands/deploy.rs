@@ -305,7 +305,7 @@ async fn request_plan(
     let unknown = plan.unresolved.iter().map(|image| {
         format!("image {image} is not on this machine, and no registry returned it; check its name and tag, because only nodes that have it cached can run it")
     });
-    plan.warnings.extend(Vec::from_iter(unknown));
+    plan.warnings.extend(unknown);
     Ok(plan)
 }
 

@@ -95,6 +95,10 @@ fn placement_reason(node: &NodePlacementView) -> String {
     let waits = waits.map(|what| format!("waiting for {what}"));
     match (refused, waits) {
         (None, None) if node.planned == 0 => "eligible, no instances assigned".to_owned(),
-        (refused, waits) => Vec::from_iter(refused.into_iter().chain(waits)).join("; "),
+        (refused, waits) => refused
+            .into_iter()
+            .chain(waits)
+            .collect::<Vec<_>>()
+            .join("; "),
     }
 }

@@ -74,7 +74,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
     let (since, until) = time_spec::range(args.since, args.until, context.now)?;
     let targets = super::targets::resolve(&args.names, context).await?;
-    let components = Vec::from_iter(targets.into_iter().map(|target| target.name));
+    let components: Vec<_> = targets.into_iter().map(|target| target.name).collect();
     let query = LogQuery {
         components: Some(components.join(",")),
         since,

@@ -160,11 +160,19 @@ fn history<'a>(releases: &'a [ReleaseView], context: &Context) -> Table<'a, Rele
 async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let releases = context.client.releases(&view.name).await?.items;
     let urls = url_lines(view, context).await;
-    let urls = Vec::from_iter(urls.trim().lines().map(str::trim)).join("\n");
+    let urls = urls
+        .trim()
+        .lines()
+        .map(str::trim)
+        .collect::<Vec<_>>()
+        .join("\n");
     let mut other_sources = view.sources.clone();
     other_sources.retain(|_, trigger| !is_address(trigger));
     let lines = |all: &BTreeMap<String, String>| {
-        Vec::from_iter(all.iter().map(|(name, text)| format!("{name}: {text}"))).join("\n")
+        all.iter()
+            .map(|(name, text)| format!("{name}: {text}"))
+            .collect::<Vec<_>>()
+            .join("\n")
     };
     let undo = if view.undo { " (rollback)" } else { "" };
     let mut details = DetailView::default();
@@ -245,7 +253,7 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
             format!("preview environment {name} removed; its volumes are being deleted"),
         );
     }
-    let components = Vec::from_iter(view.components.into_keys());
+    let components: Vec<_> = view.components.into_keys().collect();
     let prompt = format!(
         "Remove project {name} and its components ({})?",
         components.join(", ")
@@ -260,8 +268,8 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
             .iter()
             .any(|component| components.contains(component))
     });
-    let volumes = BTreeSet::from_iter(volumes.map(|volume| volume.name));
-    let volumes = Vec::from_iter(volumes).join(" ");
+    let volumes: BTreeSet<_> = volumes.map(|volume| volume.name).collect();
+    let volumes = volumes.into_iter().collect::<Vec<_>>().join(" ");
     let view = context.client.remove_project(name).await?;
     if !volumes.is_empty() {
         context.print_status(&format!(

@@ -17,7 +17,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let names = Vec::from_iter(args.component.iter().map(ToString::to_string));
+    let names: Vec<_> = args.component.iter().map(ToString::to_string).collect();
     let targets = super::targets::resolve(&names, context).await?;
     let is_project = targets.iter().any(|target| target.spec.is_some());
     let component = targets.first().filter(|_| !is_project);

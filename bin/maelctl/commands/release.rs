@@ -200,9 +200,9 @@ async fn warn_about_queues(view: &ProjectView, context: &Context) {
 /// do not fail the release, because DNS is often switched after deploying.
 async fn await_certificates(view: &ProjectView, context: &Context) {
     let urls = view.sources.values();
-    let hosts = BTreeSet::from_iter(
-        urls.filter_map(|url| url.strip_prefix("https://")?.split([':', '/']).next()),
-    );
+    let hosts: BTreeSet<_> = urls
+        .filter_map(|url| url.strip_prefix("https://")?.split([':', '/']).next())
+        .collect();
     if hosts.is_empty() {
         return;
     }
@@ -269,7 +269,7 @@ pub(super) async fn url_lines(view: &ProjectView, context: &Context) -> String {
         Some(host) if is_localhost(host) => format!("{line} (reachable only on a node itself)"),
         Some(_) | None => line,
     };
-    let mut lines = Vec::from_iter(urls.map(with_port).map(with_note));
+    let mut lines: Vec<_> = urls.map(with_port).map(with_note).collect();
     lines.sort();
     lines.concat()
 }

@@ -71,7 +71,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let mut at_risk = overview.volumes.clone();
     at_risk.retain(|_, is_backed_up| !*is_backed_up);
     if !at_risk.is_empty() && !context.format.is_for_scripts() {
-        let names = Vec::from_iter(at_risk.into_keys()).join(", ");
+        let names = at_risk.into_keys().collect::<Vec<_>>().join(", ");
         context.print_status(&format!("note: the following volumes are not protected against disk loss: {names}; see `maelctl volume ls`"));
     }
     exit_with(health.verdict)

@@ -146,7 +146,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                 context.show(
                     &view,
                     name,
-                    format!("token {name} revoked{}", String::from_iter(others)),
+                    format!("token {name} revoked{}", others.collect::<String>()),
                 )?;
                 if view.role == Role::Admin {
                     context.print_status(

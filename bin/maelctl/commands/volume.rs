@@ -192,7 +192,7 @@ fn explain_protection(volumes: &[VolumeView], context: &Context) {
         }
     }
     for (reason, names) in reasons {
-        let names = Vec::from_iter(names).join(", ");
+        let names = names.into_iter().collect::<Vec<_>>().join(", ");
         context.print_status(&format!("warning: {names}: {reason}"));
     }
     if !lost.is_empty() {

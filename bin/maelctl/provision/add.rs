@@ -100,7 +100,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let mut peers = Vec::from_iter(nodes.iter().filter(|node| is_up(node)).cloned());
+    let mut peers: Vec<_> = nodes.iter().filter(|node| is_up(node)).cloned().collect();
     for plan in &plans {
         let node = plan.apply(&args.options, context).await?;
         let was_reloaded = plan.activates() && is_set_up(plan.host);

@@ -127,9 +127,12 @@ mod tests {
     use super::*;
 
     fn config(options: &[&str]) -> NodeConfig {
-        NodeConfig::new(&Vec::from_iter(
-            options.iter().map(|text| cli::pair(text).unwrap()),
-        ))
+        NodeConfig::new(
+            &options
+                .iter()
+                .map(|text| cli::pair(text).unwrap())
+                .collect::<Vec<_>>(),
+        )
     }
 
     #[test]

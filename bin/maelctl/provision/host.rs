@@ -54,7 +54,10 @@ impl Host {
     pub(super) async fn probe(target: &Target) -> Result<Self, Failure> {
         let output = run(target, "provision this host", &["probe"], &[]).await?;
         let output = String::from_utf8_lossy(&output);
-        let mut facts = BTreeMap::from_iter(output.lines().filter_map(|line| line.split_once('=')));
+        let mut facts: BTreeMap<_, _> = output
+            .lines()
+            .filter_map(|line| line.split_once('='))
+            .collect();
         facts.retain(|_, value| !value.is_empty());
         let fact = |key: &str| facts.get(key).map(|value| (*value).to_owned());
         let file = |key: &str| {
@@ -138,10 +141,10 @@ async fn run(
     call: &[&str],
     input: &[u8],
 ) -> Result<Vec<u8>, Failure> {
-    let call = Vec::from_iter(
-        call.iter()
-            .map(|word| format!("'{}'", word.replace('\'', r"'\''"))),
-    );
+    let call: Vec<_> = call
+        .iter()
+        .map(|word| format!("'{}'", word.replace('\'', r"'\''")))
+        .collect();
     // The braces make a truncated call a syntax error.
     let script = format!("{SCRIPT}\necho {MARKER}{{ {}; }}", call.join(" "));
     let mut command = ssh(target, &[])?;
@@ -222,7 +225,9 @@ fn explain(target: &Target, action: &str, output: &Output, has_started: bool) ->
             || line == "Permission denied, please try again."
             || line.starts_with("Warning: Permanently added")
     };
-    let lines = Vec::from_iter(lines.filter(|line| !line.is_empty() && !is_noise(line)));
+    let lines: Vec<_> = lines
+        .filter(|line| !line.is_empty() && !is_noise(line))
+        .collect();
     let message = format!("{target}: {problem}");
     match lines[..] {
         [cause] => Failure::new(exit, format!("{message}: {cause}")),

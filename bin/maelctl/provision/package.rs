@@ -54,7 +54,7 @@ impl Package {
             ..
         } = host;
         packages.iter().find(|package| package.architecture == *architecture).ok_or_else(|| {
-            let given = Vec::from_iter(packages.iter().map(|package| package.architecture.as_str())).join(", ");
+            let given = packages.iter().map(|package| package.architecture.as_str()).collect::<Vec<_>>().join(", ");
             Failure::usage(format!("{target}: architecture mismatch: the host's architecture is {architecture}, but the package is for {given}"))
                 .hint(format!("specify the {architecture} package with --package"))
         })

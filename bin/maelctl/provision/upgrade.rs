@@ -154,7 +154,11 @@ fn check_none_skipped(nodes: &[NodeView], exit: Exit) -> Result<(), Failure> {
     if nodes.is_empty() {
         return Ok(());
     }
-    let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str())).join(", ");
+    let names = nodes
+        .iter()
+        .map(|node| node.name.as_str())
+        .collect::<Vec<_>>()
+        .join(", ");
     Err(Failure::new(
         exit,
         format!("cannot upgrade {names}: the node is down, or the current maelctl context has no reachable SSH address for the node"),

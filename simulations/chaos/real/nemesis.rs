@@ -48,11 +48,11 @@ pub fn supported_faults(testbed: &Testbed, only: &[FaultKind]) -> Vec<(FaultKind
     use clap::ValueEnum as _;
     let wanted = |kind: &&FaultKind| only.is_empty() || only.contains(kind);
     let all: Vec<usize> = (0..testbed.nodes.len()).collect();
-    let process_nodes = Vec::from_iter(
-        all.iter()
-            .copied()
-            .filter(|index| testbed.engines[*index].is_none()),
-    );
+    let process_nodes: Vec<_> = all
+        .iter()
+        .copied()
+        .filter(|index| testbed.engines[*index].is_none())
+        .collect();
     let places = |kind: FaultKind| match kind {
         FaultKind::Delay => testbed.network.behind_relays(),
         FaultKind::Disk => testbed.disks.clone(),

@@ -113,7 +113,7 @@ fn with_overrides(
                 .and(process.project_node.as_ref())
         })
         .cloned();
-    let moves = Vec::from_iter(process.moves.get(name).cloned());
+    let moves: Vec<_> = process.moves.get(name).cloned().into_iter().collect();
     if component.overrides == overrides && component.home == binding && component.moves == moves {
         return (component, version);
     }
@@ -209,10 +209,12 @@ impl Simulation {
             }
             Kind::PROJECT_NODE => {
                 process.project_node = row.and_then(|row| serde_json::from_slice(&row.bytes).ok());
-                let mut direct = Vec::from_iter(process.components.all().values().cloned());
+                let mut direct: Vec<_> = process.components.all().values().cloned().collect();
                 direct.retain(|(component, _)| component.direct_project().is_some());
-                let names =
-                    Vec::from_iter(direct.iter().map(|(component, _)| component.name.clone()));
+                let names: Vec<_> = direct
+                    .iter()
+                    .map(|(component, _)| component.name.clone())
+                    .collect();
                 for (name, known) in names.iter().zip(direct) {
                     let new = with_overrides(process, known);
                     process.components.all().insert(name.clone(), new);

@@ -27,7 +27,7 @@ impl Simulation {
         let direct = all
             .values()
             .filter(|(component, _)| component.direct_project().is_some());
-        let members = Vec::from_iter(direct.map(|(component, _)| Arc::clone(component)));
+        let members: Vec<_> = direct.map(|(component, _)| Arc::clone(component)).collect();
         drop(all);
         let Some(first) = members.first() else {
             return;
@@ -48,9 +48,9 @@ impl Simulation {
             .membership()
             .members()
             .filter(|member| member.state.is_live());
-        let live = BTreeSet::from_iter(live.map(|member| member.peer.node));
+        let live: BTreeSet<_> = live.map(|member| member.peer.node).collect();
         let current = process.project_node.as_ref().map(|binding| binding.node);
-        let members = Vec::from_iter(members.iter().map(|component| &**component));
+        let members: Vec<_> = members.iter().map(|component| &**component).collect();
         let Some(to) = relocate(&members, current, &view.placement(), &live, &[]) else {
             return;
         };
@@ -67,7 +67,7 @@ impl Simulation {
     /// Checks that the direct services run on one host, once the cluster has settled.
     pub fn check_project(&self) -> Result<(), String> {
         let is_direct = |name| self.shape(name).is_some_and(|profile| profile.direct);
-        let mut hosts = Vec::from_iter(0..self.machines.len());
+        let mut hosts: Vec<_> = (0..self.machines.len()).collect();
         hosts.retain(|host| {
             let mut instances = self.machines[*host].instances.values();
             instances.any(|instance| is_direct(&instance.component))

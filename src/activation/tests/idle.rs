@@ -255,7 +255,7 @@ fn only_the_last_instance_of_a_function_stays_for_two_hours_and_is_evicted_last(
             ..NodeTarget::default()
         }));
         let evictable = harness.activation.evictable(true);
-        let is_last = Vec::from_iter(evictable.iter().map(|(rank, ..)| rank.is_last));
+        let is_last: Vec<_> = evictable.iter().map(|(rank, ..)| rank.is_last).collect();
         assert_eq!(is_last, [false, false, !is_last_elsewhere]);
         harness.pass(Duration::from_secs(301));
         let kept = usize::from(!is_last_elsewhere);

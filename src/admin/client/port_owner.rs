@@ -20,7 +20,7 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
         socket.local_address.port() == address.port()
             && (ip.is_unspecified() || ip == address.ip().to_canonical())
     });
-    let owners = Vec::from_iter(owners.map(|socket| socket.uid));
+    let owners: Vec<_> = owners.map(|socket| socket.uid).collect();
     let me = rustix::process::geteuid().as_raw();
     let text = match owners.iter().find(|user| ![0, me].contains(user)) {
         Some(user) => format!(

@@ -82,11 +82,10 @@ fn preview_inherits_no_local_secret_or_name() {
         );
     }
     let sources = &project.spec.sources;
-    let hosts = BTreeSet::from_iter(
-        sources
-            .values()
-            .filter_map(|source| source["http"]["host"].as_str()),
-    );
+    let hosts: BTreeSet<_> = sources
+        .values()
+        .filter_map(|source| source["http"]["host"].as_str())
+        .collect();
     assert_eq!(
         hosts,
         BTreeSet::from([

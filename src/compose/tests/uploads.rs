@@ -20,7 +20,7 @@ fn uploaded(project: &Project) -> BTreeMap<String, (u32, u64)> {
     let mut entries = BTreeMap::new();
     for entry in archive.entries().unwrap() {
         let entry = entry.unwrap();
-        let path = PathBuf::from_iter(entry.path().unwrap().iter().skip(1));
+        let path: PathBuf = entry.path().unwrap().iter().skip(1).collect();
         let header = entry.header();
         let access = (header.mode().unwrap() & 0o7777, header.uid().unwrap());
         entries.insert(path.display().to_string(), access);

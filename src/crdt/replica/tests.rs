@@ -335,7 +335,11 @@ fn tombstones_of_queued_events_expire_while_their_lost_writer_is_a_member() {
     cluster.run_for(Duration::from_secs(3600 + 170));
 
     for node in &cluster.nodes[..2] {
-        let keys = BTreeSet::from_iter(node.registry.registers().map(|(key, _)| key.clone()));
+        let keys: BTreeSet<_> = node
+            .registry
+            .registers()
+            .map(|(key, _)| key.clone())
+            .collect();
         assert_eq!(keys, BTreeSet::from([key("definition"), event(0)]));
     }
 }

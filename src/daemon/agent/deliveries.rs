@@ -86,7 +86,7 @@ impl JobSearch {
         }
         let members = self.0.cluster.members.load_full();
         let now = self.0.clock.mono();
-        let peers = BTreeSet::from_iter(members.all.iter().map(|member| member.peer.node));
+        let peers: BTreeSet<_> = members.all.iter().map(|member| member.peer.node).collect();
         // Shortly after startup, treat the result as inconclusive if some known nodes are not
         // connected yet.
         let mut is_inconclusive = now.since(Mono(0)) < SEARCH_TIMEOUT

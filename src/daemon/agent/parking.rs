@@ -245,7 +245,7 @@ impl RecentlyUsed {
         let mut all = self.last_used.lock();
         let now = self.clock.mono();
         all.retain(|_, at| now.since(*at) < RETENTION);
-        let mut list = Vec::from_iter(all.iter().map(|(name, at)| (*at, name.clone())));
+        let mut list: Vec<_> = all.iter().map(|(name, at)| (*at, name.clone())).collect();
         list.sort_unstable_by(|left, right| right.cmp(left));
         list
     }

@@ -30,7 +30,7 @@ pub(super) async fn list_alerts(
     State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<List<AlertView>> {
-    let names = Vec::from_iter(context.catalog.read().alerts.0.keys().cloned());
+    let names: Vec<_> = context.catalog.read().alerts.0.keys().cloned().collect();
     let views = names
         .iter()
         .filter_map(|name| alert_view(&context, name).ok());

@@ -128,7 +128,7 @@ pub(super) async fn get_paths(
     let nodes = context.cluster.gather_all(&GetPaths(name)).await;
     let mut merged = PathSummary::default();
     nodes.responses.values().for_each(|node| merged.add(node));
-    let mut paths = Vec::from_iter(merged.0.into_iter().map(path_metrics));
+    let mut paths: Vec<_> = merged.0.into_iter().map(path_metrics).collect();
     paths.sort_by(|a, b| b.p95_ms.total_cmp(&a.p95_ms));
     let slowest = paths.iter().take(LIST_LENGTH).cloned().collect();
     paths.retain(|path| path.errors > 0);

@@ -105,12 +105,15 @@ async fn send(
 /// Notices about stopped and removed nodes, whose logs may be missing.
 fn retired_nodes(context: &ApiContext, since: Option<Wall>) -> Vec<LogLine> {
     let stopped = context.cluster.names(&context.cluster.stopped_nodes());
-    let mut notes = Vec::from_iter(stopped.iter().map(|name| {
-        logs::missing(
-            name,
-            format!("node {name} is stopped; its logs are unavailable"),
-        )
-    }));
+    let mut notes: Vec<_> = stopped
+        .iter()
+        .map(|name| {
+            logs::missing(
+                name,
+                format!("node {name} is stopped; its logs are unavailable"),
+            )
+        })
+        .collect();
     let removal = context.catalog.read().nodes.last_removal();
     if since.is_some_and(|since| since < removal) {
         let text = format!(

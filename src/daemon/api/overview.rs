@@ -43,7 +43,9 @@ fn visibility(context: &ApiContext, caller: &Caller) -> impl Fn(&str) -> bool + 
     let definitions = context.catalog.read();
     let visible = (!caller.has_all()).then(|| {
         let names = definitions.names().map(ToString::to_string);
-        BTreeSet::from_iter(names.filter(|name| caller.sees(&definitions, name)))
+        names
+            .filter(|name| caller.sees(&definitions, name))
+            .collect::<BTreeSet<_>>()
     });
     move |name| visible.as_ref().is_none_or(|names| names.contains(name))
 }

@@ -111,7 +111,11 @@ pub(super) async fn get_spec(
     let project = context.project(&name)?;
     let now = {
         let definitions = context.catalog.read();
-        let known = Vec::from_iter(definitions.current_content(&name).map(|content| &**content));
+        let known: Vec<_> = definitions
+            .current_content(&name)
+            .map(|content| &**content)
+            .into_iter()
+            .collect();
         definitions.snapshot(&project.members, &known)
     };
     let components = now.components.into_iter().map(|(name, mut wanted)| {
@@ -219,7 +223,7 @@ pub(super) async fn undo_project(
     if !kept.is_empty() {
         plan.warnings.push(format!(
             "these secrets have changed since release {to}, and keep their current values: {}",
-            Vec::from_iter(kept).join(", ")
+            kept.into_iter().collect::<Vec<_>>().join(", ")
         ));
     }
     let number = project.release.number;
@@ -241,7 +245,7 @@ pub(super) async fn delete_project(
     let project = context.project(&name)?;
     let view = context.project_view(&name, &project);
     let preview = context.catalog.read().previews.0.get(&name).cloned();
-    let mut edits = Vec::from_iter(preview.map(previews::terminate));
+    let mut edits: Vec<_> = preview.map(previews::terminate).into_iter().collect();
     edits.extend(projects::removal(&context.catalog.read(), &name, &project));
     for edit in edits {
         match context.try_edit(edit).await {
@@ -396,7 +400,7 @@ impl ApiContext {
         target: &ProjectSnapshot,
         is_undo: bool,
     ) -> Result<(), ApiError> {
-        let artifacts = BTreeSet::from_iter(target.artifacts());
+        let artifacts: BTreeSet<_> = target.artifacts().collect();
         if !is_undo {
             self.check_uploads(artifacts.clone()).await?;
         }
@@ -535,7 +539,9 @@ impl ApiContext {
             _ => {
                 let counts = [(ready, "ready"), (starting, "starting"), (old, "old")].into_iter();
                 let counts = counts.filter(|(count, _)| *count > 0);
-                let counts = Vec::from_iter(counts.map(|(count, what)| format!("{count} {what}")));
+                let counts: Vec<_> = counts
+                    .map(|(count, what)| format!("{count} {what}"))
+                    .collect();
                 if counts.is_empty() {
                     "no instance".to_owned()
                 } else {

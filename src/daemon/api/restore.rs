@@ -66,7 +66,7 @@ pub(super) async fn start_restore(
     document: JsonBody,
 ) -> ApiResult<OperationView> {
     let step: RestoreStep = document.read()?;
-    let names = BTreeSet::from_iter(step.volumes.iter().map(|volume| &volume.name));
+    let names: BTreeSet<_> = step.volumes.iter().map(|volume| &volume.name).collect();
     if names.is_empty() || names.len() != step.volumes.len() {
         return Err(ApiError::invalid(
             "`volumes` must be a non-empty list without duplicates",

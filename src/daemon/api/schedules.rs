@@ -158,7 +158,11 @@ pub(super) fn run_views(
     let component =
         (catalog.read().component(&source.component)).map(|entry| Arc::clone(&entry.value));
     let slots = component.map_or(0, |component| slots(view, &component));
-    let mut open = Vec::from_iter(history.open().iter().map(|run| open_run(view, name, run)));
+    let mut open: Vec<_> = history
+        .open()
+        .iter()
+        .map(|run| open_run(view, name, run))
+        .collect();
     // The history knows only that a run was sent. Runs get an instance in that order.
     let sent = open
         .iter_mut()

@@ -104,8 +104,9 @@ fn usage_note(definitions: &Definitions, key: &CfgKey) -> String {
     let name = &key.name;
     let components = definitions.settings.users(key).map(ToString::to_string);
     let sources = settings::sources_using(definitions, key).into_iter();
-    let users =
-        Vec::from_iter(components.chain(sources.map(|source| format!("event source {source}"))));
+    let users: Vec<_> = components
+        .chain(sources.map(|source| format!("event source {source}")))
+        .collect();
     if users.is_empty() {
         format!(
             "nothing uses {name} yet; attach it with `maelctl comp set COMPONENT --cfg {name}`. \

@@ -28,7 +28,7 @@ pub(super) async fn list_sources(
     _: Query<()>,
 ) -> ApiResult<List<SourceView>> {
     let (errors, missing) = ask_pollers(&context, None, &ListQueueErrors).await;
-    let mut unreadable = BTreeMap::from_iter(errors);
+    let mut unreadable: BTreeMap<_, _> = errors.into_iter().collect();
     let definitions = context.catalog.read();
     let views = definitions.sources.values().map(|entry| {
         let view = source_view(&context, &definitions, entry);

@@ -136,7 +136,7 @@ fn unreported(
     reported: &[VolumeView],
     missing: &BTreeSet<NodeId>,
 ) -> Vec<VolumeView> {
-    let mut recorded = BTreeSet::from_iter(owners(&context.catalog.read()));
+    let mut recorded: BTreeSet<_> = owners(&context.catalog.read()).into_iter().collect();
     for node in missing.union(&context.cluster.down_nodes()) {
         let claimed = context.catalog.read().volume_claims.on(*node);
         recorded.extend(claimed.into_iter().map(|name| (name, *node)));

@@ -57,9 +57,9 @@ impl ClusterBlobs {
         let catalog = Arc::clone(&self.context.catalog);
         self.on_disk(move |store| {
             let all = catalog.artifacts().into_iter();
-            Ok(Vec::from_iter(all.filter_map(|artifact| {
-                Some((artifact, store.blobs(artifact)?))
-            })))
+            Ok(all
+                .filter_map(|artifact| Some((artifact, store.blobs(artifact)?)))
+                .collect::<Vec<_>>())
         })
         .await
     }
@@ -85,18 +85,22 @@ impl ClusterBlobs {
             let artifacts = entry.value.artifacts().into_iter();
             users.extend(artifacts.map(|artifact| (artifact, entry.value.name.clone())));
         }
-        let mut all = BTreeMap::from_iter(
-            users
-                .iter()
-                .map(|(artifact, _)| (*artifact, vec![artifact.digest()])),
-        );
+        let mut all: BTreeMap<_, _> = users
+            .iter()
+            .map(|(artifact, _)| (*artifact, vec![artifact.digest()]))
+            .collect();
         all.extend(needed);
-        let mut deficits = self.replication_deficits(&Vec::from_iter(all)).await;
+        let mut deficits = self
+            .replication_deficits(&all.into_iter().collect::<Vec<_>>())
+            .await;
         deficits.retain(|(_, deficit)| deficit.asker.is_none());
         users.retain(|(artifact, _)| deficits.iter().any(|(lost, _)| lost == artifact));
         let mut lost = self.lost.lock();
         let since = |name: &ComponentName| lost.get(name).copied().unwrap_or_else(Clock::wall);
-        *lost = BTreeMap::from_iter(users.iter().map(|(_, name)| (name.clone(), since(name))));
+        *lost = users
+            .iter()
+            .map(|(_, name)| (name.clone(), since(name)))
+            .collect();
     }
 
     /// Deletes blobs that have been unreferenced for `after`.
@@ -109,7 +113,7 @@ impl ClusterBlobs {
             return;
         }
         let needed = self.here(needed.into_iter().flat_map(|(_, blobs)| blobs).collect());
-        let needed = BTreeSet::from_iter(needed.await);
+        let needed: BTreeSet<_> = needed.await.into_iter().collect();
         let swept = self.on_disk(move |store| Ok(store.sweep(&needed, after, Clock::wall())));
         if let Ok(count @ 1..) = swept.await {
             tracing::info!(count, "removed unreferenced blobs");
@@ -120,11 +124,11 @@ impl ClusterBlobs {
         &self,
         all: &[(Artifact, Vec<Digest>)],
     ) -> Vec<(Artifact, UnderReplication)> {
-        let digests = BTreeSet::from_iter(all.iter().flat_map(|(_, blobs)| blobs).copied());
+        let digests: BTreeSet<_> = all.iter().flat_map(|(_, blobs)| blobs).copied().collect();
         if digests.is_empty() {
             return Vec::new();
         }
-        let found = self.locate(&Vec::from_iter(digests)).await;
+        let found = self.locate(&digests.into_iter().collect::<Vec<_>>()).await;
         let eligible = self.eligible_nodes();
         let deficit = |(artifact, blobs): &(Artifact, Vec<Digest>)| {
             let holders = found.iter();

@@ -183,7 +183,9 @@ async fn dial(
     fatal: &watch::Sender<Option<String>>,
 ) -> Option<NodeId> {
     let found = match tokio::time::timeout(DIAL_TIMEOUT, tokio::net::lookup_host(text)).await {
-        Ok(found) => found.map(Vec::from_iter).map_err(|error| error.to_string()),
+        Ok(found) => found
+            .map(Iterator::collect)
+            .map_err(|error| error.to_string()),
         Err(_) => Err(format!("DNS lookup timed out after {DIAL_TIMEOUT:?}")),
     };
     let found: Vec<SocketAddr> = found

@@ -42,10 +42,9 @@ pub(crate) fn trust(
     node: NodeId,
 ) -> Result<TlsIdentity, TrustError> {
     let secrets = |all: &[SecretGeneration]| {
-        Vec::from_iter(
-            all.iter()
-                .map(|generation| Secret::from_bytes(generation.secret)),
-        )
+        all.iter()
+            .map(|generation| Secret::from_bytes(generation.secret))
+            .collect::<Vec<_>>()
     };
     let mut live = secrets(keyring.live());
     live.pop();
@@ -90,7 +89,7 @@ pub(crate) fn resolve_secret(
             if is_unused && !loaded.registers.is_empty() {
                 // Drop the local TLS keys: they are encrypted with the old secret and would
                 // overwrite the cluster's keys.
-                let keys = Vec::from_iter(loaded.registers.drain(..).map(|(key, _)| key));
+                let keys: Vec<_> = loaded.registers.drain(..).map(|(key, _)| key).collect();
                 store.commit_with(&[], &keys, loaded.hlc, None)?;
             }
             store.set_cluster(token.cluster)?;

@@ -33,7 +33,7 @@ const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Redeems the token, trying the addresses in `more` and in the token until one responds.
 pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, IdentityError> {
-    let seeds = Vec::from_iter(more.iter().chain(&token.seeds).cloned());
+    let seeds: Vec<_> = more.iter().chain(&token.seeds).cloned().collect();
     let mut problem = "the join token contains no node address; add --join HOST:PORT".to_owned();
     let attempts = async {
         let mut failures = 0;
@@ -41,7 +41,7 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
             for seed in &seeds {
                 let found = tokio::net::lookup_host(seed).await;
                 let found = found.inspect_err(|error| problem = format!("{seed}: {error}"));
-                for address in Vec::from_iter(found.into_iter().flatten()) {
+                for address in found.into_iter().flatten().collect::<Vec<_>>() {
                     match token.redeem(address).await {
                         Err(JoinError::Unreachable(why)) => {
                             tracing::warn!(

@@ -108,7 +108,7 @@ pub(crate) fn last_cluster(data_dir: &Path) -> Option<Token> {
 
 /// Writes the addresses of the other nodes next to the join token.
 pub(crate) fn write_peers(data_dir: &Path, peers: &[SocketAddr]) -> std::io::Result<()> {
-    let text = String::from_iter(peers.iter().map(|peer| format!("{peer}\n")));
+    let text: String = peers.iter().map(|peer| format!("{peer}\n")).collect();
     atomic_file::write(
         &data_dir.join(PEERS_FILE),
         text.as_bytes(),

@@ -73,7 +73,7 @@ impl BindingResolver<'_> {
         });
         let binding = match shared {
             Err(VolumeNodeConflict(nodes)) if is_new_volume => {
-                let names = Vec::from_iter(nodes.into_iter().map(|node| self.name(node)));
+                let names: Vec<_> = nodes.into_iter().map(|node| self.name(node)).collect();
                 let message = format!(
                     "volumes: a component's volumes must be on the same node, but are on nodes {}",
                     names.join(" and ")
@@ -94,7 +94,7 @@ impl BindingResolver<'_> {
                 new.named_node().unwrap_or_default(),
                 named.len()
             );
-            let ids = Vec::from_iter(named.iter().map(|node| format!("node={node}")));
+            let ids: Vec<_> = named.iter().map(|node| format!("node={node}")).collect();
             let hint = format!("use the node ID: {}", ids.join(" or "));
             return Err(ApiError::invalid(message).hint(hint));
         }

@@ -21,9 +21,10 @@ const ORDERING_TIMEOUT: Duration = Duration::from_secs(70);
 pub(crate) async fn stop_in_order(agent: &Agent) {
     let mut running = agent.statuses(None).await.unwrap_or_default();
     running.retain(|status| !status.instances.is_empty());
-    let running = Vec::from_iter(running.into_iter().map(|status| status.component));
+    let running: Vec<_> = running.into_iter().map(|status| status.component).collect();
     let clients = clients_in(&agent.context.catalog.read(), &running);
-    let stopped = &Vec::from_iter(running.iter().map(|_| CancellationToken::new()));
+    let stopped: Vec<_> = running.iter().map(|_| CancellationToken::new()).collect();
+    let stopped = &stopped;
     let stops = running.into_iter().zip(clients).enumerate();
     let stops = stops.map(|(index, (component, clients))| async move {
         let clients_stopped = async {
@@ -70,8 +71,11 @@ fn clients<T: Ord + Clone>(
     uses: impl Fn(&T) -> Vec<T>,
 ) -> Vec<Vec<usize>> {
     let both = |item: &T| [depends_on(item), uses(item)].concat();
-    let declared = Vec::from_iter(running.iter().map(|name| reachable(name, &depends_on)));
-    let used = Vec::from_iter(running.iter().map(|name| reachable(name, both)));
+    let declared: Vec<_> = running
+        .iter()
+        .map(|name| reachable(name, &depends_on))
+        .collect();
+    let used: Vec<_> = running.iter().map(|name| reachable(name, both)).collect();
     let precedes = |client: usize, server: usize| {
         declared[client].contains(&running[server])
             || (used[client].contains(&running[server]) && !used[server].contains(&running[client]))

@@ -128,7 +128,7 @@ async fn udp(cluster: &Cluster) -> Finding {
             .err()
             .map(|error| format!("{name} at {} ({error})", peer.address))
     });
-    let failures = Vec::from_iter(join_all(pings).await.into_iter().flatten());
+    let failures: Vec<_> = join_all(pings).await.into_iter().flatten().collect();
     if failures.is_empty() {
         return Finding::ok("all online nodes are directly reachable");
     }

@@ -128,7 +128,7 @@ impl MetricsStore {
             (Resolution::Minutes, MINUTE_RESOLUTION_HOURS),
             (Resolution::Hour, DOWNSAMPLED_HOURS),
         ] {
-            let mut files = Vec::from_iter(self.list(kind));
+            let mut files: Vec<_> = self.list(kind).into_iter().collect();
             files.sort_by_key(|(hour, _)| hour.abs_diff(now));
             let mut bytes = 0;
             for (index, (hour, size)) in files.into_iter().enumerate() {

@@ -33,7 +33,8 @@ impl Monitor {
             let targets = sources
                 .filter(|source| source.enabled)
                 .map(|source| &source.component);
-            let mut names = BTreeSet::from_iter(definitions.node_bindings.on(&removed));
+            let mut names: BTreeSet<_> =
+                definitions.node_bindings.on(&removed).into_iter().collect();
             names.retain(|name| definitions.component(name).is_some());
             names.extend(targets.chain(definitions.kept()).cloned());
             names
@@ -128,7 +129,7 @@ impl Monitor {
         placement.candidates().next()?;
         if placement.fits_anywhere(&needs) {
             let lacks_quorum = component.singleton == Singleton::Strict && !placement.has_quorum();
-            let missing = lacks_quorum.then(|| Vec::from_iter(self.down_nodes().into_keys()));
+            let missing = lacks_quorum.then(|| self.down_nodes().into_keys().collect::<Vec<_>>());
             return missing.filter(|all| !all.is_empty()).map(Fault::NoQuorum);
         }
         let node = match &component.home {
@@ -171,7 +172,7 @@ impl Monitor {
             (count > 0 || placement.fits(*node, &needs)?).then_some(count)
         });
         Some(health::scaling_limit(
-            &Vec::from_iter(counts),
+            &counts.collect::<Vec<_>>(),
             component.max_instances.get(),
             component.max_per_node.get(),
             is_standalone.then_some(name),

@@ -176,7 +176,7 @@ impl Monitor {
         let disks = self.disks();
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
-        let unreadable = Vec::from_iter(self.context.catalog.read().unreadable().cloned());
+        let unreadable: Vec<_> = self.context.catalog.read().unreadable().cloned().collect();
         let mut local = self.local.lock();
         let node = self.context.name.as_str();
         let now = self.context.clock.now();
@@ -286,10 +286,14 @@ impl Monitor {
             );
             problems.push(own(ProblemKind::Fenced, text));
         }
-        let diverged = Vec::from_iter(volumes.into_iter().flatten().filter(|volume| {
-            let last = definitions.volume_moves.get(volume);
-            last.is_some_and(|last| last.diverged.contains(&me))
-        }));
+        let diverged: Vec<_> = volumes
+            .into_iter()
+            .flatten()
+            .filter(|volume| {
+                let last = definitions.volume_moves.get(volume);
+                last.is_some_and(|last| last.diverged.contains(&me))
+            })
+            .collect();
         if let Some(first) = diverged.first() {
             let text = format!(
                 "This node's diverged copy of volume {} may contain writes missing from the volume \

@@ -158,7 +158,7 @@ impl Monitor {
             .nodes
             .iter()
             .filter(|(_, node)| !node.answered && node.state != MemberState::Left);
-        let silent = Vec::from_iter(silent.map(|(name, _)| name.as_str()));
+        let silent: Vec<_> = silent.map(|(name, _)| name.as_str()).collect();
         if !silent.is_empty() {
             return Some(format!("no response from node {}", silent.join(", ")));
         }
@@ -215,9 +215,8 @@ impl Monitor {
             )
         });
         let me = (self.context.cluster.me, (MemberState::Alive, self.started));
-        let mut nodes = Vec::from_iter(BTreeMap::from_iter(
-            known.chain(stopped).chain(seen).chain([me]),
-        ));
+        let states: BTreeMap<_, _> = known.chain(stopped).chain(seen).chain([me]).collect();
+        let mut nodes: Vec<_> = states.into_iter().collect();
         // Sort live nodes last, so they win if two nodes share a name.
         nodes.sort_by_key(|(_, (state, _))| state.is_live());
         let summary = |(node, (state, since)): (NodeId, (MemberState, Wall))| {
@@ -255,7 +254,7 @@ impl Monitor {
                 .nodes
                 .keys()
                 .map(|node| (*node, status.node_name(*node)));
-            (status.loads.clone(), BTreeMap::from_iter(names))
+            (status.loads.clone(), names.collect::<BTreeMap<_, _>>())
         };
         let mut summaries = self.summaries.lock();
         let definitions = self.context.catalog.read();
@@ -363,7 +362,9 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
     } else {
         // `is_visible` takes component names, and a project can be named like a foreign component.
         let components = overview.components.values();
-        let own = BTreeSet::from_iter(components.filter_map(|summary| summary.project.as_ref()));
+        let own: BTreeSet<_> = components
+            .filter_map(|summary| summary.project.as_ref())
+            .collect();
         overview.projects.retain(|name, _| own.contains(name));
     }
     overview

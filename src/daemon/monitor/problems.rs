@@ -73,12 +73,11 @@ impl Monitor {
             ..Filter::default()
         });
         // Future-dated events from a skewed clock would stay recent for too long.
-        let events = Vec::from_iter(
-            events
-                .iter()
-                .map(|record| &**record)
-                .filter(|record| record.entry.at <= now.after(CRASH_DURATION)),
-        );
+        let events: Vec<_> = events
+            .iter()
+            .map(|record| &**record)
+            .filter(|record| record.entry.at <= now.after(CRASH_DURATION))
+            .collect();
         let mut found = self.reported_problems();
         found.extend(self.failed_starts());
         found.extend(self.unavailable_components());
@@ -102,7 +101,7 @@ impl Monitor {
                 .or_insert(problem);
         }
         let views = open.values().map(|problem| self.diagnose(problem, &open));
-        let mut views = BTreeMap::from_iter(views.map(|view| (view.key.clone(), view)));
+        let mut views: BTreeMap<_, _> = views.map(|view| (view.key.clone(), view)).collect();
         self.attribute_to_nodes(&mut views, now);
         let needs_force = takeover::is_degraded_pair(&self.context);
         for (view, problem) in views.values_mut().zip(open.values()) {
@@ -449,7 +448,7 @@ impl Monitor {
             let Some(view) = views.get_mut(&format!("{}/{node}", ProblemKind::Node)) else {
                 continue;
             };
-            let mut names = Vec::from_iter(components.iter().take(LISTED_MAX).cloned());
+            let mut names: Vec<_> = components.iter().take(LISTED_MAX).cloned().collect();
             if components.len() > LISTED_MAX {
                 names.push(format!("and {} more", components.len() - LISTED_MAX));
             }

@@ -99,8 +99,13 @@ impl RotationController {
         let context = &self.0;
         // Include the nodes in node bindings, which after a restore from backup are the only record
         // of lost nodes.
-        let mut nodes =
-            BTreeSet::from_iter(context.catalog.read().node_bindings.by_node().into_keys());
+        let mut nodes: BTreeSet<_> = context
+            .catalog
+            .read()
+            .node_bindings
+            .by_node()
+            .into_keys()
+            .collect();
         nodes.retain(|node| !context.catalog.removed.borrow().contains(node));
         let members = context.cluster.members.load();
         nodes.extend(members.all.iter().map(|member| member.peer.node));
@@ -121,7 +126,7 @@ impl Controller for RotationController {
 
     fn keys(&mut self) -> BTreeSet<SingletonKey> {
         let deadline = self.0.catalog.cluster_key.keyring.borrow().deadline();
-        BTreeSet::from_iter(deadline.map(|_| SingletonKey))
+        deadline.map(|_| SingletonKey).into_iter().collect()
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {

@@ -78,5 +78,9 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
             node: orderer.clone().filter(|_| is_wanted),
         }
     };
-    BTreeSet::from_iter(names).into_iter().map(view).collect()
+    names
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .map(view)
+        .collect()
 }

@@ -403,7 +403,7 @@ async fn put_member(
         let others = others.filter_map(|(other, wanted)| definitions.wanted(other, wanted).ok());
         (
             definitions.wanted(&name, wanted),
-            Vec::<Component>::from_iter(others),
+            others.collect::<Vec<Component>>(),
         )
     };
     let new = new.map_err(EditError::Invalid)?;
@@ -457,14 +457,14 @@ async fn put_sources(
     content: &ProjectSnapshot,
 ) -> Result<EditOutcome, EditError> {
     let members = member_sources(context, observed);
-    let dropped =
-        Vec::from_iter(dropped_sources(members.iter(), content).map(|source| source.name.clone()));
-    let wanted = Result::from_iter(
-        content
-            .sources
-            .iter()
-            .map(|(name, doc)| Source::parse(name, doc)),
-    );
+    let dropped: Vec<_> = dropped_sources(members.iter(), content)
+        .map(|source| source.name.clone())
+        .collect();
+    let wanted: Result<_, _> = content
+        .sources
+        .iter()
+        .map(|(name, doc)| Source::parse(name, doc))
+        .collect();
     let apply = sources::apply(wanted.map_err(EditError::Invalid)?, dropped);
     edit_in(context, observed, apply).await
 }

@@ -97,7 +97,7 @@ impl<'a> ReleasePlanner<'a> {
         let definitions = self.catalog.read();
         check_names(&definitions, target, &own)?;
         let known = definitions.current_content(name).map(|content| &**content);
-        let before = definitions.snapshot(&members, &Vec::from_iter(known));
+        let before = definitions.snapshot(&members, &known.into_iter().collect::<Vec<_>>());
         let source_changes = source_changes(&definitions, &before, target, https_port)?;
         let mut changed = BTreeMap::new();
         for (name, wanted) in &target.components {
@@ -169,13 +169,17 @@ impl<'a> ReleasePlanner<'a> {
         }
         plan.changes.extend(source_changes);
         // Hash only definitions and changes, because a new secret's ciphertext differs between plans.
-        let docs = Vec::from_iter(target.components.values().map(|wanted| &wanted.doc));
+        let docs: Vec<_> = target
+            .components
+            .values()
+            .map(|wanted| &wanted.doc)
+            .collect();
         let changes = plan
             .changes
             .iter()
             .map(|change| (change.action, &change.name, &change.fields));
         let release = project.map(|project| project.release.id);
-        let base = json_hash(&(release, &before, docs, Vec::from_iter(changes)));
+        let base = json_hash(&(release, &before, docs, changes.collect::<Vec<_>>()));
         plan.base = format!("{base:016x}");
         Ok((plan, before))
     }
@@ -234,12 +238,11 @@ impl<'a> ReleasePlanner<'a> {
     /// Fails if there are Docker engines, and all lack a feature that the component requests.
     fn check_engine_support(&self, new: &Component) -> Result<(), ApiError> {
         let status = self.view.status();
-        let engines = Vec::from_iter(
-            status
-                .nodes
-                .values()
-                .filter(|node| node.runtime == "docker"),
-        );
+        let engines: Vec<_> = status
+            .nodes
+            .values()
+            .filter(|node| node.runtime == "docker")
+            .collect();
         for label in new.engine_constraints() {
             if !engines.is_empty() && !engines.iter().any(|node| label.is_met(&node.labels)) {
                 let message = format!(
@@ -272,11 +275,11 @@ impl<'a> ReleasePlanner<'a> {
             );
         };
         let mut fields = fields(old, new);
-        let names = BTreeSet::from_iter(was.settings.keys().chain(wanted.settings.keys()));
+        let names: BTreeSet<_> = was.settings.keys().chain(wanted.settings.keys()).collect();
         let secrets = names
             .into_iter()
             .filter(|name| was.settings.get(*name) != wanted.settings.get(*name));
-        let secrets = Vec::from_iter(secrets.map(|name| format!("secret {name}")));
+        let secrets: Vec<_> = secrets.map(|name| format!("secret {name}")).collect();
         let is_replaced = old.fingerprint(None) != new.fingerprint(None)
             || old.cfg != new.cfg
             || !secrets.is_empty();
@@ -430,8 +433,9 @@ fn migrations(
 ) -> Result<BTreeMap<ComponentName, ComponentName>, ApiError> {
     let mut migrations = BTreeMap::new();
     let components = target.components.iter();
-    let mut order =
-        BTreeMap::from_iter(components.map(|(name, wanted)| (name.clone(), wanted.after.clone())));
+    let mut order: BTreeMap<_, _> = components
+        .map(|(name, wanted)| (name.clone(), wanted.after.clone()))
+        .collect();
     for (name, (old, new)) in changed {
         if let Some(job) = &new.before
             && old.as_ref().is_none_or(|old| new.is_new_version_of(old))
@@ -443,7 +447,11 @@ fn migrations(
         }
     }
     if let Some(names) = find_cycle(&order) {
-        let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
+        let names = names
+            .iter()
+            .map(ComponentName::as_str)
+            .collect::<Vec<_>>()
+            .join(", ");
         return Err(ApiError::invalid(format!(
             "the `before` field creates a dependency cycle between {names}"
         )));
@@ -472,13 +480,15 @@ pub(crate) fn fields(old: &Component, new: &Component) -> Vec<String> {
         .volumes
         .iter()
         .filter(|volume| volume.kind == VolumeKind::Files || volume.seed.is_some());
-    let files = Vec::from_iter(files.filter(|volume| !old.volumes.contains(volume)));
+    let files: Vec<_> = files
+        .filter(|volume| !old.volumes.contains(volume))
+        .collect();
     all.extend(
         files
             .iter()
             .map(|volume| format!("files at {}", volume.target)),
     );
-    for path in BTreeSet::from_iter(gone.into_iter().chain(changed)) {
+    for path in gone.into_iter().chain(changed).collect::<BTreeSet<_>>() {
         // Maelstrom derives these: the address of a direct service, and the origin of a new image.
         if path == "host_number" || (path == "pull" && is_new_image) {
             continue;
@@ -545,21 +555,22 @@ fn source_changes(
 ) -> Result<Vec<PlannedChange>, ApiError> {
     let all = || definitions.sources.values().map(|entry| &*entry.value);
     let own = all().filter(|source| before.sources.contains_key(&source.name));
-    let dropped = Vec::from_iter(dropped_sources(own, target));
+    let dropped: Vec<_> = dropped_sources(own, target).collect();
     let new = target.sources.iter();
-    let new = Vec::from_iter(new.filter_map(|(name, doc)| Source::parse(name, doc).ok()));
+    let new: Vec<_> = new
+        .filter_map(|(name, doc)| Source::parse(name, doc).ok())
+        .collect();
     let staying = all()
         .filter(|source| !dropped.contains(source) && !target.sources.contains_key(&source.name));
-    let future = Vec::from_iter(staying.chain(&new));
+    let future: Vec<_> = staying.chain(&new).collect();
     let change = |action, source: &Source| {
         let trigger = listens_to(source, definitions, https_port);
         planned(action, "source", &source.name, &trigger)
     };
-    let mut changes = Vec::from_iter(
-        dropped
-            .iter()
-            .map(|source| change(PlannedAction::Remove, source)),
-    );
+    let mut changes: Vec<_> = dropped
+        .iter()
+        .map(|source| change(PlannedAction::Remove, source))
+        .collect();
     for source in &new {
         let has_port =
             |other: &&&Source| other.name != source.name && other.tcp_port() == source.tcp_port();

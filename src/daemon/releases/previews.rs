@@ -96,7 +96,10 @@ impl Controller for PreviewController {
                 return Ok(());
             }
         }
-        let volumes = BTreeSet::from_iter(preview.all_volumes(&self.0.catalog.read()).cloned());
+        let volumes: BTreeSet<_> = preview
+            .all_volumes(&self.0.catalog.read())
+            .cloned()
+            .collect();
         for volume in &volumes {
             self.delete_volume(&preview, volume).await?;
         }
@@ -128,7 +131,7 @@ impl PreviewController {
             .responses
             .into_iter()
             .filter(|(_, names)| !names.is_empty());
-        let mut nodes = BTreeSet::from_iter(found.map(|(node, _)| node));
+        let mut nodes: BTreeSet<_> = found.map(|(node, _)| node).collect();
         {
             let definitions = context.catalog.read();
             let is_replaced = definitions.previews.0.get(&preview.name) != Some(preview);
@@ -258,7 +261,7 @@ pub(crate) async fn plan_preview(
     let named = target
         .mounts()
         .filter(|mount| mount.kind == VolumeKind::Volume);
-    let mut new = BTreeSet::from_iter(named.map(|mount| mount.source));
+    let mut new: BTreeSet<_> = named.map(|mount| mount.source).collect();
     new.retain(|volume| {
         preview.is_prefix_of(volume)
             && !preview.volumes.contains(volume)
@@ -284,7 +287,7 @@ async fn check_volumes_are_new(
         return Ok(());
     }
     let found = context.cluster.gather_all(&FindData(volumes.clone())).await;
-    let mut taken = BTreeSet::from_iter(found.responses.into_values().flatten());
+    let mut taken: BTreeSet<_> = found.responses.into_values().flatten().collect();
     taken.extend(volume_users(&context.catalog).into_keys());
     let definitions = context.catalog.read();
     let has_snapshots = |name: &str| {

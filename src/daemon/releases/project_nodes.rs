@@ -31,7 +31,7 @@ impl ProjectNodeController {
             return None;
         }
         let members = definitions.direct_services(project);
-        let members = Vec::from_iter(members.iter().map(|member| &**member));
+        let members: Vec<_> = members.iter().map(|member| &**member).collect();
         let avoid = port_conflicts(&definitions, &members);
         drop(definitions);
         let placement = self.0.view.placement();
@@ -65,7 +65,7 @@ impl Controller for ProjectNodeController {
     type State = ();
 
     fn keys(&mut self) -> BTreeSet<ProjectName> {
-        let mut projects = BTreeSet::from_iter(self.0.catalog.read().projects.keys().cloned());
+        let mut projects: BTreeSet<_> = self.0.catalog.read().projects.keys().cloned().collect();
         projects.retain(|project| self.relocation(project).is_some());
         projects
     }

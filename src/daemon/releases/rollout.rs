@@ -116,7 +116,7 @@ impl Controller for RolloutController {
         {
             return BTreeSet::new();
         }
-        let mut names = BTreeSet::from_iter(self.context.view.status().loads.keys().cloned());
+        let mut names: BTreeSet<_> = self.context.view.status().loads.keys().cloned().collect();
         self.settled.retain(|name, _| names.contains(name));
         self.tracker.retain(|name| names.contains(name));
         names.retain(|name| self.is_open(name) == Some(true));

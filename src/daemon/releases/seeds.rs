@@ -56,7 +56,10 @@ pub(crate) async fn resolve_seeds(
     is_rollback: bool,
 ) -> Result<(), ApiError> {
     let answer = answer.or_else(|| is_rollback.then_some(OnConflict::Keep));
-    let mounts = BTreeMap::from_iter(target.mounts().map(|mount| (mount.source.clone(), mount)));
+    let mounts: BTreeMap<_, _> = target
+        .mounts()
+        .map(|mount| (mount.source.clone(), mount))
+        .collect();
     let mut problems = Vec::new();
     let mut hints = BTreeSet::new();
     for (volume, seed) in &target.seeds {
@@ -80,8 +83,9 @@ pub(crate) async fn resolve_seeds(
             .volumes
             .iter()
             .filter(|planned| planned.name == *volume);
-        let mut nodes =
-            BTreeSet::from_iter(planned.filter_map(|planned| planned.node_id.parse().ok()));
+        let mut nodes: BTreeSet<_> = planned
+            .filter_map(|planned| planned.node_id.parse().ok())
+            .collect();
         if nodes.is_empty() {
             nodes = context.cluster.live_nodes();
         }
@@ -158,7 +162,8 @@ pub(crate) async fn resolve_seeds(
         return Ok(());
     }
     let message = format!("nothing was changed: {}", problems.join("; "));
-    Err(ApiError::new(ErrorCode::Conflict, message).hint(Vec::from_iter(hints).join("; ")))
+    Err(ApiError::new(ErrorCode::Conflict, message)
+        .hint(hints.into_iter().collect::<Vec<_>>().join("; ")))
 }
 
 /// Returns the cause of a conflict and its remedy.

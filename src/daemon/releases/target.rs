@@ -68,8 +68,9 @@ pub(crate) async fn check_spec(
         content.components.insert(name, wanted);
     }
     let after = content.components.iter();
-    let after =
-        BTreeMap::from_iter(after.map(|(name, wanted)| (name.clone(), wanted.after.clone())));
+    let after: BTreeMap<_, _> = after
+        .map(|(name, wanted)| (name.clone(), wanted.after.clone()))
+        .collect();
     if let Some(other) = after
         .values()
         .flatten()
@@ -80,7 +81,11 @@ pub(crate) async fn check_spec(
         )));
     }
     if let Some(names) = find_cycle(&after) {
-        let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
+        let names = names
+            .iter()
+            .map(ComponentName::as_str)
+            .collect::<Vec<_>>()
+            .join(", ");
         return Err(ApiError::invalid(format!(
             "`after` forms a dependency cycle between {names}"
         )));
@@ -108,7 +113,7 @@ pub(crate) async fn check_spec(
     content.notes = spec.notes;
     content.policies = spec.snapshot_policies;
     content.external_volumes = spec.external_volumes;
-    Ok((content, Vec::from_iter(unresolved)))
+    Ok((content, unresolved.into_iter().collect()))
 }
 
 /// Validates one component. Also returns why no registry resolved its image.

@@ -30,12 +30,11 @@ pub(crate) async fn locate_data(
     for component in &mut components {
         component.home = context.catalog.read().node_bindings.of(component);
     }
-    let mut sources = BTreeSet::from_iter(
-        components
-            .iter()
-            .flat_map(Component::data_sources)
-            .map(str::to_owned),
-    );
+    let mut sources: BTreeSet<_> = components
+        .iter()
+        .flat_map(Component::data_sources)
+        .map(str::to_owned)
+        .collect();
     let mut data = DataLocations::default();
     // Bindings overrule the disks, which may hold stale copies or be unreachable.
     for (_, binding) in context.catalog.read().node_bindings.iter() {
@@ -62,7 +61,7 @@ pub(crate) async fn locate_data(
     let named = components
         .iter()
         .filter(|component| component.named_node().is_some() && component.home.is_none());
-    let named = BTreeSet::from_iter(named.flat_map(Component::data_sources));
+    let named: BTreeSet<_> = named.flat_map(Component::data_sources).collect();
     sources.retain(|source| !data.nodes.contains_key(source) || named.contains(&**source));
     let mut unreachable = Vec::new();
     if !sources.is_empty() {
@@ -224,13 +223,17 @@ pub(crate) async fn find_takeovers(
     project: &str,
     target: &ProjectSnapshot,
 ) -> Vec<Takeover> {
-    let created = Vec::from_iter(target.components.iter().filter_map(|(name, wanted)| {
-        let definitions = context.catalog.read();
-        let component = definitions.wanted(name, wanted).ok()?;
-        let is_container = matches!(component.workload, Workload::Image(_));
-        (is_container && definitions.component(name).is_none())
-            .then_some((&wanted.service, component))
-    }));
+    let created: Vec<_> = target
+        .components
+        .iter()
+        .filter_map(|(name, wanted)| {
+            let definitions = context.catalog.read();
+            let component = definitions.wanted(name, wanted).ok()?;
+            let is_container = matches!(component.workload, Workload::Image(_));
+            (is_container && definitions.component(name).is_none())
+                .then_some((&wanted.service, component))
+        })
+        .collect();
     let mut takeovers = Vec::new();
     if created.is_empty() {
         return takeovers;

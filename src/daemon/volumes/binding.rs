@@ -53,7 +53,7 @@ impl Controller for BindingController {
     type State = ();
 
     fn keys(&mut self) -> BTreeSet<ComponentName> {
-        let mut names = BTreeSet::from_iter(self.0.view.status().loads.keys().cloned());
+        let mut names: BTreeSet<_> = self.0.view.status().loads.keys().cloned().collect();
         {
             // Also include unbound components, which may report no load because they cannot start
             // without a node binding.

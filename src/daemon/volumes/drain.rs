@@ -40,12 +40,18 @@ pub(crate) fn bound_components(context: &Context, node: NodeId) -> Vec<String> {
 /// Proposes one move per project, and per volume group outside of projects.
 pub(crate) fn propose_moves(context: &Context, from: NodeId) -> Vec<ProposedMove> {
     // Claims list the volumes that hold data. A binding may list some that were never created.
-    let mut remaining = BTreeSet::from_iter(context.catalog.read().volume_claims.on(from));
+    let mut remaining: BTreeSet<_> = context
+        .catalog
+        .read()
+        .volume_claims
+        .on(from)
+        .into_iter()
+        .collect();
     let mut moves = Vec::new();
     while let Some(first) = remaining.pop_first() {
         let (group, related) = project_group(&context.catalog.read(), first.clone(), from);
         let others = remaining.extract_if(.., |volume| group.volumes.contains(volume));
-        let volumes = Vec::from_iter([first].into_iter().chain(others));
+        let volumes: Vec<_> = [first].into_iter().chain(others).collect();
         // The per-node volumes of global components have no binding, and stay.
         if group.nodes().contains(&from) {
             let to = destination(context, &group, &related, from);
@@ -116,14 +122,18 @@ fn destination(
         .keys()
         .next()
         .ok_or(NoDestination::NoFit)?;
-    let needs = combined_needs(&Vec::from_iter(
-        group.components.values().map(|component| &**component),
-    ));
+    let needs = combined_needs(
+        &group
+            .components
+            .values()
+            .map(|component| &**component)
+            .collect::<Vec<_>>(),
+    );
     let placement = context.view.placement();
     let choose =
         |avoid: &[NodeId]| placement.first(key, &needs, avoid, |node| related.contains(&node));
     // Read the modes from the cluster state, because node status lags behind a drain request.
-    let mut avoid = Vec::from_iter(context.cluster.live_nodes());
+    let mut avoid: Vec<_> = context.cluster.live_nodes().into_iter().collect();
     avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
     choose(&avoid).ok_or(NoDestination::NoFit)?;
     let mut with_copy = avoid.clone();

@@ -106,7 +106,10 @@ impl Controller for BootGateController {
     type State = Option<u64>;
 
     fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        BTreeSet::from_iter(is_fenced(&self.0.context).then_some(SingletonKey))
+        is_fenced(&self.0.context)
+            .then_some(SingletonKey)
+            .into_iter()
+            .collect()
     }
 
     async fn reconcile(

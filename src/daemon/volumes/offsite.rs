@@ -395,7 +395,12 @@ impl Controller for OffsiteController {
 
     fn keys(&mut self) -> BTreeSet<Wall> {
         let definitions = self.0.context.catalog.read();
-        BTreeSet::from_iter(definitions.offsite.writable().map(|config| config.since))
+        definitions
+            .offsite
+            .writable()
+            .map(|config| config.since)
+            .into_iter()
+            .collect()
     }
 
     fn scope(&self, _: &Wall) -> Scope {

@@ -146,13 +146,12 @@ pub(crate) fn start(
     manager: &Arc<VolumeManager>,
     request: StartRestore,
 ) -> Result<OperationView, ApiError> {
-    let names = BTreeSet::from_iter(
-        request
-            .step
-            .volumes
-            .iter()
-            .map(|volume| volume.name.clone()),
-    );
+    let names: BTreeSet<_> = request
+        .step
+        .volumes
+        .iter()
+        .map(|volume| volume.name.clone())
+        .collect();
     let operations = &manager.snapshots.operations;
     let manager = Arc::clone(manager);
     operations.spawn(names.clone(), |progress| async move {
@@ -278,7 +277,7 @@ async fn execute(
 
     lock.volumes
         .retain(|volume| existing.contains(volume) && !options.no_snapshot);
-    let names = Vec::from_iter(names.iter().cloned());
+    let names: Vec<_> = names.iter().cloned().collect();
     let writers = check_no_foreign_writer(context, &names).await;
     writers.map_err(TakeoverError::Stop)?;
     let snapshots = step

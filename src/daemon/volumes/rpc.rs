@@ -90,7 +90,7 @@ async fn is_left_behind(context: &Context, volume: &str) -> bool {
     let owner = {
         let definitions = context.catalog.read();
         let group = definitions.group([volume.to_owned()]);
-        let [owner] = Vec::from_iter(group.nodes())[..] else {
+        let [owner] = group.nodes().into_iter().collect::<Vec<_>>()[..] else {
             return false;
         };
         // An unbound component has a volume of its own on each node.

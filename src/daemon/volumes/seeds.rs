@@ -151,7 +151,7 @@ impl PreviewMerge {
         }
         let show =
             |path: &OsString| format!("{}/{}", self.target, path.to_string_lossy().escape_debug());
-        let mut listed = Vec::from_iter(paths.iter().take(LISTED_MAX).map(show));
+        let mut listed: Vec<_> = paths.iter().take(LISTED_MAX).map(show).collect();
         if paths.len() > LISTED_MAX {
             listed.push(format!("and {} more", paths.len() - LISTED_MAX));
         }

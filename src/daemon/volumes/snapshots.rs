@@ -153,7 +153,7 @@ impl Snapshots {
 
     /// Waits for other operations on these volumes. Locking in name order prevents deadlocks.
     pub(crate) async fn lock(&self, volumes: impl IntoIterator<Item = String>) -> VolumeLock {
-        let volumes = BTreeSet::from_iter(volumes);
+        let volumes: BTreeSet<_> = volumes.into_iter().collect();
         let mut guards = Vec::new();
         for volume in &volumes {
             guards.push(self.mutex(volume).lock_owned().await);

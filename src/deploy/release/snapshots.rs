@@ -84,7 +84,10 @@ impl Project {
 pub fn restore_points<'a>(
     releases: impl IntoIterator<Item = &'a Release>,
 ) -> BTreeMap<&'a str, &'a str> {
-    let mut all = Vec::from_iter(releases.into_iter().flat_map(|release| &release.snapshots));
+    let mut all: Vec<_> = releases
+        .into_iter()
+        .flat_map(|release| &release.snapshots)
+        .collect();
     all.sort();
     all.dedup_by_key(|(volume, _)| *volume);
     all.into_iter()

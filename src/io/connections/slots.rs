@@ -247,7 +247,9 @@ mod tests {
     #[test]
     fn greediest_client_gets_no_more_slots_while_its_evicted_ones_are_held() {
         let slots = ConnectionSlots::for_requests(10);
-        let held = Vec::from_iter((0..=10 + BACKLOG_MIN).map(|_| open(&slots, 1, false)));
+        let held: Vec<_> = (0..=10 + BACKLOG_MIN)
+            .map(|_| open(&slots, 1, false))
+            .collect();
         assert!(open(&slots, 1, false).1.is_closed());
         assert!(!open(&slots, 2, false).1.is_closed());
         drop(held);

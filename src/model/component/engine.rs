@@ -36,16 +36,19 @@ pub struct DeviceRequest {
 impl DeviceRequest {
     pub(super) fn read_all(field: &Field<'_>, e: &mut Errors) -> Vec<Self> {
         let items = field.items(e, "a list whose items are `all`, a GPU count or an object");
-        Vec::from_iter(items.iter().filter_map(|item| {
-            if item.is_object() {
-                return item.object(e, |object, e| Some(Self::read(object, e)));
-            }
-            Some(Self {
-                count: device_count(item, e),
-                capabilities: vec!["gpu".to_owned()],
-                ..Self::default()
+        items
+            .iter()
+            .filter_map(|item| {
+                if item.is_object() {
+                    return item.object(e, |object, e| Some(Self::read(object, e)));
+                }
+                Some(Self {
+                    count: device_count(item, e),
+                    capabilities: vec!["gpu".to_owned()],
+                    ..Self::default()
+                })
             })
-        }))
+            .collect()
     }
 
     fn read(object: &Object<'_>, e: &mut Errors) -> Self {
@@ -115,7 +118,10 @@ pub struct VolumeDriver {
 impl VolumeDriver {
     pub(super) fn read_all(field: &Field<'_>, e: &mut Errors) -> Vec<Self> {
         let items = field.items(e, "a list of objects with `volume`, `driver` and `options`");
-        Vec::from_iter(items.iter().filter_map(|item| item.object(e, Self::read)))
+        items
+            .iter()
+            .filter_map(|item| item.object(e, Self::read))
+            .collect()
     }
 
     fn read(object: &Object<'_>, e: &mut Errors) -> Option<Self> {

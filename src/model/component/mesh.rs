@@ -234,11 +234,11 @@ fn read_set<T: Ord>(
 ) -> Vec<T> {
     let parse =
         |text: &str| parse(text).ok_or_else(|| ValueError::new("is not a valid entry", form));
-    let all = BTreeSet::from_iter(field.list(e, form, parse));
+    let all: BTreeSet<_> = field.list(e, form, parse).into_iter().collect();
     if all.len() > USES_MAX {
         field.reject(e, "has too many entries", format!("at most {USES_MAX}"));
     }
-    Vec::from_iter(all)
+    all.into_iter().collect()
 }
 
 fn read_names(field: &Field<'_>, e: &mut Errors, max: usize) -> Vec<ServiceDependency> {
@@ -274,7 +274,7 @@ fn parse(text: &str) -> Result<ServiceDependency, ValueError> {
     Ok(ServiceDependency {
         name: name.to_owned(),
         component,
-        ports: Vec::from_iter(ports),
+        ports: ports.into_iter().collect(),
     })
 }
 
@@ -298,7 +298,7 @@ pub(super) fn read_ports(field: &Field<'_>, e: &mut Errors) -> Vec<NonZeroU16> {
     if ports.len() > EXPOSE_MAX {
         field.reject(e, "has too many ports", format!("at most {EXPOSE_MAX}"));
     }
-    Vec::from_iter(ports)
+    ports.into_iter().collect()
 }
 
 #[cfg(test)]

@@ -134,7 +134,7 @@ impl Volume {
                 let parts = [source.as_str()]
                     .into_iter()
                     .chain(read_only.then_some("ro"));
-                let value = Vec::from_iter(parts.chain(self.bind_flags())).join(":");
+                let value = parts.chain(self.bind_flags()).collect::<Vec<_>>().join(":");
                 Some(Privilege::new(PrivilegeKind::HostPath, value))
             }
             VolumeKind::Bind | VolumeKind::Volume | VolumeKind::Tmpfs | VolumeKind::Files => None,

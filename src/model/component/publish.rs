@@ -144,7 +144,7 @@ pub(super) fn read_mappings(field: &Field<'_>, e: &mut Errors) -> Vec<PortMappin
     let parse = |text: &str| {
         PortMapping::parse(text).ok_or_else(|| ValueError::new("is not a valid port mapping", FORM))
     };
-    let all = BTreeSet::from_iter(field.list(e, FORM, parse));
+    let all: BTreeSet<_> = field.list(e, FORM, parse).into_iter().collect();
     if all.len() > PUBLISH_MAX {
         field.reject(
             e,
@@ -152,7 +152,7 @@ pub(super) fn read_mappings(field: &Field<'_>, e: &mut Errors) -> Vec<PortMappin
             format!("at most {PUBLISH_MAX} ports, or `network: host` instead of `publish`"),
         );
     }
-    Vec::from_iter(all)
+    all.into_iter().collect()
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ impl Component {
         } else {
             ""
         };
-        let names = Vec::from_iter(left).join(", ");
+        let names = left.into_iter().collect::<Vec<_>>().join(", ");
         (!names.is_empty()).then(|| {
             format!(
                 "new instances start without the data in volume {names}{reason}. The volume is kept on its \

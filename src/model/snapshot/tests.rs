@@ -60,20 +60,23 @@ fn hourly(hours: std::ops::Range<u32>, locations: &[Location]) -> SnapshotHistor
 }
 
 fn ids(history: &SnapshotHistory) -> String {
-    Vec::from_iter(
-        history
-            .snapshots
-            .iter()
-            .map(|snapshot| snapshot.id.as_str()),
-    )
-    .join(" ")
+    history
+        .snapshots
+        .iter()
+        .map(|snapshot| snapshot.id.as_str())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[test]
 fn retention_keeps_hourly_and_daily_snapshots_even_after_snapshots_stop() {
     let mut history = hourly(0..250, PEERS);
     history.expire(&SnapshotPolicy::default(), at(100_000));
-    let day = Vec::from_iter((225..250).rev().map(|hour| hour.to_string())).join(" ");
+    let day = (225..250)
+        .rev()
+        .map(|hour| hour.to_string())
+        .collect::<Vec<_>>()
+        .join(" ");
     assert_eq!(ids(&history), format!("{day} 215 191 167 143 119 95"));
 }
 

@@ -100,7 +100,7 @@ fn parse_method(text: &str) -> Result<String, ValueError> {
     let methods = METHODS.into_iter().chain([Http::ANY_METHOD]);
     choose(
         text,
-        &Vec::from_iter(methods.map(|method| (method, method))),
+        &methods.map(|method| (method, method)).collect::<Vec<_>>(),
     )
     .map(str::to_owned)
 }

@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn malformed_parameters_are_rejected() {
         assert_eq!(parse("/a/{b}/{c+}/").expect("a path"), "/a/{b}/{c+}");
-        let many = String::from_iter((0..26).map(|n| format!("/{{p{n}}}")));
+        let many: String = (0..26).map(|n| format!("/{{p{n}}}")).collect();
         let malformed = "/:a {a} /{} /{+} /{a /a} /x{a} /{a}.json /{*a} /{{a}} /{a}/{a+} /{a+}/b /{a}/.. /{a/b}";
         for path in malformed.split(' ').chain([many.as_str()]) {
             assert!(parse(path).is_err(), "{path}");

@@ -23,7 +23,9 @@ pub fn relocate(
 ) -> Option<NodeId> {
     if members.iter().any(|member| member.anchors_project()) {
         let anchored = members.iter().filter(|member| member.anchors_project());
-        let nodes = Vec::from_iter(anchored.filter_map(|member| Some(member.home.as_ref()?.node)));
+        let nodes: Vec<_> = anchored
+            .filter_map(|member| Some(member.home.as_ref()?.node))
+            .collect();
         let is_elsewhere = nodes.iter().all(|node| Some(*node) != current);
         return nodes.first().copied().filter(|_| is_elsewhere);
     }

@@ -86,7 +86,7 @@ impl NodeDirectory<'_> {
         });
         let mut result = ProjectPlacement::default();
         let mut assigned: BTreeMap<NodeId, Vec<&Component>> = BTreeMap::new();
-        let everywhere = BTreeSet::from_iter(self.status.nodes.keys().copied());
+        let everywhere: BTreeSet<_> = self.status.nodes.keys().copied().collect();
         for (index, group) in groups.iter().enumerate() {
             let allowed = if group.anchors.is_empty() {
                 &everywhere
@@ -97,8 +97,8 @@ impl NodeDirectory<'_> {
                 let neighbors = assigned.get(node).map_or(&[][..], Vec::as_slice);
                 self.can_host(*node, &group.components, neighbors, placement)
             };
-            let eligible = BTreeSet::from_iter(allowed.iter().copied().filter(fits));
-            let mut used = Vec::from_iter(assigned.keys().copied());
+            let eligible: BTreeSet<_> = allowed.iter().copied().filter(fits).collect();
+            let mut used: Vec<_> = assigned.keys().copied().collect();
             used.sort_by_key(|node| Reverse(assigned[node].len()));
             // Clients know the address of a node that publishes ports.
             let publishers = group
@@ -114,7 +114,7 @@ impl NodeDirectory<'_> {
                 .chain(result.default_node)
                 .chain(preferred);
             let best_for = |all: &[&Component]| {
-                let avoid = Vec::from_iter(everywhere.difference(&eligible).copied());
+                let avoid: Vec<_> = everywhere.difference(&eligible).copied().collect();
                 let has_images = |node| {
                     all.iter()
                         .all(|component| self.status.has_image(component)(node))
@@ -122,9 +122,9 @@ impl NodeDirectory<'_> {
                 placement.first(&all.first()?.name, &combined_needs(all), &avoid, has_images)
             };
             let remaining = groups[index..].iter().filter(|group| group.is_pinned());
-            let remaining = Vec::from_iter(
-                remaining.flat_map(|component| component.components.iter().copied()),
-            );
+            let remaining: Vec<_> = remaining
+                .flat_map(|component| component.components.iter().copied())
+                .collect();
             let node = favorites
                 .find(|node| eligible.contains(node))
                 .or_else(|| best_for(&remaining))
@@ -169,8 +169,9 @@ impl NodeDirectory<'_> {
         placement: &PlacementSnapshot,
     ) -> Result<BTreeSet<NodeId>, VolumeNodeConflict> {
         let components = || group.components.iter();
-        let mut anchors =
-            BTreeSet::from_iter(components().filter_map(|component| self.fixed_node(component)));
+        let mut anchors: BTreeSet<_> = components()
+            .filter_map(|component| self.fixed_node(component))
+            .collect();
         if components().any(|component| component.named_node().is_some()) {
             return Ok(anchors);
         }
@@ -284,7 +285,7 @@ pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
 /// Partitions the containers that can be pinned by the data that they share. Direct services form one
 /// group.
 fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a>> {
-    let mut pinning = BTreeSet::from_iter(data.pinning.iter().map(String::as_str));
+    let mut pinning: BTreeSet<_> = data.pinning.iter().map(String::as_str).collect();
     for component in components {
         pinning.extend(component.kept_volumes());
         pinning.extend(component.kept_paths());
@@ -305,11 +306,10 @@ fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a
         let touches = |sources: &BTreeSet<&str>, source: &str| {
             sources.iter().any(|other| overlaps(other, source))
         };
-        let sources = BTreeSet::from_iter(
-            component
-                .data_sources()
-                .filter(|source| touches(&pinning, source)),
-        );
+        let sources: BTreeSet<_> = component
+            .data_sources()
+            .filter(|source| touches(&pinning, source))
+            .collect();
         if matches!(component.workload, Workload::Command(_))
             || (component.spans_nodes() && sources.is_empty())
         {

@@ -67,7 +67,7 @@ impl InstanceManager {
                 ActivationInput::Evict(id.clone(), name.clone()),
             )
         };
-        let mut steps = Vec::from_iter(evicted.iter().map(evict));
+        let mut steps: Vec<_> = evicted.iter().map(evict).collect();
         let is_starved = self.get(&name).is_some_and(Activation::is_starved);
         let preempts = is_starved && missing > 0;
         if preempts {
@@ -102,7 +102,10 @@ impl InstanceManager {
             );
         }
         candidates.sort();
-        Vec::from_iter(candidates.into_iter().map(|(_, id, bytes)| (id, bytes)))
+        candidates
+            .into_iter()
+            .map(|(_, id, bytes)| (id, bytes))
+            .collect()
     }
 
     /// Returns the steps that preempt instances for `missing` bytes, and subtracts what they and

@@ -43,7 +43,7 @@ impl InstanceManager {
     /// Retries components waiting for a start slot, oldest queued event first. Those without events
     /// come last.
     fn offer_start(&mut self) -> Vec<WorkItem> {
-        let mut names = Vec::from_iter(take(&mut self.waiting_to_start));
+        let mut names: Vec<_> = take(&mut self.waiting_to_start).into_iter().collect();
         names.sort_by_key(|name| self.waits_since(name).unwrap_or(Mono(u64::MAX)));
         names.into_iter().map(tick).collect()
     }
@@ -52,7 +52,7 @@ impl InstanceManager {
     /// events, so that an evicted component does not reclaim the memory.
     fn offer_memory(&mut self, also: Option<ComponentName>) -> Vec<WorkItem> {
         self.short_of_memory.extend(also);
-        let mut names = Vec::from_iter(take(&mut self.short_of_memory));
+        let mut names: Vec<_> = take(&mut self.short_of_memory).into_iter().collect();
         names.sort_by_key(|name| {
             let is_starved = self.get(name).is_some_and(Activation::is_starved);
             let since = self.waits_since(name).unwrap_or(Mono(u64::MAX));

@@ -149,7 +149,10 @@ fn resolution_time_survives_a_restart_during_the_quiet_period() {
         ..rig(AlertFormat::Ntfy, &[("a", 100..150), ("a", 200..251)])
     };
     let sent = rig.run(1000);
-    let ends = Vec::from_iter(sent.iter().map(|(_, message)| message.marks[0].until));
+    let ends: Vec<_> = sent
+        .iter()
+        .map(|(_, message)| message.marks[0].until)
+        .collect();
     assert_eq!(ends, [None, Some(Wall(250_000))]);
 }
 
@@ -161,7 +164,9 @@ fn every_failed_rollout_is_notified_once() {
         ..rig(AlertFormat::Ntfy, &problems)
     };
     let sent = rig.run(1000).into_iter();
-    let sent = Vec::from_iter(sent.map(|(second, message)| (second, message.marks[0].is_open())));
+    let sent: Vec<_> = sent
+        .map(|(second, message)| (second, message.marks[0].is_open()))
+        .collect();
     assert_eq!(sent, [(110, true), (140, true), (230, true), (330, true),]);
 }
 
@@ -205,7 +210,9 @@ fn retry_after_is_honored_and_missed_notifications_are_sent() {
 fn a_heartbeat_stops_during_a_problem_and_alertmanager_is_reminded_of_it() {
     let seconds = |format| {
         let sent = rig(format, &[("a", 100..200)]).run(300);
-        Vec::from_iter(sent.into_iter().map(|(second, _)| second))
+        sent.into_iter()
+            .map(|(second, _)| second)
+            .collect::<Vec<_>>()
     };
     assert_eq!(seconds(AlertFormat::Heartbeat), [15, 75, 200, 260]);
     assert_eq!(seconds(AlertFormat::Alertmanager), [110, 170, 230, 290]);

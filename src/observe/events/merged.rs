@@ -191,7 +191,7 @@ impl MergedEventLog {
                 .reported
                 .get(node)
                 .filter(|_| *node != requester && !self.departed.contains(node));
-            let mut past = Vec::from_iter(entries.values());
+            let mut past: Vec<_> = entries.values().collect();
             past.retain(|entry| {
                 now.is_none_or(|(incarnation, _)| entry.incarnation < *incarnation)
             });

@@ -211,7 +211,9 @@ mod tests {
                 meter.record("GET", "/report", Duration::from_secs(2), false);
             }
             let letters = number.to_string().into_bytes().into_iter();
-            let path = String::from_iter(letters.map(|digit| char::from(digit - b'0' + b'a')));
+            let path: String = letters
+                .map(|digit| char::from(digit - b'0' + b'a'))
+                .collect();
             meter.record("GET", &path, FAST, false);
         }
         let paths = meter.summary().0;

@@ -179,7 +179,7 @@ mod tests {
         let minutes =
             blocks.map(|block| (block.at.0 / MINUTE_MS, block.records[0].sums.requests()));
         assert_eq!(
-            Vec::from_iter(minutes),
+            minutes.collect::<Vec<_>>(),
             [(10, 2), (11, 1), (1, 2), (150_000, 1)]
         );
         assert_eq!(recorder.take_minute().records[0].sums.requests(), 1);

@@ -36,8 +36,8 @@ fn reference_plan(view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {
     };
     // Use vector indices, because a map lookup per candidate placement would take minutes in a
     // debug build.
-    let nodes = Vec::from_iter(&view.nodes);
-    let wants = Vec::from_iter(&view.wants);
+    let nodes: Vec<_> = view.nodes.iter().collect();
+    let wants: Vec<_> = view.wants.iter().collect();
     let mut edges = Vec::new();
     for (w, (name, want)) in wants.iter().enumerate() {
         let key = want.key(name);
@@ -49,7 +49,7 @@ fn reference_plan(view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {
     }
     edges.sort();
     let mut targets = vec![Targets::new(); wants.len()];
-    let mut unplaced = Vec::from_iter(view.wants.values().map(PlacementRequest::count));
+    let mut unplaced: Vec<_> = view.wants.values().map(PlacementRequest::count).collect();
     let mut loads = vec![0_u64; nodes.len()];
     let rounds = view.wants.values().map(|want| want.max_per_node.get());
     let rounds = rounds.max().unwrap_or(0);

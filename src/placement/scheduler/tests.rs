@@ -237,12 +237,11 @@ fn a_global_component_has_one_instance_on_each_node_whatever_their_sizes_and_the
     cluster.update_nodes();
     cluster.demand(1, 700);
     let counts = |cluster: &Cluster| {
-        Vec::from_iter(
-            cluster
-                .targets
-                .values()
-                .map(|target| (target.count, target.warm)),
-        )
+        cluster
+            .targets
+            .values()
+            .map(|target| (target.count, target.warm))
+            .collect::<Vec<_>>()
     };
     assert_eq!(counts(&cluster), [(1, 1); 5]);
     cluster.kill(NodeId(3));
@@ -613,7 +612,7 @@ fn waking_components_moves_nothing_while_the_cluster_has_memory() {
             assert_eq!(targets, [(*host, 1)].into(), "{name} after {index}");
         }
     }
-    assert_eq!(Vec::from_iter(reserved.into_values()), [16; 3]);
+    assert_eq!(reserved.into_values().collect::<Vec<_>>(), [16; 3]);
 }
 
 /// Simulates 30 s of a function with an 8 s start, beginning at zero instances. Times are in

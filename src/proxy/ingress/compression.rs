@@ -179,7 +179,7 @@ mod tests {
         let mut decoder = flate2::write::GzDecoder::new(Vec::new());
         let mut rng = Rng::from_seed(1);
         for length in [1, 0, 31_000, 32_768, 40_000, 63_500, 65_536, 130_000] {
-            let chunk = Vec::from_iter((0..length).map(|_| rng.below(256) as u8));
+            let chunk: Vec<_> = (0..length).map(|_| rng.below(256) as u8).collect();
             decoder
                 .write_all(&encode(&mut encoder, &chunk, false).unwrap())
                 .unwrap();

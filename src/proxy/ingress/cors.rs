@@ -69,7 +69,11 @@ pub(super) fn apply(options: &RouteOptions, origin: Option<HeaderValue>, respons
         return;
     }
     // Browsers ignore a wildcard here if the request has credentials.
-    let names = Vec::from_iter(response.keys().map(|name| name.as_str())).join(", ");
+    let names = response
+        .keys()
+        .map(|name| name.as_str())
+        .collect::<Vec<_>>()
+        .join(", ");
     if let Ok(names) = HeaderValue::try_from(names) {
         response
             .entry(header::ACCESS_CONTROL_EXPOSE_HEADERS)

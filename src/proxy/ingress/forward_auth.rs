@@ -75,7 +75,7 @@ pub(super) async fn check(
             .iter()
             .flat_map(HeaderName::try_from)
         {
-            let values = Vec::from_iter(response.headers().get_all(&name).iter().cloned());
+            let values: Vec<_> = response.headers().get_all(&name).iter().cloned().collect();
             identity.push((name, values));
         }
     }

@@ -29,7 +29,12 @@ const PATH_STEPS: [fn(&str) -> String; 8] = [
     |path| path.split(['\0', '?', '#']).take(1).collect(),
     |path| path.replace('\\', "/"),
     // Servlet containers remove path parameters.
-    |path| Vec::from_iter(path.split('/').filter_map(|name| name.split(';').next())).join("/"),
+    |path| {
+        path.split('/')
+            .filter_map(|name| name.split(';').next())
+            .collect::<Vec<_>>()
+            .join("/")
+    },
     clean,
     str::to_lowercase,
 ];
@@ -39,10 +44,13 @@ static ROUTES: LazyLock<Table> = LazyLock::new(|| {
     let protected = ["/k", "/a/b", "/.c", "/a/{id}/k", "/b/{rest+}"]
         .map(|path| json!({"path": path, "allow": ["10.0.0.0/8"]}));
     let routes = protected.into_iter().chain([json!({"path": "/"})]);
-    let sources = Vec::from_iter(routes.enumerate().map(|(index, http)| {
-        let name = format!("s{index}").parse().expect("a name");
-        Source::parse(&name, &json!({"component": "web", "http": http})).expect("a source")
-    }));
+    let sources: Vec<_> = routes
+        .enumerate()
+        .map(|(index, http)| {
+            let name = format!("s{index}").parse().expect("a name");
+            Source::parse(&name, &json!({"component": "web", "http": http})).expect("a source")
+        })
+        .collect();
     Table::build(sources.iter().map(|source| (source, None)))
 });
 

@@ -59,7 +59,7 @@ impl Verifier {
     ) -> Result<(), LoginError> {
         let (user, password) = split(login).ok_or(LoginError::Invalid)?;
         let entries = lines(file).filter_map(split);
-        let entries = Vec::from_iter(entries.filter(|(name, _)| *name == user));
+        let entries: Vec<_> = entries.filter(|(name, _)| *name == user).collect();
         let mut result = Err(LoginError::Invalid);
         for (_, stored) in entries {
             if HASH_PREFIXES

@@ -243,7 +243,7 @@ fn unrouted(
     let allowed = METHODS
         .into_iter()
         .filter(|method| server.routes.lookup(client, method, host, path).is_some());
-    match HeaderValue::try_from(Vec::from_iter(allowed).join(", ")) {
+    match HeaderValue::try_from(allowed.collect::<Vec<_>>().join(", ")) {
         Ok(allowed) if !allowed.is_empty() => {
             let mut response = error_response::rejected(RequestRejection::Method, format, false);
             response.headers_mut().insert(header::ALLOW, allowed);
@@ -432,7 +432,11 @@ async fn intercept(
 ) -> Result<Option<Response<Body>>, RequestRejection> {
     let server = &connection.server;
     let options = target.options.as_deref();
-    let routes = Vec::from_iter(others.iter().map(|other| &**other).chain([target]));
+    let routes: Vec<_> = others
+        .iter()
+        .map(|other| &**other)
+        .chain([target])
+        .collect();
     for route in &routes {
         policy::check_client(server, rates, route, client)?;
     }

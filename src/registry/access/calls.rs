@@ -15,13 +15,13 @@ pub fn visible_names(
     caller: &Component,
 ) -> BTreeMap<String, ComponentName> {
     let aliases = caller.network_aliases.iter().filter(|_| caller.has_peers());
-    let networks = BTreeSet::from_iter(aliases.map(|alias| &alias.network));
+    let networks: BTreeSet<_> = aliases.map(|alias| &alias.network).collect();
     let members = networks
         .into_iter()
         .flat_map(|network| definitions.network_members(network));
     // If a name is ambiguous, `peers` wins.
     let mut names = caller.peer_names();
-    for (member, NetworkAlias { name, network }) in BTreeSet::from_iter(members) {
+    for (member, NetworkAlias { name, network }) in members.collect::<BTreeSet<_>>() {
         let qualified = format!("{name}.{}", network.to_ascii_lowercase());
         for name in [name.clone(), qualified] {
             names.entry(name).or_insert_with(|| member.clone());

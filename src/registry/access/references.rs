@@ -165,7 +165,7 @@ impl Scope<'_> {
             Reference::Route(http) => change.host_users(http, self),
         };
         let former = change.former_users(reference);
-        let mut owners = Vec::from_iter(users.iter().map(|name| change.project_of(name)));
+        let mut owners: Vec<_> = users.iter().map(|name| change.project_of(name)).collect();
         if let Reference::Volume { name, .. } | Reference::Network { name, .. } = *reference
             && owners.is_empty()
         {
@@ -218,12 +218,12 @@ impl Change<'_> {
     /// The references that a project has after the change, and that its old ones do not grant.
     pub(super) fn new_references(&self, project: &str) -> Vec<Reference<'_>> {
         let is_ours = |name: &ComponentName| self.project_of(name) == project;
-        let members = Vec::from_iter(self.before.members(project));
+        let members: Vec<_> = self.before.members(project).collect();
         let unchanged = Self::new(self.before);
-        let sources = Vec::from_iter(
-            self.old_sources()
-                .filter(|source| is_ours(&source.component)),
-        );
+        let sources: Vec<_> = self
+            .old_sources()
+            .filter(|source| is_ours(&source.component))
+            .collect();
         let granted = members
             .iter()
             .flat_map(|member| unchanged.of_component(member));
@@ -232,7 +232,7 @@ impl Change<'_> {
                 .iter()
                 .flat_map(|source| unchanged.of_source(source)),
         );
-        let granted = Vec::from_iter(granted);
+        let granted: Vec<_> = granted.collect();
 
         // Without its own setting, an unchanged definition falls back to the shared one.
         let kept = members
@@ -240,8 +240,9 @@ impl Change<'_> {
             .filter(|member| !self.components.contains_key(&member.name));
         let components = kept.copied().chain(self.components.values().flatten());
         let components = components.filter(|component| is_ours(&component.name));
-        let mut wanted =
-            Vec::from_iter(components.flat_map(|component| self.of_component(component)));
+        let mut wanted: Vec<_> = components
+            .flat_map(|component| self.of_component(component))
+            .collect();
         let new_sources = self
             .sources
             .values()
@@ -274,10 +275,12 @@ impl Change<'_> {
             .volumes
             .iter()
             .filter(|volume| volume.kind == VolumeKind::Volume);
-        let mut all = Vec::from_iter(volumes.map(|volume| Reference::Volume {
-            name: &volume.source,
-            is_written: !volume.read_only || volume.seed.is_some(),
-        }));
+        let mut all: Vec<_> = volumes
+            .map(|volume| Reference::Volume {
+                name: &volume.source,
+                is_written: !volume.read_only || volume.seed.is_some(),
+            })
+            .collect();
         all.extend(
             component
                 .network_aliases
@@ -308,7 +311,9 @@ impl Change<'_> {
         let settings = source.credentials().into_iter();
         let queue = source.sqs();
         let settings = settings.filter(|name| !self.has_own_setting(&source.component, name));
-        let mut all = Vec::from_iter(settings.map(|name| Reference::Setting { name, queue }));
+        let mut all: Vec<_> = settings
+            .map(|name| Reference::Setting { name, queue })
+            .collect();
         all.extend(source.dependency().map(Reference::Component));
         all.extend(match &source.trigger {
             Trigger::Http(http) => Some(Reference::Route(http)),

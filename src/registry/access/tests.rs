@@ -35,7 +35,10 @@ fn principal(actor: &str) -> Principal {
         "admin" => Principal::Admin,
         _ => Principal::Token(Token {
             name: actor.to_owned(),
-            only: Vec::from_iter((!["all", "root"].contains(&actor)).then(|| actor.to_owned())),
+            only: (!["all", "root"].contains(&actor))
+                .then(|| actor.to_owned())
+                .into_iter()
+                .collect(),
             is_privileged: actor == "root",
             node_ports: [8008].into(),
         }),
@@ -105,7 +108,7 @@ impl Model {
             .by(principal(actor))
             .authorized(&self.definitions, self.now))?
         .writes;
-        let keys = Vec::from_iter(writes.iter().map(|write| write.key.clone()));
+        let keys: Vec<_> = writes.iter().map(|write| write.key.clone()).collect();
         self.registry.write(writes, self.now)?;
         for key in &keys {
             let row = ParsedRow::read(key, self.registry.register(key));
@@ -558,7 +561,7 @@ fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
             _ => model.release(by, project, &json!({&component: doc})),
         };
         for project in PROJECTS {
-            let members = Vec::from_iter(model.definitions.members(project));
+            let members: Vec<_> = model.definitions.members(project).collect();
             let other = if project == "shop" { "bank" } else { "shop" };
             let is_privileged = members
                 .iter()
@@ -582,8 +585,8 @@ fn random_edits_never_escalate_privileges_or_cross_projects() {
     for seed in 0..100 {
         assert_eq!(violation(seed, true), None, "seed {seed}");
     }
-    let found =
-        std::collections::BTreeSet::from_iter((0..100).filter_map(|seed| violation(seed, false)));
+    let found: std::collections::BTreeSet<_> =
+        (0..100).filter_map(|seed| violation(seed, false)).collect();
     assert_eq!(
         found.len(),
         2,

@@ -43,13 +43,12 @@ pub fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
             Some(value) => format!("label {key}={value}"),
             None => format!("removed label {key}"),
         });
-        let parts = Vec::from_iter(
-            change
-                .name
-                .iter()
-                .map(|name| format!("name {name}"))
-                .chain(labels),
-        );
+        let parts: Vec<_> = change
+            .name
+            .iter()
+            .map(|name| format!("name {name}"))
+            .chain(labels)
+            .collect();
         let mut all = definitions
             .node_labels
             .0

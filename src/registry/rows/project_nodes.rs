@@ -78,7 +78,7 @@ impl Definitions {
     ) -> bool {
         component.direct_project().is_some_and(|project| {
             let members = self.direct_services(project);
-            let members = Vec::from_iter(members.iter().map(|member| &**member));
+            let members: Vec<_> = members.iter().map(|member| &**member).collect();
             !members.iter().any(|member| member.anchors_project())
                 && !placement.is_bound(node, &combined_needs(&members))
         })

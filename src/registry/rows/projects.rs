@@ -165,11 +165,10 @@ impl Definitions {
         let project = self.projects.containing(name);
         let content = project.and_then(|(project, _)| self.current_content(project));
         let member = content.and_then(|content| content.components.get(name));
-        Vec::from_iter(
-            member
-                .into_iter()
-                .flat_map(|member| member.after.iter().cloned()),
-        )
+        member
+            .into_iter()
+            .flat_map(|member| member.after.iter().cloned())
+            .collect()
     }
 
     /// The services that must be ready before a component starts: its `depends_on`, with each job
@@ -208,7 +207,7 @@ impl Definitions {
         &self,
         names: impl IntoIterator<Item = &'a ComponentName>,
     ) -> Vec<ComponentName> {
-        let mut names = Vec::from_iter(names.into_iter().cloned());
+        let mut names: Vec<_> = names.into_iter().cloned().collect();
         names.sort_by_key(|name| {
             self.component(name)
                 .is_some_and(|entry| entry.value.kind == component::Kind::Job)
@@ -335,7 +334,7 @@ impl From<BeginRelease> for Edit {
                 [SnapshotKind::Target, SnapshotKind::Before]
                     .map(|side| side.row_name(&name, release.id))
             };
-            let kept = BTreeSet::from_iter(project.succeeded().flat_map(rows));
+            let kept: BTreeSet<_> = project.succeeded().flat_map(rows).collect();
             let old = definitions
                 .releases
                 .of(&name)
@@ -448,7 +447,7 @@ impl ObservedRelease {
             {
                 edit_outcome.writes.push(write);
             }
-            let names = BTreeSet::from_iter(present.keys().chain(wanted.settings.keys()));
+            let names: BTreeSet<_> = present.keys().chain(wanted.settings.keys()).collect();
             for setting in names {
                 let row = wanted.settings.get(setting).map(|row| row.row());
                 (edit_outcome.writes).push(SettingRows::write(&format!("{name}/{setting}"), row)?);

@@ -341,7 +341,7 @@ mod tests {
         assert_eq!(rows.total_usage(), (1, waiting.size()));
         let excess = |own, total| {
             let events = rows.excess_dead_letters(&waiting.component, own, total);
-            Vec::from_iter(events.map(|event| event.key.sequence))
+            events.map(|event| event.key.sequence).collect::<Vec<_>>()
         };
         let any = (usize::MAX, usize::MAX);
         assert_eq!(excess((5, usize::MAX), any), [0; 0]);

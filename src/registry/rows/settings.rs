@@ -148,7 +148,10 @@ fn project_warning(definitions: &Definitions, key: &CfgKey) -> Option<String> {
         own.filter_map(|own| CfgKey::from_row_name(own))
             .any(|own| own == *key || (key.component.is_none() && own.name == *name))
     });
-    let projects = Vec::from_iter(projects.map(|(project, _)| project.as_str())).join(", ");
+    let projects = projects
+        .map(|(project, _)| project.as_str())
+        .collect::<Vec<_>>()
+        .join(", ");
     let effect = if key.component.is_none() {
         "ignores this value"
     } else {
@@ -306,7 +309,7 @@ impl SettingRows {
             let (key, setting) = self.effective(&component.name, &to.name);
             ResolvedSetting { to, key, setting }
         };
-        let mut all = Vec::from_iter(component.cfg.iter().cloned().map(look_up));
+        let mut all: Vec<_> = component.cfg.iter().cloned().map(look_up).collect();
         for name in self.own(&component.name) {
             if !component.cfg.iter().any(|named| named.name == *name) {
                 all.push(look_up(SettingRef::plain(name.clone())));

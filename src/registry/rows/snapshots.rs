@@ -44,7 +44,7 @@ pub fn update(
     volumes: impl IntoIterator<Item = String>,
     change: impl Fn(&str, &mut SnapshotHistory, Wall) + Send + Sync + 'static,
 ) -> Edit {
-    let volumes = Vec::from_iter(volumes);
+    let volumes: Vec<_> = volumes.into_iter().collect();
     Edit::new(move |definitions, now| {
         let mut writes = Vec::new();
         for volume in &volumes {

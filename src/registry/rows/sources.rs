@@ -336,7 +336,9 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
         return Ok(());
     };
     let others = all.iter().filter(|other| other.name != source.name);
-    let others = BTreeMap::from_iter(others.filter_map(|other| Some((other.tcp_port()?, other))));
+    let others: BTreeMap<_, _> = others
+        .filter_map(|other| Some((other.tcp_port()?, other)))
+        .collect();
     let component = definitions.require_component(&source.component)?;
     let publisher = definitions.publishers().find(|publisher| {
         let mut mappings = publisher.workload.published_ports().iter();

@@ -93,7 +93,7 @@ impl VolumeClaimRows {
         to: NodeId,
     ) -> Result<Vec<Write>, EditError> {
         let mut writes = Vec::new();
-        for volume in BTreeSet::from_iter(volumes) {
+        for volume in volumes.into_iter().collect::<BTreeSet<_>>() {
             if let (Some(claim), None) = (self.get(from, volume), self.get(to, volume)) {
                 writes.push(
                     VolumeClaim {

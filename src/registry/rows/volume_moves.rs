@@ -103,9 +103,13 @@ impl VolumeMoveRows {
 /// A hash that is equal on nodes that agree on the owner of every volume.
 pub fn ownership_digest(definitions: &Definitions) -> u64 {
     let moves = definitions.volume_moves.0.iter();
-    let moves = Vec::from_iter(moves.map(|(name, (last, _))| (name, last.epoch, last.holder())));
+    let moves: Vec<_> = moves
+        .map(|(name, (last, _))| (name, last.epoch, last.holder()))
+        .collect();
     let bindings = definitions.node_bindings.iter();
-    let bindings = Vec::from_iter(bindings.map(|(name, binding)| (name, binding.node)));
+    let bindings: Vec<_> = bindings
+        .map(|(name, binding)| (name, binding.node))
+        .collect();
     hash64(&json_row(&(moves, bindings)).bytes)
 }
 

@@ -372,7 +372,10 @@ mod tests {
             }
             reassembler.push(Wall(2), Stream::Stderr, b"error\n", &mut lines);
             reassembler.push(Wall(1), Stream::Stdout, last, &mut lines);
-            Vec::from_iter(lines.iter().map(|(_, _, line)| line.len()))
+            lines
+                .iter()
+                .map(|(_, _, line)| line.len())
+                .collect::<Vec<_>>()
         };
         assert_eq!(lengths(2, b"end\n"), [5, 2 * FRAGMENT_BYTES + 3]);
         assert_eq!(lengths(2, b"end"), [5, 2 * FRAGMENT_BYTES + 3]);

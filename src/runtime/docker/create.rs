@@ -190,9 +190,11 @@ pub(super) fn body(
     let declared = component
         .declared_ports()
         .filter(|_| component.direct_project().is_some());
-    let exposed = BTreeSet::from_iter(published.chain(declared.map(|port| format!("{port}/tcp"))));
+    let exposed: BTreeSet<_> = published
+        .chain(declared.map(|port| format!("{port}/tcp")))
+        .collect();
     Ok(ContainerCreateBody {
-        exposed_ports: (!exposed.is_empty()).then(|| Vec::from_iter(exposed)),
+        exposed_ports: (!exposed.is_empty()).then(|| exposed.into_iter().collect()),
         image: Some(image.resolved_reference()),
         cmd: Some(image.command.clone()).filter(|words| !words.is_empty()),
         entrypoint: match &image.entrypoint[..] {
@@ -226,7 +228,8 @@ pub(super) fn body(
 /// and dropped capabilities.
 fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
     fn given<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
-        Some(Vec::from_iter(items)).filter(|all| !all.is_empty())
+        let all: Vec<_> = items.into_iter().collect();
+        (!all.is_empty()).then_some(all)
     }
     let ulimits = container.ulimits.iter().filter_map(|(name, text)| {
         let (soft, hard) = ulimit(text).ok()?;
@@ -252,7 +255,7 @@ fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
             .then(|| request.count.map_or(-1, i64::from)),
         device_ids: given(request.device_ids.clone()),
         capabilities: given(request.capabilities.clone()).map(|all| vec![all]),
-        options: given(request.options.clone()).map(FromIterator::from_iter),
+        options: given(request.options.clone()).map(|pairs| pairs.into_iter().collect()),
     });
     HostConfig {
         readonly_rootfs: container.read_only.then_some(true),
@@ -261,7 +264,7 @@ fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
         cap_drop: given(dropped_capabilities(container, is_on_host)),
         security_opt: given(container.security_opt.clone()),
         ulimits: given(ulimits),
-        sysctls: given(container.sysctls.clone()).map(FromIterator::from_iter),
+        sysctls: given(container.sysctls.clone()).map(|pairs| pairs.into_iter().collect()),
         shm_size: container.shm_size.map(signed),
         pids_limit: Some(
             container
@@ -419,7 +422,7 @@ fn wrap_command(
 ) {
     // As in Docker, overriding the entrypoint also discards the image's command. AWS Lambda images
     // take the handler as their command.
-    let handler = component.handler.iter().cloned().collect::<Vec<_>>();
+    let handler: Vec<_> = component.handler.iter().cloned().collect();
     let own_command = body
         .cmd
         .take()
@@ -581,7 +584,11 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
                 .iter()
                 .any(|option| volume.has_option(option)) =>
         {
-            let mode = Vec::from_iter(volume.bind_flags().chain([mode])).join(",");
+            let mode = volume
+                .bind_flags()
+                .chain([mode])
+                .collect::<Vec<_>>()
+                .join(",");
             let binds = host_config.binds.get_or_insert_default();
             return binds.push(format!("{source}:{target}:{mode}"));
         }

@@ -46,9 +46,9 @@ pub(super) async fn load(
     let index = json!([{
         "Config": manifest.config.hex(),
         "RepoTags": [tag.to_string()],
-        "Layers": Vec::from_iter(manifest.layers.iter().map(Digest::hex)),
+        "Layers": manifest.layers.iter().map(Digest::hex).collect::<Vec<_>>(),
     }]);
-    let all = std::collections::BTreeSet::from_iter(manifest.blobs());
+    let all: std::collections::BTreeSet<_> = manifest.blobs().collect();
     let files = all
         .iter()
         .map(|digest| (digest.hex(), blobs.store().path(*digest)));

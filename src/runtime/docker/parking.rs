@@ -195,7 +195,7 @@ pub(super) fn discard(shared: &Arc<Shared>, id: &InstanceId) -> bool {
 }
 
 pub(super) fn discard_all(shared: &Arc<Shared>) {
-    let ids = Vec::from_iter(shared.pool.state.lock().parked.keys().cloned());
+    let ids: Vec<_> = shared.pool.state.lock().parked.keys().cloned().collect();
     for id in ids {
         discard(shared, &id);
     }
@@ -346,7 +346,7 @@ async fn inodes(paths: &[PathBuf]) -> Vec<Option<(u64, u64)>> {
             .ok()
             .map(|found| (found.dev(), found.ino()))
     };
-    on_disk(move || Vec::from_iter(paths.into_iter().map(inode)))
+    on_disk(move || paths.into_iter().map(inode).collect::<Vec<_>>())
         .await
         .unwrap_or_default()
 }

@@ -60,7 +60,11 @@ impl NetworkOwner {
                     .any(|internal| internal == name),
             })
         };
-        let mut all = Vec::from_iter(component.project_networks().into_keys().filter_map(owner));
+        let mut all: Vec<_> = component
+            .project_networks()
+            .into_keys()
+            .filter_map(owner)
+            .collect();
         all.sort_by_key(|network| network.is_internal);
         all
     }
@@ -240,7 +244,9 @@ fn host_routes() -> Vec<Ipv4Net> {
     let routes = procfs::net::route().unwrap_or_default().into_iter();
     let routes =
         routes.filter_map(|route| Ipv4Net::with_netmask(route.destination, route.mask).ok());
-    Vec::from_iter(routes.filter(|route| route.prefix_len() >= ROUTE_PREFIX_MIN))
+    routes
+        .filter(|route| route.prefix_len() >= ROUTE_PREFIX_MIN)
+        .collect()
 }
 
 /// The first /24 of `pool` that overlaps nothing in `taken`.
@@ -259,7 +265,7 @@ async fn create(
     existing: &[Network],
 ) -> Result<(String, Ipv4Net, String), CallError> {
     let pool = shared.network.pool.get().copied().unwrap_or(DEFAULT_POOL);
-    let mut taken = Vec::from_iter(existing.iter().flat_map(subnets));
+    let mut taken: Vec<_> = existing.iter().flat_map(subnets).collect();
     if shared.client.is_local() {
         taken.extend(host_routes());
     }
@@ -320,7 +326,7 @@ mod tests {
 
     fn first_free(pool: &str, taken: &[&str]) -> Option<String> {
         let parse = |text: &str| text.parse::<Ipv4Net>().expect("a subnet");
-        let taken = Vec::from_iter(taken.iter().copied().map(parse));
+        let taken: Vec<_> = taken.iter().copied().map(parse).collect();
         free_subnet(parse(pool), &taken).map(|subnet| subnet.to_string())
     }
 

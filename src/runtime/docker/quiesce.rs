@@ -106,14 +106,18 @@ impl FreezeLocks {
     fn of(&self, names: &[String]) -> Vec<Arc<RwLock<()>>> {
         let mut volumes = self.volumes.lock();
         volumes.retain(|_, lock| lock.strong_count() > 0);
-        let locks = BTreeSet::from_iter(names).into_iter().map(|name| {
-            let lock = volumes
-                .get(name)
-                .and_then(Weak::upgrade)
-                .unwrap_or_default();
-            volumes.insert(name.clone(), Arc::downgrade(&lock));
-            lock
-        });
+        let locks = names
+            .iter()
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .map(|name| {
+                let lock = volumes
+                    .get(name)
+                    .and_then(Weak::upgrade)
+                    .unwrap_or_default();
+                volumes.insert(name.clone(), Arc::downgrade(&lock));
+                lock
+            });
         locks.collect()
     }
 }

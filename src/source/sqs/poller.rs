@@ -225,7 +225,11 @@ impl PollerTask {
     fn list(&mut self) {
         let clients = self.clients.clone();
         let settings = self.poller.settings().clone();
-        let known = BTreeSet::from_iter(self.poller.queues().map(|queue| queue.found.name.clone()));
+        let known: BTreeSet<_> = self
+            .poller
+            .queues()
+            .map(|queue| queue.found.name.clone())
+            .collect();
         self.problems.retain(|name, _| known.contains(name));
         let list = async move {
             let found = inspect::find(&clients.calls, &settings).await?;

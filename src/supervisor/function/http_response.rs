@@ -377,10 +377,10 @@ mod tests {
     fn too_many_headers_or_cookies_are_bad_gateway() {
         for (count, status) in [(300, 200), (40_000, 502)] {
             let names = (0..count).map(|number| format!("x-{number}"));
-            let headers = Json::from_iter(names.clone().map(|name| (name, "1")));
+            let headers: Json = names.clone().map(|name| (name, "1")).collect();
             for result in [
                 json!({"statusCode": 200, "headers": headers}),
-                json!({"statusCode": 200, "cookies": Json::from_iter(names)}),
+                json!({"statusCode": 200, "cookies": names.collect::<Json>()}),
             ] {
                 assert_eq!(response_parts(EventFormat::V2, &result).0, status);
             }

@@ -200,7 +200,13 @@ fn first_instance_starts_while_blocked_requests_hold_all_memory() {
             stream.write_all(request).expect("sent");
             stream
         };
-        let blocked = Vec::from_iter(cluster.nodes.iter().cycle().take(nodes * 4).map(block));
+        let blocked: Vec<_> = cluster
+            .nodes
+            .iter()
+            .cycle()
+            .take(nodes * 4)
+            .map(block)
+            .collect();
         let busy = || {
             let instances = cluster.nodes[0].instances().into_iter();
             instances

@@ -38,7 +38,7 @@ fn each_endpoint_enforces_its_minimum_role() {
     let tokens = ["view", "deploy", "admin"].map(|role| token(&node, role, role, &[]));
     let uploader = token(&node, "lego", "certificates", &[]);
     let document = node.get_json("/v1/openapi.json");
-    let mut only_admin = Vec::from_iter(ONLY_ADMIN.split(", "));
+    let mut only_admin: Vec<_> = ONLY_ADMIN.split(", ").collect();
     for (path, item) in document["paths"].as_object().expect("paths") {
         for method in item
             .as_object()
@@ -232,11 +232,10 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
     // A node bound to the wildcard address uses TLS even for local clients.
     let start = |name: &str| {
         let node = Daemon::start_changed(dir(name), "process", |command| {
-            let mut args = Vec::from_iter(
-                command
-                    .get_args()
-                    .map(|word| word.to_string_lossy().into_owned()),
-            );
+            let mut args: Vec<_> = command
+                .get_args()
+                .map(|word| word.to_string_lossy().into_owned())
+                .collect();
             let at = args
                 .iter()
                 .position(|word| word == "--api")
@@ -253,7 +252,7 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
     let (node, socket, port) = start("tls-api");
     let (_other, _, other_port) = start("tls-api-other");
     let local = |line: &str| {
-        let (code, output, errors) = maelctl_at(&socket, &Vec::from_iter(line.split(' ')));
+        let (code, output, errors) = maelctl_at(&socket, &line.split(' ').collect::<Vec<_>>());
         assert_eq!(code, 0, "{line}: {errors}");
         output
     };

@@ -156,11 +156,11 @@ fn start(plan: NodeSpec) -> Node {
     };
     let secret = Secret::from_bytes([plan.secret; 32]);
     let trust = TlsIdentity::new(ClusterId(plan.cluster), &secret, NodeId(plan.id), clock());
-    let ended = Vec::from_iter(
-        plan.ended
-            .iter()
-            .map(|byte| Secret::from_bytes([*byte; 32])),
-    );
+    let ended: Vec<_> = plan
+        .ended
+        .iter()
+        .map(|byte| Secret::from_bytes([*byte; 32]))
+        .collect();
     let trust = trust
         .and_then(|trust| trust.with_earlier(&[], &ended))
         .expect("trust");
@@ -375,7 +375,7 @@ async fn only_a_peer_that_had_the_secret_can_report_it_expired() {
         })
     };
     let mut late = node(1);
-    let peer = rotated(2, Vec::from_iter((1..=8).rev()));
+    let peer = rotated(2, (1..=8).rev().collect::<Vec<_>>());
     assert_eq!(
         late.dial(&rotated(3, vec![2])).await,
         Err(DialError::OtherSecret)

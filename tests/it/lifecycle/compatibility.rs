@@ -16,7 +16,7 @@ fn unpack(dump: &str) -> TempDir {
     let root = tempfile::tempdir().expect("a directory");
     let mut current = None;
     for line in dump.lines() {
-        match (&Vec::from_iter(line.split(' '))[..], &current) {
+        match (&line.split(' ').collect::<Vec<_>>()[..], &current) {
             (["file", size, path], _) => {
                 let path = root.path().join(path);
                 fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
@@ -31,7 +31,7 @@ fn unpack(dump: &str) -> TempDir {
                 current = Some(file);
             }
             ([offset, text], Some(file)) => {
-                let bytes = Vec::from_iter(percent_encoding::percent_decode_str(text));
+                let bytes: Vec<_> = percent_encoding::percent_decode_str(text).collect();
                 File::write_all_at(file, &bytes, offset.parse().expect("an offset"))
                     .expect("written");
             }

@@ -294,7 +294,10 @@ fn a_daemon_whose_listener_fails_exits_and_the_next_one_adopts_its_instances() {
         let dir = daemon.kill_9();
         let (input, mut trigger) = std::io::pipe().expect("a pipe");
         let mut failing = Daemon::start_changed(dir.clone(), "process", |command| {
-            let flags = Vec::from_iter(command.get_args()).join(std::ffi::OsStr::new("\n"));
+            let flags = command
+                .get_args()
+                .collect::<Vec<_>>()
+                .join(std::ffi::OsStr::new("\n"));
             *command = std::process::Command::new(std::env::current_exe().expect("a path"));
             command
                 .args(["--exact", "--include-ignored", "--nocapture"])

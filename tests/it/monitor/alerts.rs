@@ -50,7 +50,9 @@ fn sender_failure_and_recovery_are_each_notified_once() {
             .filter_map(|(_, body)| body["alerts"].as_array())
             .flatten();
         let alerts = alerts.filter(|alert| alert["labels"]["subject"] == owner);
-        Vec::from_iter(alerts.map(|alert| alert["status"].clone()))
+        alerts
+            .map(|alert| alert["status"].clone())
+            .collect::<Vec<_>>()
     };
 
     let killed = cluster.kill_9(index);

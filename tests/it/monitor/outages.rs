@@ -259,7 +259,7 @@ impl Testbed {
                 .nodes
                 .iter()
                 .map(|node| node.ask(row.name, "/probe"));
-            all_served(&self.cluster, &Vec::from_iter(responses));
+            all_served(&self.cluster, &responses.collect::<Vec<_>>());
         }
         let before = self.observe();
         rows.iter()
@@ -268,7 +268,10 @@ impl Testbed {
         rows.iter().for_each(|row| self.inject(row));
         break_cluster(&mut self.cluster);
         let control = self.probe(CONTROL, Traffic::default());
-        let probers = Vec::from_iter(rows.iter().map(|row| self.probe(row.name, row.traffic)));
+        let probers: Vec<_> = rows
+            .iter()
+            .map(|row| self.probe(row.name, row.traffic))
+            .collect();
 
         let start = Instant::now();
         loop {
@@ -276,8 +279,10 @@ impl Testbed {
             let elapsed = start.elapsed();
             let observation = self.observe();
             observation.assert_never_named(CONTROL);
-            let pending = Vec::from_iter(rows.iter().zip(&probers).filter_map(
-                |(Row { name, .. }, prober)| {
+            let pending: Vec<_> = rows
+                .iter()
+                .zip(&probers)
+                .filter_map(|(Row { name, .. }, prober)| {
                     let (failed, total) = failures(prober);
                     let is_outage = total >= 5 && failed * 2 > total;
                     let problem = observation.has_open_problem(name);
@@ -287,8 +292,8 @@ impl Testbed {
                             "{name}: {failed} of {total} failed, problem: {problem}, alert: {alert}"
                         )
                     })
-                },
-            ));
+                })
+                .collect();
             println!("pending after {elapsed:.0?}: {pending:?}");
             if pending.is_empty() {
                 break;

@@ -70,7 +70,10 @@ fn output(instance: &str, script: &str) -> String {
 fn instances(node: &Daemon, component: &str) -> Vec<String> {
     let all = code_and_text(node, &["ps", "-o", "name"]).1;
     let ids = all.lines().filter(|id| id.starts_with(component));
-    Vec::from_iter(BTreeSet::from_iter(ids.map(str::to_owned)))
+    ids.map(str::to_owned)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 fn system_mounts() -> Vec<String> {

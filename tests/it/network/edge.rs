@@ -34,7 +34,7 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
     let node = node_with_app();
     let put = "es put admin -c app --http-host app.test --http-path /count --allow 10.0.0.0/8 --basic-auth USERS \
                --bearer-auth TOKENS";
-    let (code, text) = code_and_text(&node, &Vec::from_iter(put.split_whitespace()));
+    let (code, text) = code_and_text(&node, &put.split_whitespace().collect::<Vec<_>>());
     assert!(
         code != 0 && text.contains("setting USERS does not exist"),
         "{text}"
@@ -157,8 +157,9 @@ fn idle_connections_do_not_exhaust_the_invoke_api() {
         &["--lambda-api", &address],
     );
     node.until("it accepts", || TcpStream::connect(&address).is_ok());
-    let silent =
-        Vec::from_iter((0..400).map(|_| TcpStream::connect(&address).expect("it accepts")));
+    let silent: Vec<_> = (0..400)
+        .map(|_| TcpStream::connect(&address).expect("it accepts"))
+        .collect();
     let stream = TcpStream::connect(&address).expect("it accepts");
     let request =
         crate::support::daemon::request("POST", "/2015-03-31/functions/none/invocations", "{}");
@@ -174,8 +175,9 @@ fn idle_connections_do_not_exhaust_the_invoke_api() {
 #[test]
 fn idle_connections_do_not_exhaust_the_admin_api() {
     let node = Daemon::start("process");
-    let silent =
-        Vec::from_iter((0..200).map(|_| TcpStream::connect(node.api).expect("a connection")));
+    let silent: Vec<_> = (0..200)
+        .map(|_| TcpStream::connect(node.api).expect("a connection"))
+        .collect();
     expect(0, &node, "node ls");
     let socket = format!("unix:{}", node.dir.join("maelstrom.sock").display());
     assert_eq!(maelctl_at(&socket, &["node", "ls"]).0, 0);

@@ -25,7 +25,11 @@ fn start(name: &str, nodes: usize, max: usize) -> (Cluster, SocketAddr, String) 
             .instances()
             .into_iter()
             .filter(|instance| instance["state"] == "ready");
-        BTreeSet::from_iter(ready.map(|instance| instance["node"].to_string())).len() == nodes
+        ready
+            .map(|instance| instance["node"].to_string())
+            .collect::<BTreeSet<_>>()
+            .len()
+            == nodes
     });
     let address = entry.http;
     (cluster, address, get(address, "/work", "").body)

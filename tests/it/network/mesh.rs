@@ -100,7 +100,7 @@ fn five_thousand_connections_wake_a_callee_on_another_node_and_stay_half_open() 
     // seconds.
     let mut all = Vec::new();
     for _ in 0..20 {
-        let burst = Vec::from_iter((0..250).map(|_| connect(db)));
+        let burst: Vec<_> = (0..250).map(|_| connect(db)).collect();
         for stream in &burst {
             ping(stream).unwrap_or_else(|error| {
                 panic!("{error}\n{}{}", logs(node, "caller"), cluster.logs())

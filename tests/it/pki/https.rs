@@ -102,7 +102,7 @@ impl AcmeTestbed {
         let lines = names
             .iter()
             .flat_map(|name| (10..13).map(move |last| format!("127.0.0.{last} {name}\n")));
-        let text = String::from_iter(lines) + "127.0.0.1 localhost\n";
+        let text = lines.collect::<String>() + "127.0.0.1 localhost\n";
         // Replace atomically: nodes may read at any time, and nss_wrapper detects changes by file
         // identity.
         fs::write(self.file("hosts.new"), text).expect("written");

@@ -145,9 +145,15 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
 /// Starts three nodes and partitions the last one from the others.
 fn partitioned(test: &str) -> Cluster {
     let cluster = Cluster::start_behind_relays(test, 3);
-    let ports = Vec::from_iter(cluster.nodes.iter().map(|node| node.ports.peer));
+    let ports: Vec<_> = cluster.nodes.iter().map(|node| node.ports.peer).collect();
     cluster.weather.split(&ports[..2], &ports[2..]);
-    let alive = || Vec::from_iter(cluster.nodes.iter().map(|node| count(node, "alive")));
+    let alive = || {
+        cluster
+            .nodes
+            .iter()
+            .map(|node| count(node, "alive"))
+            .collect::<Vec<_>>()
+    };
     cluster.until("both sides have noticed", || alive() == [2, 2, 1]);
     cluster
 }

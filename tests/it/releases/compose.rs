@@ -235,7 +235,11 @@ fn not_as_it_is(sample: &SampleProject<'_>) {
             .split(':')
             .next()
     });
-    assert_eq!(Vec::from_iter(lines), ["5", "10", "17", "20"], "{output}");
+    assert_eq!(
+        lines.collect::<Vec<_>>(),
+        ["5", "10", "17", "20"],
+        "{output}"
+    );
     sample.run(5, "project show refused");
 }
 

@@ -65,7 +65,10 @@ fn compare(directory: &str) {
     let sites = machines.hosts.sites();
     let run = |tool: &str, hosts: Range<usize>, shape: &Path| {
         let socket = machines.engines[hosts.start].socket();
-        let hosts = Vec::from_iter(sites[hosts].iter().map(|site| site.host.to_string()));
+        let hosts: Vec<_> = sites[hosts]
+            .iter()
+            .map(|site| site.host.to_string())
+            .collect();
         bash(laptop.path(tool).join(shape.file_stem().expect("a name")))
             .args([&sources.join("run.sh"), Path::new(tool), shape])
             .env("HOSTS", hosts.join(" "))
@@ -96,7 +99,9 @@ fn compare(directory: &str) {
     };
 
     let entries = std::fs::read_dir(sources.join(directory)).expect("the shapes");
-    let mut shapes = Vec::from_iter(entries.map(|entry| entry.expect("an entry").path()));
+    let mut shapes: Vec<_> = entries
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
     if let Some(name) = std::env::var_os("SHAPE") {
         shapes.retain(|shape| shape.file_stem() == Some(name.as_os_str()));
     }
@@ -105,7 +110,7 @@ fn compare(directory: &str) {
     let pending = Mutex::new(shapes);
     let next = || pending.lock().expect("not poisoned").pop();
     let different = std::thread::scope(|scope| {
-        let work = || Vec::from_iter(std::iter::from_fn(next).filter(differs));
+        let work = || std::iter::from_fn(next).filter(differs).collect::<Vec<_>>();
         [(); CONCURRENT_SHAPES]
             .map(|()| scope.spawn(work))
             .map(|worker| worker.join().expect("no panic"))

@@ -124,9 +124,9 @@ fn simultaneous_deploys_at_all_nodes_never_overlap_their_jobs() {
                 "comp put {name} --command true --before migrate --env NODE={}",
                 node.http
             );
-            spawn(node, &Vec::from_iter(line.split(' ')))
+            spawn(node, &line.split(' ').collect::<Vec<_>>())
         });
-    for deploy in Vec::from_iter(deploys) {
+    for deploy in deploys.collect::<Vec<_>>() {
         let (code, text) = end(deploy);
         assert_eq!(code, 0, "{text}");
     }

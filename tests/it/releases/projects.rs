@@ -512,7 +512,7 @@ fn errors_after_a_release_is_done_roll_nothing_back_and_the_problem_names_the_re
 
     let status = laptop.expect(10, node, "status");
     assert_has(
-        &Vec::from_iter(status.split_whitespace()).join(" "),
+        &status.split_whitespace().collect::<Vec<_>>().join(" "),
         &["release 2 of project shop", "`maelctl rollback shop`"],
     );
     assert_eq!(version(node, "shop-web"), "500");
@@ -753,7 +753,9 @@ fn instances_leave_a_node_with_a_full_disk_so_that_releases_finish() {
     let hosts = |node: &Daemon| {
         let list = node.get_json("/v1/instances?component=shop-worker");
         let instances = list["items"].as_array().expect("a list").iter();
-        Vec::from_iter(instances.map(|instance| instance["node"].clone()))
+        instances
+            .map(|instance| instance["node"].clone())
+            .collect::<Vec<_>>()
     };
     write_site(&laptop, 200, &["worker"]);
     laptop.expect(0, &cluster.nodes[0], "deploy");
@@ -793,7 +795,7 @@ services:
         let all = all.filter(|instance| {
             instance["component"] == "each-agent" && instance["state"] == "ready"
         });
-        let mut nodes = Vec::from_iter(all.map(|instance| instance["node"].to_string()));
+        let mut nodes: Vec<_> = all.map(|instance| instance["node"].to_string()).collect();
         nodes.sort();
         nodes.join(" ").replace('"', "")
     };

@@ -218,7 +218,10 @@ impl CustomerLoad {
         });
         for (name, load) in &self.customers {
             let results = load.results();
-            let failed = Vec::from_iter(results.iter().filter(|result| self.has_failed(result)));
+            let failed: Vec<_> = results
+                .iter()
+                .filter(|result| self.has_failed(result))
+                .collect();
             assert!(failed.is_empty(), "{name}: {failed:#?}\n{}", cluster.logs());
         }
     }

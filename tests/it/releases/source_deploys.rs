@@ -76,7 +76,10 @@ fn a_command_runs_in_its_uploaded_directory_without_secrets_or_ignored_files() {
     await_page(&cluster, "site", "/", "");
     let exec = |line: &str| laptop.expect(0, node, &format!("exec site-app -- {line}"));
     let listing = exec("find . -type f -writable");
-    let mut files = Vec::from_iter(listing.lines().filter(|line| line.starts_with("./")));
+    let mut files: Vec<_> = listing
+        .lines()
+        .filter(|line| line.starts_with("./"))
+        .collect();
     files.sort_unstable();
     assert_eq!(files, ["./dist/a", "./node_modules/b.log", "./server"]);
     assert_has(&exec("env"), &["PRICE=$HOME", "API_TOKEN=secret"]);

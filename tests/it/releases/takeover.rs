@@ -116,7 +116,7 @@ fn compose_project_is_taken_over_with_its_data_and_handed_back() {
             format!("{line}\n")
         }
     });
-    shell(0, &String::from_iter(both));
+    shell(0, &both.collect::<String>());
     assert_eq!(
         in_each("docker exec -u 70 shop-db-1", "cat rows; echo >>rows"),
         "compose\ncluster\n".repeat(5)

@@ -120,7 +120,7 @@ fn registry_wins_over_a_local_build_and_its_outage_changes_nothing() {
     let image = format!("{}/app:1", registry.address);
     let project =
         json!({"name": "shop", "services": {"web": {"image": image, "ports": ["8000:8080"]}}});
-    let users = Vec::from_iter(machines.engines.iter().map(User::new));
+    let users: Vec<_> = machines.engines.iter().map(User::new).collect();
     users[0].build(&image, "pushed");
     users[0].docker(&format!("push {image}"));
     for user in &users {
@@ -133,9 +133,9 @@ fn registry_wins_over_a_local_build_and_its_outage_changes_nothing() {
         output.contains("stays pinned")
     };
 
-    assert_eq!(Vec::from_iter(users.iter().map(deploy)), [false, false]);
+    assert_eq!(users.iter().map(deploy).collect::<Vec<_>>(), [false, false]);
     drop(registry);
-    assert_eq!(Vec::from_iter(users.iter().map(deploy)), [true, true]);
+    assert_eq!(users.iter().map(deploy).collect::<Vec<_>>(), [true, true]);
 }
 
 /// Runs the tests of the Docker runtime again, on a host with the engine that this machine has

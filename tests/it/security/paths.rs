@@ -222,7 +222,7 @@ fn generate(random: &mut fastrand::Rng) -> (String, &'static str) {
     ];
     let mut path = "/".to_owned();
     for position in usize::from(random.bool())..random.usize(2..8) {
-        let choices = Vec::from_iter([SEPARATORS, SEGMENTS][position % 2].split(' '));
+        let choices: Vec<_> = [SEPARATORS, SEGMENTS][position % 2].split(' ').collect();
         path.extend(random.choice(choices));
     }
     (path, HEADERS[random.usize(..HEADERS.len())])

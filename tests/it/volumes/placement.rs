@@ -41,12 +41,16 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
         );
     }
     let volume_counts = || {
-        Vec::from_iter(machines.engines.iter().map(|engine| {
-            let entries = engine.volumes().read_dir().expect("a directory").flatten();
-            entries
-                .filter(|entry| entry.path().join("_data").exists())
-                .count()
-        }))
+        machines
+            .engines
+            .iter()
+            .map(|engine| {
+                let entries = engine.volumes().read_dir().expect("a directory").flatten();
+                entries
+                    .filter(|entry| entry.path().join("_data").exists())
+                    .count()
+            })
+            .collect::<Vec<_>>()
     };
     let cluster = machines.cluster();
     let laptop = Workstation::new();

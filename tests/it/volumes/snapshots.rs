@@ -182,7 +182,10 @@ impl Fleet {
 
     /// Starts `maelctl` with whitespace-separated arguments.
     fn spawn(&self, host: usize, line: &str) -> Child {
-        maelctl::spawn(self.node(host), &Vec::from_iter(line.split_whitespace()))
+        maelctl::spawn(
+            self.node(host),
+            &line.split_whitespace().collect::<Vec<_>>(),
+        )
     }
 
     /// Takes a snapshot, and waits until every node knows of all its replicas.
@@ -233,7 +236,10 @@ impl Fleet {
 
     /// Runs `maelctl` with whitespace-separated arguments. Returns its exit code and output.
     fn run(&self, host: usize, line: &str) -> (i32, String) {
-        maelctl::code_and_text(self.node(host), &Vec::from_iter(line.split_whitespace()))
+        maelctl::code_and_text(
+            self.node(host),
+            &line.split_whitespace().collect::<Vec<_>>(),
+        )
     }
 
     /// Asserts that `maelctl` succeeds. Returns its output.

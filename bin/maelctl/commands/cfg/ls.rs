@@ -63,5 +63,11 @@ pub(super) fn users(setting: &SettingView) -> String {
         .sources
         .iter()
         .map(|name| format!("event source {name}"));
-    Vec::from_iter(setting.users.iter().cloned().chain(sources)).join(", ")
+    setting
+        .users
+        .iter()
+        .cloned()
+        .chain(sources)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -21,7 +21,7 @@ pub(super) struct FieldFlags {
 
 impl clap::Args for FieldFlags {
     fn augment_args(command: Command) -> Command {
-        let mut flags = Vec::from_iter(flags());
+        let mut flags: Vec<_> = flags().collect();
         flags.sort_by_key(|(flag, _)| (flag.heading, flag.position));
         flags.into_iter().fold(command, |command, (flag, field)| {
             let heading = flag.heading.title();

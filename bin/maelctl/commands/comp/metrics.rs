@@ -41,7 +41,7 @@ impl ComponentMetrics {
     }
 
     pub(super) fn describe(&self, details: &mut DetailView, style: Style) {
-        let mut missing = BTreeSet::from_iter(self.paths.missing.iter().map(String::as_str));
+        let mut missing: BTreeSet<_> = self.paths.missing.iter().map(String::as_str).collect();
         if let Some(history) = &self.history {
             missing.extend(history.missing.iter().map(String::as_str));
             let cpu = chart(
@@ -61,7 +61,10 @@ impl ComponentMetrics {
         details
             .field("slowest paths", self.table(&self.paths.slowest, style))
             .field("failing paths", self.table(&self.paths.failing, style))
-            .field("nodes not reporting", Vec::from_iter(missing).join(", "));
+            .field(
+                "nodes not reporting",
+                missing.into_iter().collect::<Vec<_>>().join(", "),
+            );
     }
 
     fn table(&self, paths: &[PathMetrics], style: Style) -> String {
@@ -113,6 +116,6 @@ fn chart(
         return String::new();
     };
     let bar = |value: f64| BARS[((value / peak * 7.0).round() as usize).min(7)];
-    let bars = String::from_iter(values.map(|value| value.map_or('·', bar)));
+    let bars: String = values.map(|value| value.map_or('·', bar)).collect();
     format!("{bars}  last hour, peak {}", unit(peak))
 }

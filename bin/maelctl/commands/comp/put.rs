@@ -126,7 +126,7 @@ pub(crate) async fn set(mut args: Args, context: &Context) -> Result<(), Failure
     let query = args.query();
     let mut changes = args.put.document()?;
     let paths = args.fields.values.keys().copied();
-    let lists = Vec::from_iter(paths.filter(|path| is_merged_list(path)));
+    let lists: Vec<_> = paths.filter(|path| is_merged_list(path)).collect();
     if !lists.is_empty() {
         let current = context.client.component(&name).await?;
         changes.keep_lists(&current.definition, &lists);

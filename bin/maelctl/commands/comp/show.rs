@@ -132,7 +132,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             event.node, event.kind, event.text
         )
     });
-    details.field("events", Vec::from_iter(events).join("\n"));
+    details.field("events", events.collect::<Vec<_>>().join("\n"));
     if let Some(conflict) = &component.conflict {
         let others = conflict.others.iter().zip(&conflict.definitions);
         let others = others.map(|(other, definition)| {

@@ -71,12 +71,15 @@ pub(super) async fn obtain(
     consent: &mut Consent,
     context: &Context,
 ) -> Result<bool, Failure> {
-    let mut missing = Vec::from_iter(
-        requested
-            .iter()
-            .filter(|permission| !consent.covers(permission)),
-    );
-    for name in BTreeSet::from_iter(missing.iter().map(|permission| &permission.component)) {
+    let mut missing: Vec<_> = requested
+        .iter()
+        .filter(|permission| !consent.covers(permission))
+        .collect();
+    for name in missing
+        .iter()
+        .map(|permission| &permission.component)
+        .collect::<BTreeSet<_>>()
+    {
         consent.granted.extend(deployed(name, context).await?);
     }
     missing.retain(|permission| !consent.covers(permission));
@@ -87,9 +90,11 @@ pub(super) async fn obtain(
         context.print_status(&format!("requires consent: {permission}"));
     }
     if !context.is_interactive() || !context.confirm("Grant these permissions? [y/N] ")? {
-        let kinds =
-            BTreeSet::from_iter(missing.iter().map(|permission| permission.kind.to_string()));
-        let kinds = Vec::from_iter(kinds).join(",");
+        let kinds: BTreeSet<_> = missing
+            .iter()
+            .map(|permission| permission.kind.to_string())
+            .collect();
+        let kinds = kinds.into_iter().collect::<Vec<_>>().join(",");
         let hint =
             format!("nothing was changed; if you trust the Compose file, add `--allow {kinds}`");
         let problem = "the Compose file requests permissions that require your consent";

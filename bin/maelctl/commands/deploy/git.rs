@@ -9,7 +9,10 @@ use std::process::Command;
 pub(super) fn commit(dir: &Path) -> Option<String> {
     let commit = git(dir, &[], "rev-parse --short=12 HEAD")?;
     let keys = git(dir, &[], "config --list --name-only")?;
-    let filters = Vec::from_iter(keys.lines().filter(|key| key.starts_with("filter.")));
+    let filters: Vec<_> = keys
+        .lines()
+        .filter(|key| key.starts_with("filter."))
+        .collect();
     // `-c` cannot override such a key.
     if filters.iter().any(|key| key.contains('=')) {
         return None;

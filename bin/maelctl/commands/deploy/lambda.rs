@@ -109,11 +109,10 @@ impl Runtime {
         if self.language == "python" && has("requirements.txt") {
             let text = read("requirements.txt")?;
             let lines = text.lines().filter_map(|line| line.split('#').next());
-            let words = Vec::from_iter(
-                lines
-                    .flat_map(|line| line.split([' ', '\t', '=']))
-                    .filter(|word| !word.is_empty()),
-            );
+            let words: Vec<_> = lines
+                .flat_map(|line| line.split([' ', '\t', '=']))
+                .filter(|word| !word.is_empty())
+                .collect();
             let paths = words
                 .iter()
                 .copied()
@@ -129,7 +128,7 @@ impl Runtime {
             let groups = ["dependencies", "optionalDependencies"]
                 .into_iter()
                 .filter_map(|key| package[key].as_object());
-            let versions = Vec::from_iter(groups.flat_map(|group| group.values()));
+            let versions: Vec<_> = groups.flat_map(|group| group.values()).collect();
             let paths = versions
                 .iter()
                 .filter_map(|version| version.as_str()?.strip_prefix("file:"));
@@ -159,7 +158,9 @@ fn copy_instructions<'a>(code: &Path, paths: impl Iterator<Item = &'a str>) -> S
     let paths = paths.filter(|path| {
         path.starts_with(char::is_alphanumeric) && !path.contains("..") && code.join(path).exists()
     });
-    String::from_iter(paths.map(|path| format!("COPY {}\n", json!([path, path]))))
+    paths
+        .map(|path| format!("COPY {}\n", json!([path, path])))
+        .collect()
 }
 
 #[cfg(test)]

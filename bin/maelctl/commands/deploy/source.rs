@@ -279,7 +279,7 @@ impl ServiceArgs {
         }
         merge(&mut service["x-maelstrom"], &own);
         if !self.env.is_empty() {
-            service["environment"] = json!(BTreeMap::from_iter(self.env.iter().cloned()));
+            service["environment"] = json!(self.env.iter().cloned().collect::<BTreeMap<_, _>>());
         }
         Ok(service)
     }
@@ -287,7 +287,11 @@ impl ServiceArgs {
 
 /// The error for a forgotten `--env-file`, which would remove the secrets of the running version.
 pub(super) fn missing_env_file(inputs: &BTreeSet<String>) -> Failure {
-    let names = Vec::from_iter(inputs.iter().map(String::as_str)).join(",");
+    let names = inputs
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(",");
     Failure::other("--env-file is required, because an earlier release was deployed with an env file")
         .hint(format!("nothing was changed; add --env-file to keep the environment variables, or remove them with `--unset {names}`"))
 }
@@ -295,8 +299,9 @@ pub(super) fn missing_env_file(inputs: &BTreeSet<String>) -> Failure {
 /// The sorted names in a directory. Packaging reports one that is unreadable.
 pub(super) fn file_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut names =
-        Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()));
+    let mut names: Vec<_> = entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect();
     names.sort();
     names
 }

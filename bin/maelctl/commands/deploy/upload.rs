@@ -114,11 +114,10 @@ impl LocalArtifacts {
     ) -> Result<Self, Failure> {
         let docker = local_docker();
         let nodes = context.client.nodes().await?.items.into_iter();
-        let architectures = BTreeSet::from_iter(
-            nodes
-                .map(|node| node.processor)
-                .filter(|processor| !processor.is_empty()),
-        );
+        let architectures: BTreeSet<_> = nodes
+            .map(|node| node.processor)
+            .filter(|processor| !processor.is_empty())
+            .collect();
         let only = architectures.first().filter(|_| architectures.len() == 1);
         for (build, images) in project.distinct_builds().iter().filter(|_| builds) {
             context.print_status(&format!("building image {}", images.join(", ")));
@@ -138,7 +137,7 @@ impl LocalArtifacts {
             architectures,
             blobs,
         };
-        let built = Vec::from_iter(project.builds.into_keys());
+        let built: Vec<_> = project.builds.into_keys().collect();
         this.add_unresolved(&built, context).await?;
         Ok(this)
     }
@@ -178,12 +177,12 @@ impl LocalArtifacts {
         context: &Context,
     ) -> Result<(), Failure> {
         let architecture = &image.architecture;
-        let others = Vec::from_iter(
-            self.architectures
-                .iter()
-                .filter(|other| *other != architecture)
-                .map(String::as_str),
-        );
+        let others: Vec<_> = self
+            .architectures
+            .iter()
+            .filter(|other| *other != architecture)
+            .map(String::as_str)
+            .collect();
         if let Some(other) = others.first() {
             let problem = format!(
                 "platform mismatch: image {name} is built for {architecture}, but the cluster has {} nodes",

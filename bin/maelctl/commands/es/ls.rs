@@ -70,7 +70,7 @@ fn access(source: &SourceView) -> String {
     let active = restrictions
         .into_iter()
         .filter(|(field, _)| trigger[field].is_string() || trigger[field][0].is_string());
-    let labels = Vec::from_iter(active.map(|(_, label)| label));
+    let labels: Vec<_> = active.map(|(_, label)| label).collect();
     match source.kind.as_str() {
         "http" | "tcp" if labels.is_empty() => "public".to_owned(),
         _ => labels.join(","),

@@ -43,7 +43,7 @@ mod tests {
 
     /// Asserts that every runbook that `text` names exists, and returns their number.
     fn check_references(text: &str) -> usize {
-        let references = Vec::from_iter(text.split("maelctl help runbook ").skip(1));
+        let references: Vec<_> = text.split("maelctl help runbook ").skip(1).collect();
         for rest in &references {
             let name = rest.split(['`', '"', ' ', '\n']).next().expect("a name");
             assert!(find(name).is_some(), "runbook `{name}` does not exist");

@@ -75,7 +75,12 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
 fn disks(node: &NodeView) -> String {
     let usage = |disk: ByteUsage| format!("{}%", (disk.used * 100).div_ceil(disk.total.max(1)));
     let docker = node.docker_disk.map(|it| format!("docker:{}", usage(it)));
-    Vec::from_iter(node.disk.map(usage).into_iter().chain(docker)).join(",")
+    node.disk
+        .map(usage)
+        .into_iter()
+        .chain(docker)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Returns duplicate node names.
@@ -106,7 +111,10 @@ pub(super) fn mode(node: &NodeView) -> String {
 /// Formats the labels as comma-separated `key=value` pairs.
 pub(super) fn labels(node: &NodeView) -> String {
     let labels = node.labels.iter();
-    Vec::from_iter(labels.map(|(key, value)| format!("{key}={value}"))).join(",")
+    labels
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 pub(super) fn load(node: &NodeView) -> String {

@@ -137,7 +137,7 @@ async fn offer_moves(
             ));
             continue;
         }
-        let mut remaining = BTreeSet::from_iter(&proposal.volumes);
+        let mut remaining: BTreeSet<_> = proposal.volumes.iter().collect();
         while let Some(volume) = remaining.pop_first() {
             let moved = move_to::move_volume(volume, to, context).await?;
             context.print_status(&move_to::summary(volume, &moved));

@@ -63,7 +63,11 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
             ));
         }
     }
-    Vec::from_iter(lines.iter().map(|line| sanitized(line))).join("\n")
+    lines
+        .iter()
+        .map(|line| sanitized(line))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn summarized(fields: &[String]) -> String {
@@ -109,7 +113,7 @@ mod tests {
                 action: PlannedAction::Change,
                 kind: "component".to_owned(),
                 name: "p-web".to_owned(),
-                fields: Vec::from_iter(('a'..='g').map(String::from)),
+                fields: ('a'..='g').map(String::from).collect(),
                 effect: "no restart needed".to_owned(),
             }],
             volumes: vec![PlannedVolume::default()],

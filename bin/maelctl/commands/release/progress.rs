@@ -32,9 +32,9 @@ impl Progress {
     /// Returns the lines to print for the result of a poll.
     pub(super) fn update(&mut self, view: &ProjectView) -> Vec<String> {
         let snapshots = view.snapshots.iter();
-        let mut lines = Vec::from_iter(
-            snapshots.map(|(volume, outcome)| format!("volume {volume}: {outcome}")),
-        );
+        let mut lines: Vec<_> = snapshots
+            .map(|(volume, outcome)| format!("volume {volume}: {outcome}"))
+            .collect();
         match view.state {
             ReleaseState::Rolling | ReleaseState::Done => {
                 lines.extend(self.settled_lines(view));
@@ -116,7 +116,10 @@ mod tests {
 
     fn lines<'a>(views: impl IntoIterator<Item = &'a ProjectView>) -> Vec<String> {
         let mut progress = Progress::default();
-        Vec::from_iter(views.into_iter().flat_map(|view| progress.update(view)))
+        views
+            .into_iter()
+            .flat_map(|view| progress.update(view))
+            .collect()
     }
 
     #[test]

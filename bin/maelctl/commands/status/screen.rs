@@ -38,7 +38,11 @@ impl<'a> Screen<'a> {
     /// Renders the verdict and the open problems.
     pub(super) fn status(&self) -> Vec<String> {
         let problems = self.problems.iter().map(|it| self.problem_lines(it));
-        Vec::from_iter([self.summary()].into_iter().chain(problems)).join(&String::new())
+        [self.summary()]
+            .into_iter()
+            .chain(problems)
+            .collect::<Vec<_>>()
+            .join(&String::new())
     }
 
     fn summary(&self) -> Vec<String> {

@@ -205,7 +205,10 @@ async fn watch(
         let replaced = volumes
             .iter()
             .filter(|volume| !volume.lost && volume.from.as_ref() == Some(&finished.node));
-        let names = Vec::from_iter(replaced.map(|volume| volume.name.as_str())).join(" ");
+        let names = replaced
+            .map(|volume| volume.name.as_str())
+            .collect::<Vec<_>>()
+            .join(" ");
         context.print_status(&if names.is_empty() {
             format!(
                 "the replaced data on node {} was saved as snapshot {id}",

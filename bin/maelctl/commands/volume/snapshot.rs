@@ -130,7 +130,11 @@ pub(super) fn locations(snapshot: &SnapshotView) -> String {
         .iter()
         .map(|at| format!("{at} (down)"));
     let available = snapshot.stored_on.iter().cloned();
-    Vec::from_iter(available.chain(down).chain(damaged)).join(",")
+    available
+        .chain(down)
+        .chain(damaged)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 pub(super) fn duration(ms: u64) -> String {

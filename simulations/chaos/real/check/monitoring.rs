@@ -25,7 +25,9 @@ pub fn outages(history: &History) -> Vec<(&str, u64)> {
         *excess_failures.entry(bucket).or_default() += if is_success { -1 } else { 1 };
     }
     excess_failures.retain(|_, excess| *excess > 0);
-    Vec::from_iter(excess_failures.into_keys())
+    excess_failures
+        .into_keys()
+        .collect::<Vec<_>>()
         .chunk_by(|&(component, at_ms), next| *next == (component, at_ms + BUCKET_MS))
         .filter(|buckets| buckets.len() as u64 * BUCKET_MS >= OUTAGE_MS)
         .map(|buckets| buckets[0])

@@ -30,7 +30,7 @@ impl Scenario {
     fn outcome(&self, messages: &[Arc<Message>], now: Mono) -> Outcome {
         let is_poison = |id: &String| self.has_poison && id.parse::<u64>().unwrap() % 20 == 0;
         let ids = messages.iter().map(|message| message.id.clone());
-        let poison = BTreeSet::from_iter(ids.filter(is_poison));
+        let poison: BTreeSet<_> = ids.filter(is_poison).collect();
         if now.since(Mono(0)) < self.outage || poison.len() == messages.len() {
             self.failure.clone()
         } else if poison.is_empty() {
@@ -90,20 +90,26 @@ impl Scenario {
                         running.push((ends, delivery, self.outcome(&messages, now)));
                     }
                     Output::Effect(_, Effect::Delete { call, receipts }) => {
-                        let results = Vec::from_iter(receipts.iter().map(|receipt| {
-                            queue.entry(now, receipt, |queue, at| {
-                                queue.stored.remove(at);
-                                deleted_at.push(now.since(Mono(0)));
+                        let results: Vec<_> = receipts
+                            .iter()
+                            .map(|receipt| {
+                                queue.entry(now, receipt, |queue, at| {
+                                    queue.stored.remove(at);
+                                    deleted_at.push(now.since(Mono(0)));
+                                })
                             })
-                        }));
+                            .collect();
                         poller.handle_called(now, name, call, &results);
                     }
                     Output::Effect(_, Effect::Change { call, changes }) => {
-                        let results = Vec::from_iter(changes.iter().map(|(receipt, hidden)| {
-                            queue.entry(now, receipt, |queue, at| {
-                                queue.stored[at].visible = now.after(*hidden);
+                        let results: Vec<_> = changes
+                            .iter()
+                            .map(|(receipt, hidden)| {
+                                queue.entry(now, receipt, |queue, at| {
+                                    queue.stored[at].visible = now.after(*hidden);
+                                })
                             })
-                        }));
+                            .collect();
                         poller.handle_called(now, name, call, &results);
                     }
                     Output::ReadAttributes(_)

@@ -276,7 +276,7 @@ impl DeclaredPorts<'_> {
         let reachable = sockets
             .iter()
             .filter(|socket| !socket.ip().to_canonical().is_loopback());
-        Some(&BTreeSet::from_iter(reachable.map(SocketAddr::port)) & &self.declared())
+        Some(&reachable.map(SocketAddr::port).collect::<BTreeSet<_>>() & &self.declared())
     }
 
     fn recorded(&self) -> BTreeSet<u16> {

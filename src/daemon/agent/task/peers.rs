@@ -314,7 +314,7 @@ impl NodeTask {
             return;
         }
         let alive = self.node.membership().live_members();
-        let alive = Vec::from_iter(alive.map(|member| member.peer.address));
+        let alive: Vec<_> = alive.map(|member| member.peer.address).collect();
         match self
             .lockout
             .poll(&alive, self.node.known().others.len(), now.mono)

@@ -1,7 +1,6 @@
 //! Connects requests to `registry::access`, which authorizes every edit in the registry writer.
 //! Handlers run the same checks early, for dry runs and before side effects.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use maelstrom_admin::api::{ApiError, Role};
@@ -36,7 +35,7 @@ impl ApiContext {
             .iter()
             .map(Path::new)
             .chain(self.engine.as_deref());
-        let closed = Vec::from_iter(engines.map(|path| (path, "the Docker socket")));
+        let closed: Vec<_> = engines.map(|path| (path, "the Docker socket")).collect();
         let closed = [
             &closed[..],
             &[
@@ -144,7 +143,7 @@ impl ApiContext {
                 .components
                 .insert(new.name.clone(), Some(new.clone()))
         })?;
-        self.check_uploads(BTreeSet::from_iter(new.artifacts()))
+        self.check_uploads(new.artifacts().into_iter().collect())
             .await
     }
 

@@ -40,7 +40,7 @@ fn is_usable(
     store: &BlobStore,
 ) -> impl Fn(&Digest) -> bool {
     let blobs = own.iter().filter_map(|artifact| store.blobs(*artifact));
-    let used = BTreeSet::from_iter(blobs.flatten());
+    let used: BTreeSet<_> = blobs.flatten().collect();
     let uploader = uploader(token);
     move |digest| used.contains(digest) || store.has_uploader(*digest, &uploader)
 }

@@ -74,8 +74,10 @@ impl ApiContext {
         let definitions = self.catalog.read();
         let old = definitions.component(&new.name).map(|entry| &entry.value);
         let old = old.filter(|old| old.home.as_ref().is_none_or(|home| home.node == node));
-        let mut volumes =
-            BTreeSet::from_iter(new.named_volumes().map(|volume| volume.source.clone()));
+        let mut volumes: BTreeSet<_> = new
+            .named_volumes()
+            .map(|volume| volume.source.clone())
+            .collect();
         volumes.retain(|volume| {
             !definitions.volume_claims.is_bound(node, volume)
                 && old.is_none_or(|old| old.named_volumes().all(|had| had.source != *volume))

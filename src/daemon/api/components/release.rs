@@ -81,7 +81,10 @@ impl ApiContext {
                 version,
                 created: old.is_none(),
                 changed: true,
-                warnings: Vec::from_iter(old.and_then(|old| new.orphaned_data_warning(&old.value))),
+                warnings: old
+                    .and_then(|old| new.orphaned_data_warning(&old.value))
+                    .into_iter()
+                    .collect(),
                 ..EditOutcome::default()
             });
         };
@@ -89,11 +92,10 @@ impl ApiContext {
             .catalog
             .read()
             .restore_commands(release.is_locked.then_some(&release));
-        let restore = String::from_iter(
-            commands
-                .iter()
-                .map(|command| format!("; {}", restore_advice(command))),
-        );
+        let restore: String = commands
+            .iter()
+            .map(|command| format!("; {}", restore_advice(command)))
+            .collect();
         Err(match component {
             Some(failed) if failed == name => {
                 let message = if release.ran.is_empty() {

@@ -180,8 +180,9 @@ impl Receiver {
         }
         let stderr_output = String::from_utf8_lossy(&stderr_output);
         let words = stderr_output.split_whitespace();
-        let words =
-            Vec::from_iter(words.map(|word| if word.contains('@') { "ADDRESS" } else { word }));
+        let words: Vec<_> = words
+            .map(|word| if word.contains('@') { "ADDRESS" } else { word })
+            .collect();
         let stderr = sanitized(&words.join(" ")).into_owned();
         Err(MailError::Failed { status, stderr })
     }

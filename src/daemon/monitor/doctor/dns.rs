@@ -35,7 +35,12 @@ const FIX_RESOLVER: &str = "check the node's DNS resolver, and try again";
 /// Checks each hostname. Clients are expected to send plain HTTP requests to `port`.
 pub(crate) async fn check(catalog: &Catalog, port: u16, nodes: &[NodeView]) -> Vec<CheckResult> {
     let example = |host: &str| host.replace('*', "wildcard-check");
-    let hosts = Vec::from_iter(catalog.read().sources.enabled_hosts().map(example));
+    let hosts: Vec<_> = catalog
+        .read()
+        .sources
+        .enabled_hosts()
+        .map(example)
+        .collect();
     // Names that cannot have a certificate, such as `app.localhost`, are not in DNS either.
     let hosts = certificates::wanted(hosts.iter().map(String::as_str), &BTreeMap::new());
     let permits = &Semaphore::new(CONCURRENT_HOSTS);
@@ -54,7 +59,7 @@ pub(crate) async fn check(catalog: &Catalog, port: u16, nodes: &[NodeView]) -> V
 
 async fn check_host(host: &str, port: u16, nodes: &[NodeView]) -> Finding {
     let addresses = match precheck::resolve(host, port).await {
-        Ok(addresses) => BTreeSet::from_iter(addresses),
+        Ok(addresses) => addresses.into_iter().collect(),
         Err(PrecheckError::NoAddress(_)) => BTreeSet::new(),
         Err(error) => return Finding::unknown(error.to_string(), FIX_RESOLVER),
     };
@@ -78,7 +83,7 @@ async fn check_address(host: &str, address: SocketAddr, nodes: &[NodeView]) -> F
     let requests = targets
         .into_iter()
         .map(|target| fetch_tag(format!("http://{target}"), host));
-    let mut responses = Vec::from_iter(join_all(requests).await.into_iter().flatten());
+    let mut responses: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
     // A CDN redirects to HTTPS without contacting a node.
     if responses.iter().any(|(status, _)| status.is_redirection()) {
         responses.extend(fetch_tag(format!("https://{host}"), host).await);

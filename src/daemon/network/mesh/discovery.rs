@@ -54,7 +54,9 @@ impl Directory {
         let direct = direct.collect();
         drop(definitions);
         let status = context.view.status();
-        let replicas = BTreeSet::from_iter(names.values())
+        let replicas = names
+            .values()
+            .collect::<BTreeSet<_>>()
             .into_iter()
             .filter(|_| !mesh.is_on_host)
             .map(|component| {
@@ -66,7 +68,7 @@ impl Directory {
                     .filter_map(|report| report.id.parse::<InstanceId>().ok());
                 (
                     component.clone(),
-                    BTreeSet::from_iter(ids.take(REPLICAS_MAX)),
+                    ids.take(REPLICAS_MAX).collect::<BTreeSet<_>>(),
                 )
             });
         let replicas = replicas.collect();
@@ -91,9 +93,12 @@ impl Directory {
                 .iter()
                 .map(|callee| (callee.name.clone(), vec![callee.address])),
         );
-        let mut taken = BTreeSet::from_iter(previous.values().flatten().copied());
-        let mut routes =
-            Routes::from_iter(mesh.invoke_api.map(|at| (at, MeshDestination::InvokeApi)));
+        let mut taken: BTreeSet<_> = previous.values().flatten().copied().collect();
+        let mut routes: Routes = mesh
+            .invoke_api
+            .map(|at| (at, MeshDestination::InvokeApi))
+            .into_iter()
+            .collect();
         let mut route = |name: &str, callee: &ComponentName, instance: Option<&InstanceId>| {
             let address = match previous.get(name).map(Vec::as_slice) {
                 Some(&[address]) if address.is_loopback() && !routes.contains_key(&address) => {

@@ -65,7 +65,7 @@ pub(crate) fn parse(
     let blocks = pem.split_inclusive("-----END CERTIFICATE-----");
     let blocks = blocks.filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..));
     Ok(Certificate {
-        chain: Vec::from_iter(blocks).join("\n"),
+        chain: blocks.collect::<Vec<_>>().join("\n"),
         key: sealed,
         issuer: format!("{:.100}", sanitized(issuer.unwrap_or("an unnamed CA"))),
         not_before: wall(parsed.validity().not_before.timestamp()),

@@ -77,11 +77,10 @@ pub(crate) async fn probe(
             ))
         })
     };
-    let probes = Vec::from_iter(
-        addresses
-            .iter()
-            .map(|address| timeout(TIMEOUT, probe_address(*address))),
-    );
+    let probes: Vec<_> = addresses
+        .iter()
+        .map(|address| timeout(TIMEOUT, probe_address(*address)))
+        .collect();
     let responses = futures_util::future::join_all(probes).await;
     let results = responses.into_iter().filter_map(|result| result.ok()?);
     Ok(results.max().unwrap_or(SelfCheck::Passed))

@@ -97,7 +97,7 @@ fn merge(base: &Value, ours: &Value, theirs: &Value) -> Value {
     match (ours, theirs) {
         _ if ours == base => theirs.clone(),
         (Value::Object(left), Value::Object(right)) if theirs != base => {
-            let keys = BTreeSet::from_iter(left.keys().chain(right.keys()));
+            let keys: BTreeSet<_> = left.keys().chain(right.keys()).collect();
             keys.into_iter()
                 .map(|key| (key.clone(), merge(&base[key], &ours[key], &theirs[key])))
                 .filter(|(_, value)| !value.is_null())

@@ -204,7 +204,12 @@ impl ReleasePlanner<'_> {
             .iter()
             .find(|node| self.node_bindings.name(**node) == *name)?;
         let advice = if !binding.volumes.is_empty() {
-            let volumes = Vec::from_iter(binding.volumes.iter().map(String::as_str)).join(" ");
+            let volumes = binding
+                .volumes
+                .iter()
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(" ");
             format!(
                 "recover the data with `maelctl volume restore {volumes}`, or start without the data with --constraint node={new}"
             )

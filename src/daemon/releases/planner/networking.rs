@@ -33,7 +33,7 @@ impl ReleasePlanner<'_> {
         let mut free = HOST_NUMBERS.filter(|number| taken.values().all(|used| used != number));
         let routes = target.sources.values();
         let routes = routes.filter(|doc| doc.get("http").or_else(|| doc.get("tcp")).is_some());
-        let routed = BTreeSet::from_iter(routes.filter_map(|doc| doc["component"].as_str()));
+        let routed: BTreeSet<_> = routes.filter_map(|doc| doc["component"].as_str()).collect();
         for (name, wanted) in &mut target.components {
             merge(&mut wanted.doc, &json!({"host_number": null}));
             let Ok(new) = Component::parse_stored(name, &wanted.doc, &[]) else {
@@ -181,7 +181,11 @@ impl ReleasePlanner<'_> {
             Some(binding) => format!("is pinned to node {}", binding.name),
             None => "is limited to one instance per node".to_owned(),
         };
-        let ports = Vec::from_iter(mappings.iter().map(ToString::to_string)).join(", ");
+        let ports = mappings
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(", ");
         Ok((!mappings.is_empty()).then(|| {
             format!("publishes {ports}, so the component {place} and uses stop-first updates")
         }))
@@ -209,7 +213,7 @@ impl ReleasePlanner<'_> {
         let may_run = |candidate: &Component, node: NodeId| {
             !placement.violates_constraints(node, &needs(candidate))
         };
-        let mut nodes = Vec::from_iter(self.view.status().nodes.keys().copied());
+        let mut nodes: Vec<_> = self.view.status().nodes.keys().copied().collect();
         nodes.retain(|node| may_run(component, *node));
         let definitions = self.catalog.read();
         if !mapping.is_udp

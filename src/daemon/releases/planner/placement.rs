@@ -95,7 +95,7 @@ impl ReleasePlanner<'_> {
                 volumes.insert((source, binding.node), volume);
             }
         }
-        let base = json_hash(&(&plan.base, Vec::from_iter(volumes.keys())));
+        let base = json_hash(&(&plan.base, volumes.keys().collect::<Vec<_>>()));
         plan.base = format!("{base:016x}");
         plan.volumes = volumes.into_values().collect();
         if !unreachable.is_empty() && plan.volumes.iter().any(|volume| volume.new) {
@@ -153,7 +153,7 @@ impl ReleasePlanner<'_> {
             directory.place_project(components, data, preferred, direct_node, &placement)
         });
         placed.map_err(|VolumeNodeConflict(nodes)| {
-            let names = Vec::from_iter(nodes.into_iter().map(|node| self.node_bindings.name(node)))
+            let names = nodes.into_iter().map(|node| self.node_bindings.name(node)).collect::<Vec<_>>()
                 .join(" and ");
             ApiError::invalid(format!(
                 "volumes that one service or the direct services of one project use must be on the same node, but are on different nodes: {names}"

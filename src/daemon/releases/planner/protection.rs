@@ -22,11 +22,11 @@ impl ReleasePlanner<'_> {
         target: &mut ProjectSnapshot,
         may_set_policy: impl Fn(&str, &SnapshotPolicy, &SnapshotPolicy) -> Result<(), ApiError>,
     ) -> Result<(), ApiError> {
-        let mounted = BTreeSet::from_iter(
-            self.target_components(target)
-                .iter()
-                .flat_map(Component::writable_volumes),
-        );
+        let mounted: BTreeSet<_> = self
+            .target_components(target)
+            .iter()
+            .flat_map(Component::writable_volumes)
+            .collect();
         for (volume, update) in std::mem::take(&mut target.policies) {
             if !mounted.contains(&volume) {
                 plan.warnings.push(format!(
@@ -79,7 +79,10 @@ impl ReleasePlanner<'_> {
         let spread = components
             .iter()
             .filter(|component| component.spans_nodes());
-        for volume in BTreeSet::from_iter(spread.flat_map(Component::writable_volumes)) {
+        for volume in spread
+            .flat_map(Component::writable_volumes)
+            .collect::<BTreeSet<_>>()
+        {
             if plan.volumes.iter().all(|planned| planned.name != volume) {
                 plan.warnings.push(format!(
                     "volume {volume} is unprotected: it has a separate copy on each node, and snapshots do not cover such volumes"

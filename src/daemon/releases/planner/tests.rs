@@ -20,7 +20,9 @@ fn shop() -> ProjectName {
 /// A project of these component definitions, by name.
 fn target(docs: &Value) -> ProjectSnapshot {
     let docs = docs.as_object().unwrap().iter();
-    let components = BTreeMap::from_iter(docs.map(|(name, doc)| (name, json!({"doc": doc}))));
+    let components: BTreeMap<_, _> = docs
+        .map(|(name, doc)| (name, json!({"doc": doc})))
+        .collect();
     serde_json::from_value(json!({"components": components})).unwrap()
 }
 

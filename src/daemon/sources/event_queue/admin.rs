@@ -130,11 +130,10 @@ impl<'a> EmbeddedQueue<'a> {
         next: impl Fn(&QueuedEvent) -> Option<QueuedEvent>,
     ) -> Result<u64, EnqueueError> {
         for batch in events.chunks(BATCH_MAX.0) {
-            let writes = Vec::from_iter(
-                batch
-                    .iter()
-                    .map(|event| self.queue.update(event.key, next(event))),
-            );
+            let writes: Vec<_> = batch
+                .iter()
+                .map(|event| self.queue.update(event.key, next(event)))
+                .collect();
             try_join_all(writes).await?;
         }
         Ok(events.len() as u64)

@@ -112,7 +112,7 @@ impl EventQueueController {
             .chain(list(EventState::Ready))
             .filter(|event| !claims.contains_key(&event.key))
             .take(free.min(CLAIMS_MAX - claims.len()));
-        let due = Vec::from_iter(due.cloned());
+        let due: Vec<_> = due.cloned().collect();
         claims.extend(due.iter().map(|event| (event.key, Claim::Delivering)));
         if !claims.is_empty() {
             all.insert(name.clone(), claims);

@@ -150,7 +150,7 @@ fn view_of(
 /// node.
 pub(crate) fn movable(context: &Context, name: &str) -> Result<(VolumeGroup, NodeId), ApiError> {
     let group = context.catalog.read().moving_group([name.to_owned()]);
-    let nodes = Vec::from_iter(group.nodes());
+    let nodes: Vec<_> = group.nodes().into_iter().collect();
     let (message, hint) = match nodes[..] {
         [node] => return Ok((group, node)),
         [] if group.components.is_empty() => {

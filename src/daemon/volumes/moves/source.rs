@@ -71,7 +71,7 @@ pub(super) async fn begin(
 impl VolumeManager {
     async fn execute_move(&self, group: &VolumeGroup, to: Peer) {
         let target = self.context.cluster.name(to.node);
-        let volumes = Vec::from_iter(group.volumes.iter().cloned()).join(", ");
+        let volumes = group.volumes.iter().cloned().collect::<Vec<_>>().join(", ");
         let note = |what, text: String| {
             for name in group.components.keys() {
                 let subject = Subject::Component(name.to_string());
@@ -115,7 +115,7 @@ impl VolumeManager {
         target: &str,
     ) -> Result<MoveSequenceNumbers, MoveError> {
         let copier = self.agent.copier()?;
-        let names = Vec::from_iter(group.volumes.iter().cloned());
+        let names: Vec<_> = group.volumes.iter().cloned().collect();
         let numbers = move_numbers(&self.context, &group.volumes);
         let at_source =
             |cause| MoveError::OnNode(self.own_name(), Box::new(MoveError::Copy(cause)));
@@ -233,7 +233,7 @@ pub(crate) async fn until_unused(
     };
     within(STEP_TIMEOUT, "stopping the instances", stopped).await?;
     let end = context.clock.mono().after(REMOVE_TIMEOUT);
-    let names = Vec::from_iter(numbers.keys().cloned());
+    let names: Vec<_> = numbers.keys().cloned().collect();
     while let Some(writer) = context.runtime.volume_writers(&names).await?.pop() {
         if context.clock.mono() > end {
             return Err(in_use(writer));

@@ -78,7 +78,7 @@ impl Offsite<'_> {
             .await
             .responses;
         let existing = listed.values().flatten().filter(|volume| !volume.stale);
-        let existing = BTreeSet::from_iter(existing.map(|volume| volume.name.clone()));
+        let existing: BTreeSet<_> = existing.map(|volume| volume.name.clone()).collect();
         let unbound = || {
             let definitions = catalog.read();
             let owners = owners(&definitions);
@@ -291,7 +291,7 @@ impl Offsite<'_> {
             let digests = available
                 .into_iter()
                 .filter_map(|artifact| store.blobs(artifact));
-            let digests = BTreeSet::from_iter(digests.flatten());
+            let digests: BTreeSet<_> = digests.flatten().collect();
             for digest in &digests {
                 fs::hard_link(store.path(*digest), dir.join(digest.hex()))?;
             }

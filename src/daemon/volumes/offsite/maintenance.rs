@@ -59,7 +59,7 @@ impl Offsite<'_> {
         let mut needed = self.in_use();
         let all = list(restic, repository).await?;
         let is_missing = |id: &&String| !all.iter().any(|snapshot| snapshot.id.starts_with(*id));
-        let missing = BTreeSet::from_iter(needed.iter().filter(is_missing).cloned());
+        let missing: BTreeSet<_> = needed.iter().filter(is_missing).cloned().collect();
         self.invalidate(missing).await?;
         let path = format!("/{MANIFEST_FILE}");
         for state in retained_states(&all) {
@@ -114,7 +114,7 @@ impl Offsite<'_> {
 /// Applies the retention policy to the state backups of each lineage. `all` is sorted newest first.
 pub(super) fn retained_states(all: &[ResticSnapshot]) -> Vec<&ResticSnapshot> {
     let mut lineages = BTreeMap::<Option<u64>, (usize, BTreeSet<u64>)>::new();
-    let mut states = Vec::from_iter(all.iter().filter(|snapshot| snapshot.is_state()));
+    let mut states: Vec<_> = all.iter().filter(|snapshot| snapshot.is_state()).collect();
     states.retain(|state| {
         let (count, days) = lineages.entry(state.lineage()).or_default();
         *count += 1;
@@ -156,13 +156,12 @@ mod tests {
             time: Wall(hour * 3_600_000).to_string(),
             tags: vec![STATE_TAG.to_owned(), lineage_tag(Lineage(lineage))],
         };
-        let mut all = Vec::from_iter((1..240).rev().map(|hour| state(1, hour)));
+        let mut all: Vec<_> = (1..240).rev().map(|hour| state(1, hour)).collect();
         all.push(state(2, 0));
-        let retained = Vec::from_iter(
-            retained_states(&all)
-                .iter()
-                .map(|snapshot| snapshot.id.as_str()),
-        );
+        let retained: Vec<_> = retained_states(&all)
+            .iter()
+            .map(|snapshot| snapshot.id.as_str())
+            .collect();
         assert_eq!(retained.join(" "), "239 238 237 215 191 167 143 119 95 0");
     }
 }

@@ -123,7 +123,7 @@ fn select<'a>(
             let matching = all
                 .iter()
                 .filter(|snapshot| snapshot.is_state() && snapshot.id.starts_with(id));
-            if let [only] = Vec::from_iter(matching)[..] {
+            if let [only] = matching.collect::<Vec<_>>()[..] {
                 return Ok(only);
             }
             "the backup ID is unknown or ambiguous"
@@ -137,6 +137,6 @@ fn select<'a>(
             state.time()
         )
     });
-    let choices = Vec::from_iter(lines).concat();
+    let choices: String = lines.collect();
     Err(OffsiteError::Ambiguous { reason, choices })
 }

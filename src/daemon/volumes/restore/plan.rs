@@ -178,7 +178,7 @@ impl Planner<'_> {
                 }
             }
         }
-        let skipped = Vec::from_iter(errors.iter().map(ToString::to_string));
+        let skipped: Vec<_> = errors.iter().map(ToString::to_string).collect();
         if let Some(first) = errors.first().filter(|_| self.steps.is_empty()) {
             return Err(ApiError::new(first.code, skipped.join("; ")));
         }
@@ -307,7 +307,7 @@ impl Planner<'_> {
                 version,
             });
         }
-        let chosen = Vec::from_iter(chosen.into_values().flatten());
+        let chosen: Vec<_> = chosen.into_values().flatten().collect();
         if chosen.windows(2).any(|pair| pair[0].id != pair[1].id) {
             self.warnings.push(format!(
                 "the snapshots of {} are from different points in time",
@@ -480,7 +480,7 @@ impl Planner<'_> {
     fn rank_nodes(&self, names: &Volumes, snapshots: &[Snapshot]) -> Vec<NodeId> {
         let project = self.project_of(names).map_or(names, |(_, volumes)| volumes);
         let lost = project & &self.lost;
-        let mut nodes = Vec::from_iter(self.survey.available.iter().copied());
+        let mut nodes: Vec<_> = self.survey.available.iter().copied().collect();
         nodes.sort_by_cached_key(|node| {
             (
                 project
@@ -638,7 +638,7 @@ impl Planner<'_> {
 
     /// Points to the lost volumes of the affected projects that the user has not named.
     fn warn_about_remaining(&mut self) {
-        let named = Volumes::from_iter(self.selector.volumes.iter().cloned());
+        let named: Volumes = self.selector.volumes.iter().cloned().collect();
         for (project, volumes) in &self.projects {
             let remaining = &(volumes & &self.lost) - &named;
             if !remaining.is_empty() && !volumes.is_disjoint(&named) {
@@ -652,5 +652,9 @@ impl Planner<'_> {
 }
 
 fn list(names: &Volumes) -> String {
-    Vec::from_iter(names.iter().map(String::as_str)).join(", ")
+    names
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -276,7 +276,10 @@ fn check_owners(
         {
             return Err(TakeoverError::Moving(volume.clone()));
         }
-        let owner = match Vec::from_iter(volume_restores::owners(definitions, volume))[..] {
+        let owner = match volume_restores::owners(definitions, volume)
+            .into_iter()
+            .collect::<Vec<_>>()[..]
+        {
             [] => continue,
             [owner] => owner,
             _ => return Err(TakeoverError::Ambiguous(volume.clone())),

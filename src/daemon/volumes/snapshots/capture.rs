@@ -130,7 +130,7 @@ pub(crate) async fn create(
     if trigger != Trigger::Restore {
         record_attempt(
             context,
-            Vec::from_iter(captured.into_keys()),
+            captured.into_keys().collect::<Vec<_>>(),
             Ok(&replication),
         )
         .await;
@@ -384,7 +384,7 @@ impl Upload<'_> {
             }
             records.insert(volume.clone(), record);
         }
-        let volumes = Vec::from_iter(records.keys().cloned());
+        let volumes: Vec<_> = records.keys().cloned().collect();
         let stored = records.clone();
         let edit = snapshots::update(volumes, move |volume, history, now| {
             let Some(mut record) = records.get(volume).cloned() else {

@@ -389,7 +389,11 @@ mod tests {
     fn a_snapshot_that_awaits_its_record_is_not_pruned() {
         let stored = [("expired", 1), ("recorded", 2), ("uploaded", 3)];
         let stored = stored.map(|(id, at)| (id.to_owned(), Wall(at))).into();
-        let pruned = |now| Vec::from_iter(garbage(&stored, &["rec".to_owned()].into(), now));
+        let pruned = |now| {
+            garbage(&stored, &["rec".to_owned()].into(), now)
+                .into_iter()
+                .collect::<Vec<_>>()
+        };
         assert_eq!(pruned(Wall(4)), ["expired"]);
         assert_eq!(pruned(Wall(4).after(RECORD_GRACE)), ["expired", "uploaded"]);
     }

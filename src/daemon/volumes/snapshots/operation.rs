@@ -110,7 +110,7 @@ impl Operations {
         {
             let mut view = progress.view.lock();
             view.id = format!("{}-{:016x}", self.node, fastrand::u64(..));
-            (view.node, view.volumes) = (self.name.clone(), Vec::from_iter(volumes));
+            (view.node, view.volumes) = (self.name.clone(), volumes.into_iter().collect());
         }
         self.register(&progress)?;
         let started = progress.view();
@@ -141,11 +141,11 @@ impl Operations {
 
     fn register(&self, progress: &Progress) -> Result<(), ApiError> {
         let mut all = self.all.lock();
-        let running = Vec::from_iter(
-            all.iter()
-                .filter(|other| other.is_running())
-                .map(Progress::view),
-        );
+        let running: Vec<_> = all
+            .iter()
+            .filter(|other| other.is_running())
+            .map(Progress::view)
+            .collect();
         for volume in progress.view().volumes {
             let same = running
                 .iter()

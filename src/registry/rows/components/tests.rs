@@ -72,7 +72,7 @@ fn uploads_of_unreadable_definitions_revisions_and_releases_stay_referenced() {
     let key = ClusterKey::new(ClusterId(1), &Secret::from_bytes([1; 32]));
     let found = Catalog::new(definitions, key).artifacts();
     let expected = [1, 2, 3].map(|upload| Artifact::Archive(Digest([upload; 32])));
-    assert_eq!(Vec::from_iter(found), expected);
+    assert_eq!(found.into_iter().collect::<Vec<_>>(), expected);
 }
 
 #[test]
@@ -90,7 +90,10 @@ fn an_unreadable_component_is_reported_and_neither_replaced_nor_removed() {
         let (shop, row) = definitions.projects.containing(&name()).unwrap();
         let edits = projects::removal(&definitions, shop, row);
         assert!(edits.into_iter().all(|edit| is_refused(edit, &definitions)));
-        assert_eq!(Vec::from_iter(definitions.unreadable().cloned()), [name()]);
+        assert_eq!(
+            definitions.unreadable().cloned().collect::<Vec<_>>(),
+            [name()]
+        );
     }
 }
 

@@ -62,7 +62,7 @@ impl Definitions {
     /// Computes the transitive closure of `volumes` and the components that mount them.
     pub fn group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
         let mut group = VolumeGroup::default();
-        let mut open = Vec::from_iter(volumes);
+        let mut open: Vec<_> = volumes.into_iter().collect();
         while let Some(volume) = open.pop() {
             if !group.volumes.insert(volume.clone()) {
                 continue;
@@ -89,17 +89,17 @@ impl Definitions {
         let mut group = self.group(volumes);
         loop {
             let members = group.components.values();
-            let projects =
-                BTreeSet::from_iter(members.filter_map(|member| member.direct_project().cloned()));
+            let projects: BTreeSet<_> = members
+                .filter_map(|member| member.direct_project().cloned())
+                .collect();
             if projects == group.projects {
                 return group;
             }
             let nodes = group.nodes();
-            let mut siblings = Vec::from_iter(
-                projects
-                    .iter()
-                    .flat_map(|project| self.direct_services(project)),
-            );
+            let mut siblings: Vec<_> = projects
+                .iter()
+                .flat_map(|project| self.direct_services(project))
+                .collect();
             // Data on another node has nothing to do with this move.
             siblings.retain(|sibling| sibling.home.iter().any(|home| nodes.contains(&home.node)));
             let bound = siblings
@@ -153,12 +153,15 @@ impl Definitions {
         pending: &[Component],
     ) -> SharedVolumeUsers {
         let volumes = |component: &Component| {
-            BTreeSet::from_iter(component.named_volumes().map(|mount| mount.source.clone()))
+            component
+                .named_volumes()
+                .map(|mount| mount.source.clone())
+                .collect::<BTreeSet<_>>()
         };
         let mut sharers = self.sharers(component);
         let own = volumes(component);
         let mut joined = own.clone();
-        let mut others = Vec::from_iter(pending);
+        let mut others: Vec<_> = pending.iter().collect();
         while let Some(at) = others
             .iter()
             .position(|other| !volumes(other).is_disjoint(&joined))

@@ -24,7 +24,7 @@ impl Definitions {
                 .map(|entry| Component::clone(&entry.value)),
         };
         let migrates_project = matches!(owner, ReleaseOwner::Project(_)) && !target.jobs.is_empty();
-        let mut affected = Vec::from_iter(target.components.keys().filter_map(after));
+        let mut affected: Vec<_> = target.components.keys().filter_map(after).collect();
         affected.retain(|new| {
             let old = self.component(&new.name);
             migrates_project || old.is_some_and(|old| new.may_have_upgraded_data(&old.value))
@@ -79,9 +79,9 @@ impl Definitions {
         let releases = own
             .filter(|release| release.stage == Stage::Done)
             .chain(of_projects.filter(|release| release.put.contains(name)));
-        let mut releases = Vec::from_iter(
-            releases.filter(|release| release.began > since && release.undo_to.is_none()),
-        );
+        let mut releases: Vec<_> = releases
+            .filter(|release| release.began > since && release.undo_to.is_none())
+            .collect();
         // Skip releases that changed only live fields, such as `peers`: restoring their older
         // snapshots would discard more writes than necessary.
         let replaced = self.revisions(name).and_then(|all| {
@@ -143,7 +143,7 @@ mod tests {
             let found = Definitions::of(&registry)
                 .volumes_at_risk(&owner.parse().expect("an owner"), &target);
             assert_eq!(
-                Vec::from_iter(found).join(" "),
+                found.into_iter().collect::<Vec<_>>().join(" "),
                 expected,
                 "{owner} {image} {job:?}"
             );

@@ -37,7 +37,7 @@ impl VolumeCopier {
         copied: ByteCounter,
     ) -> Result<BTreeMap<String, Staged>, CopyError> {
         let group = Group::default();
-        for name in BTreeSet::from_iter(names) {
+        for name in names.iter().collect::<BTreeSet<_>>() {
             let staging = self.open_staging(name).await?;
             group.0.lock().insert(name.clone(), staging);
         }

@@ -4,7 +4,7 @@ use super::*;
 
 /// Generates a pattern that reveals lost or reordered chunks.
 fn pattern(length: usize) -> String {
-    let mut text = String::from_iter((0..length / 8 + 1).map(|at| format!("{at:07x} ")));
+    let mut text: String = (0..length / 8 + 1).map(|at| format!("{at:07x} ")).collect();
     text.truncate(length);
     text
 }

@@ -17,10 +17,14 @@ async fn routed(instance: SocketAddr, routes: &[Value]) -> ProxyHarness {
         .expect("a route")
         .live
         .clone();
-    let sources = Vec::from_iter(routes.iter().enumerate().map(|(index, http)| {
-        let name = format!("s{index}").parse().expect("a name");
-        Source::parse(&name, &json!({"component": "api", "http": http})).expect("a source")
-    }));
+    let sources: Vec<_> = routes
+        .iter()
+        .enumerate()
+        .map(|(index, http)| {
+            let name = format!("s{index}").parse().expect("a name");
+            Source::parse(&name, &json!({"component": "api", "http": http})).expect("a source")
+        })
+        .collect();
     let table = Table::build(sources.iter().map(|source| (source, live.clone())));
     harness.table.store(Arc::new(table));
     harness

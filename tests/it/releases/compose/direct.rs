@@ -36,7 +36,12 @@ fn hosts_of(machines: &DockerHosts, hosts: &[usize], project: &str) -> Vec<(usiz
         let names = docker(machines, host, "ps --format {{.Names}}");
         (host, names.matches(&format!("-{project}-")).count())
     };
-    Vec::from_iter(hosts.iter().copied().map(count).filter(|host| host.1 > 0))
+    hosts
+        .iter()
+        .copied()
+        .map(count)
+        .filter(|host| host.1 > 0)
+        .collect()
 }
 
 /// The address that `name` has in `component`, or nothing while that is not running.

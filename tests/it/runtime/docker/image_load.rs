@@ -62,10 +62,13 @@ async fn daemons_that_share_an_engine_load_an_image_at_the_same_time() {
     let dir = tempfile::tempdir().expect("a directory");
     let uploads = Arc::new(Uploads(BlobStore::new(dir.path())));
     let nodes = join_all((0..16).map(|_| RuntimeHarness::new())).await;
-    let copiers = Vec::from_iter(nodes.iter().map(|node| {
-        node.runtime.set_blobs(Arc::<Uploads>::downgrade(&uploads));
-        node.runtime.copier().expect("the Docker runtime")
-    }));
+    let copiers: Vec<_> = nodes
+        .iter()
+        .map(|node| {
+            node.runtime.set_blobs(Arc::<Uploads>::downgrade(&uploads));
+            node.runtime.copier().expect("the Docker runtime")
+        })
+        .collect();
     for _ in 0..5 {
         let image = uploads.add_image();
         let pinned = ImageRef::parse(&image.resolved_reference()).expect("a reference");

@@ -183,7 +183,10 @@ async fn a_successor_adopts_claimed_containers_and_removes_parked_ones() {
         .await;
     let adopted = successor.adopt().await.expect("a list");
     assert_eq!(
-        Vec::from_iter(adopted.iter().map(|instance| &instance.id)),
+        adopted
+            .iter()
+            .map(|instance| &instance.id)
+            .collect::<Vec<_>>(),
         [&claimed.id]
     );
     until_removed(&parked).await;

@@ -88,7 +88,7 @@ fn events_are_serialized_at_concurrency_one() {
             .collect()
     });
     calls.sort_unstable();
-    assert_eq!(calls, Vec::from_iter(1..=8));
+    assert_eq!(calls, (1..=8).collect::<Vec<_>>());
 }
 
 #[test]

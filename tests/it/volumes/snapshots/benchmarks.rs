@@ -88,7 +88,7 @@ fn benchmark_busy_postgres() {
             let line = format!("exec db -- {command}");
             maelctl::command(
                 &maelctl::address(fleet.node(0)),
-                &Vec::from_iter(line.split(' ')),
+                &line.split(' ').collect::<Vec<_>>(),
             )
         };
         let run = |command: &str| {

@@ -63,7 +63,7 @@ impl<'a> Bank<'a> {
 
     /// Runs `action` while clients commit through every node, and asserts that no request fails.
     fn under_load(&self, action: impl FnOnce()) {
-        let ingresses = Vec::from_iter(self.fleet.running().map(|node| node.http));
+        let ingresses: Vec<_> = self.fleet.running().map(|node| node.http).collect();
         // A second client keeps the database busy between the requests of the first.
         let mut failed = under_load_at("api", &ingresses.repeat(2), "/commit", action);
         failed.retain(|(status, _)| *status != 200);
@@ -238,7 +238,7 @@ fn without_the_freeze_a_snapshot_is_refused_and_its_copy_fails_the_check() {
 
 /// Samples the peak RSS in KiB of the daemons' restic processes, until the result is dropped.
 fn watch_restic(fleet: &Fleet) -> Arc<AtomicU64> {
-    let daemons = BTreeSet::from_iter(fleet.running().map(Daemon::pid));
+    let daemons: BTreeSet<_> = fleet.running().map(Daemon::pid).collect();
     let peak = Arc::new(AtomicU64::new(0));
     let weak = Arc::downgrade(&peak);
     std::thread::spawn(move || {

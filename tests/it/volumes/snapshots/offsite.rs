@@ -245,10 +245,10 @@ async fn pruning_spares_recent_uploads_and_the_data_of_other_clusters() {
     await_task(&node, "prune");
     await_task(&node, "check");
     let left = bucket.snapshots("planted");
-    let mut left = Vec::from_iter(
-        left.iter()
-            .filter_map(|snapshot| snapshot["tags"][0].as_str()),
-    );
+    let mut left: Vec<_> = left
+        .iter()
+        .filter_map(|snapshot| snapshot["tags"][0].as_str())
+        .collect();
     left.sort_unstable();
     assert_eq!(left, ["foreign", "inherited", "recent", "state"]);
 

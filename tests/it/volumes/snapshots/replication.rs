@@ -141,7 +141,7 @@ fn dead_nodes_and_full_disks_never_cost_the_last_good_snapshot() {
     };
     let peers_except = |host| &BTreeSet::from([1, 2, 3]) - &BTreeSet::from([host]);
 
-    let first = Vec::from_iter(stored_on(&snapshot(&fleet, "first")));
+    let first: Vec<_> = stored_on(&snapshot(&fleet, "first")).into_iter().collect();
     let full = first[0];
     let dead = first[1];
     let ballast = fleet.disks[full].fill();

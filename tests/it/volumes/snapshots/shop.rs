@@ -40,7 +40,10 @@ fn reboot_under_load(fleet: &mut Fleet, host: usize) -> BTreeSet<String> {
     fleet.boot_all();
     await_web_replicas(fleet);
     let results = customers.end();
-    let failed = Vec::from_iter(results.iter().filter(|result| result.status() != 200));
+    let failed: Vec<_> = results
+        .iter()
+        .filter(|result| result.status() != 200)
+        .collect();
     assert!(failed.is_empty(), "{failed:#?}\n{}", fleet.logs());
     assert!(!results.is_empty());
     results.iter().map(|result| id(result.id)).collect()
