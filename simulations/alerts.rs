@@ -119,7 +119,8 @@ impl Simulation {
             // The last node never crashes, so every problem is observed.
             0 | 1 if self.faults == FaultMode::Crashes && at + 1 < self.nodes.len() => {
                 let node = &mut self.nodes[at];
-                (node.down, node.delivery) = (self.tick..until, None);
+                node.down = self.tick..until;
+                node.delivery = None;
                 node.notifier = notifier(&mut self.rng);
             }
             0 | 1 if self.faults == FaultMode::FullDisks => self.nodes[at].full_until = until,

@@ -148,7 +148,8 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 return Err("a node that has missed the rotation stops");
             }
             // Simulate `maelstromd join`, which gives the node the newest secret.
-            (nodes[0].join_secret, late) = (nodes[1].keyring.newest().secret, 1);
+            nodes[0].join_secret = nodes[1].keyring.newest().secret;
+            late = 1;
             if let Some(row) = demoted(nodes[0].join_secret, nodes[0].keyring.all()) {
                 nodes[0].write(&row, now);
             }

@@ -63,7 +63,8 @@ pub fn minimize(mut script: Script, fails: &dyn Fn(&Script) -> bool) -> Script {
                 .steps
                 .drain(at..(at + size).min(candidate.steps.len()));
             if fails(&candidate) {
-                (script, is_smaller) = (candidate, true);
+                script = candidate;
+                is_smaller = true;
             } else {
                 at += size;
             }

@@ -165,11 +165,9 @@ impl Simulation {
             let mut membership = Membership::new(*me, rng, started_at);
             membership.preload(&members, started_at);
             let host_state = &mut sim.host_states[host];
-            (
-                host_state.start,
-                host_state.membership,
-                host_state.healthy_since,
-            ) = (EPOCH, Some(membership), Some(now));
+            host_state.start = EPOCH;
+            host_state.membership = Some(membership);
+            host_state.healthy_since = Some(now);
             sim.drain_outputs(host);
         }
         sim
@@ -205,11 +203,9 @@ impl Simulation {
     pub fn start(&mut self, host: Host, seed: Option<Host>) {
         let host_state = &mut self.host_states[host];
         host_state.start += 1;
-        (
-            host_state.is_powered_off,
-            host_state.stalled,
-            host_state.healthy_since,
-        ) = (false, None, Some(self.net.now()));
+        host_state.is_powered_off = false;
+        host_state.stalled = None;
+        host_state.healthy_since = Some(self.net.now());
         host_state.inbox.clear();
         let me = Peer {
             node: node(host),
@@ -262,7 +258,8 @@ impl Simulation {
             },
             now,
         );
-        (self.host_states[at].membership, self.host_states[at].start) = (Some(membership), start);
+        self.host_states[at].membership = Some(membership);
+        self.host_states[at].start = start;
         self.drain_outputs(at);
     }
 
@@ -301,12 +298,10 @@ impl Simulation {
 
     fn end(&mut self, host: Host) {
         let host_state = &mut self.host_states[host];
-        (
-            host_state.membership,
-            host_state.stalled,
-            host_state.healthy_since,
-            host_state.wake,
-        ) = (None, None, None, None);
+        host_state.membership = None;
+        host_state.stalled = None;
+        host_state.healthy_since = None;
+        host_state.wake = None;
         host_state.inbox.clear();
     }
 

@@ -499,7 +499,8 @@ impl Simulation {
         let host = self.any_host();
         self.stop(host);
         let id = self.new_id();
-        (self.machines[host].disk, self.machines[host].id) = (Disk::default(), id);
+        self.machines[host].disk = Disk::default();
+        self.machines[host].id = id;
         let machines = &self.machines;
         self.model
             .lost_disk(|key, dot| machines.iter().any(|machine| machine.disk.knows(key, dot)));

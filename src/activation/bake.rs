@@ -58,7 +58,8 @@ impl BakeState {
         } else {
             counts
         };
-        (self.checkpoints, self.checkpoint_at) = ([older, counts], now);
+        self.checkpoints = [older, counts];
+        self.checkpoint_at = now;
     }
 
     /// The report for the component's owner. `None` if neither revision has had a request.

@@ -30,7 +30,8 @@ impl MemoryAccounting {
 
     /// Clears the recorded memory shortfall before the next start decision.
     pub(super) fn forget_missing(&mut self) {
-        (self.missing_reserve, self.missing_size) = (None, None);
+        self.missing_reserve = None;
+        self.missing_size = None;
     }
 
     pub(super) fn is_short(&self) -> bool {

@@ -75,13 +75,15 @@ impl StartBackoff {
     }
 
     pub(super) fn reset_failures(&mut self) {
-        (self.failures, self.runtime_failures) = (0, 0);
+        self.failures = 0;
+        self.runtime_failures = 0;
     }
 
     /// Resets the backoff so a new definition is tried immediately.
     pub(super) fn redefined(&mut self) {
         self.reset_failures();
-        (self.next_try, self.problem) = (Mono(0), None);
+        self.next_try = Mono(0);
+        self.problem = None;
     }
 
     /// Consecutive failures attributed to the definition.

@@ -96,7 +96,8 @@ impl Rules {
             is_excluded |= rules.verdict(step, !step.is_file()) == Some(true);
             // Rules that exclude the whole project belong to another one.
             if is_excluded && tree.project_dir.starts_with(step) {
-                (rules.1, is_excluded) = (Vec::new(), false);
+                rules.1 = Vec::new();
+                is_excluded = false;
             }
             if step != path {
                 rules.enter(step);

@@ -149,7 +149,8 @@ impl ComposeFiles {
         }
         for (service, runs) in services.into_iter().zip(runs) {
             let (name, mut spec) = service.finish(&mut project.permissions);
-            (spec.runs, spec.after) = (runs, after[&name].iter().cloned().collect());
+            spec.runs = runs;
+            spec.after = after[&name].iter().cloned().collect();
             project.spec.components.insert(name, spec);
         }
         (!diagnostics.has_errors()).then_some(project)

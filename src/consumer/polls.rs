@@ -189,7 +189,8 @@ impl ReceiveScheduler {
         let Some(poll) = self.in_progress.remove(&call) else {
             return;
         };
-        (self.failures, self.not_before) = (0, None);
+        self.failures = 0;
+        self.not_before = None;
         self.was_full = count >= poll.max;
         self.was_empty = count == 0;
         let each = if self.single_until.is_some() {
@@ -220,7 +221,9 @@ impl ReceiveScheduler {
         };
         self.failures += 1;
         self.not_before = Some(now.after(RETRY.pause(self.failures, rng.next_u64())));
-        (self.parallel, self.was_full, self.full_since) = (1, false, None);
+        self.parallel = 1;
+        self.was_full = false;
+        self.full_since = None;
         let (attempt, tries) = poll.again.unwrap_or((call, 0));
         if self.fifo && (error == ReceiveError::NoResponse || tries > 0) && tries < REPEATS_MAX {
             self.lost.push(ReceiveRequest {

@@ -114,7 +114,8 @@ impl Throttle {
             | Outcome::Unserved => false,
         };
         if is_success {
-            (self.rejected_rounds, self.failures) = (0, 0);
+            self.rejected_rounds = 0;
+            self.failures = 0;
             return self.grow();
         }
         let is_busy = matches!(outcome, Outcome::Busy(_) | Outcome::Unserved);

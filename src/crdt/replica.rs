@@ -299,7 +299,8 @@ impl Replica {
         for (_, peer) in self.peers.iter_mut().filter(|(id, _)| !alive.contains(id)) {
             peer.stop();
         }
-        (self.alive, self.known) = (alive, known);
+        self.alive = alive;
+        self.known = known;
         // When a large cluster starts, all peers are new; anti-entropy with a few of them suffices.
         for peer in fresh.into_iter().take(self.options.flat) {
             let spread = self.rng.below(100);

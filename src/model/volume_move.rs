@@ -213,7 +213,8 @@ impl VolumeMove {
     pub fn failed(&self, problem: &str) -> Self {
         let mut next = self.clone();
         if self.is_in_progress() {
-            (next.stage, next.problem) = (Stage::Failed, Some(problem.to_owned()));
+            next.stage = Stage::Failed;
+            next.problem = Some(problem.to_owned());
         }
         next
     }

@@ -185,7 +185,8 @@ mod tests {
         };
         let now = Wall(1);
         assert!(!known.may_grant(Wall(5), now));
-        (known.is_newcomer, known.grants_after) = (false, Wall(5));
+        known.is_newcomer = false;
+        known.grants_after = Wall(5);
         assert!(!known.may_grant(Wall(5), now) && known.may_grant(Wall(6), now));
     }
 

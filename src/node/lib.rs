@@ -657,7 +657,8 @@ impl Node {
         self.must_empty = is_drained && !keeps_bound;
         let has_instances = self.instances.totals().instances > 0;
         self.update_info(|info| {
-            (info.mode, info.draining) = (mode, is_drained);
+            info.mode = mode;
+            info.draining = is_drained;
             info.keeps_bound = is_drained && (keeps_bound || has_instances);
         });
         true

@@ -130,7 +130,8 @@ impl StatusSync {
             .raise_epoch(me.start, u64::from(me.incarnation))
         {
             for (node, state) in &mut self.peers {
-                (state.cursor, state.pending) = (Cursor::default(), None);
+                state.cursor = Cursor::default();
+                state.pending = None;
                 self.deltas.set(node, Some(now));
             }
         }
@@ -158,10 +159,12 @@ impl StatusSync {
             }
         });
         if state.peer.start != peer.start {
-            (state.cursor, state.failures) = (Cursor::default(), 0);
+            state.cursor = Cursor::default();
+            state.failures = 0;
         }
         // Stop waiting for any in-flight delta, since the peer may have closed its connection.
-        (state.peer, state.pending) = (peer, None);
+        state.peer = peer;
+        state.pending = None;
         self.deltas.set(&peer.node, Some(now));
     }
 
@@ -223,7 +226,8 @@ impl StatusSync {
         };
         match ack {
             Some(DeltaAck::Applied) => {
-                (state.cursor, state.failures) = (cursor, 0);
+                state.cursor = cursor;
+                state.failures = 0;
                 if state.is_dirty {
                     state.notify(&mut self.deltas, now);
                 }

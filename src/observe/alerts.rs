@@ -171,7 +171,8 @@ impl Notifier {
         if now.mono.since(self.last_tick) > STALL_THRESHOLD {
             self.owner_since = None;
             for observation in self.observations.values_mut() {
-                (observation.first, observation.last.mono) = (now.mono, now.mono);
+                observation.first = now.mono;
+                observation.last.mono = now.mono;
             }
         }
         self.last_tick = now.mono;
@@ -266,8 +267,10 @@ impl Notifier {
         match result {
             Ok(()) => {
                 self.log.mark_notified(&sent);
-                (self.log.delivered, self.log.failed) = (Some(now.wall), None);
-                (self.sends, self.unsent_since) = (RetryState::default(), None);
+                self.log.delivered = Some(now.wall);
+                self.log.failed = None;
+                self.sends = RetryState::default();
+                self.unsent_since = None;
             }
             Err(NotificationError {
                 reason,
@@ -332,7 +335,8 @@ impl Notifier {
         for problem in open {
             let observation = self.observations.entry(problem.key.clone());
             let observation = observation.or_insert_with(|| new(&problem));
-            (observation.problem, observation.last) = (problem, now);
+            observation.problem = problem;
+            observation.last = now;
         }
         // Also track open problems that only other nodes observed. Their resolution delay starts
         // now.
@@ -449,7 +453,8 @@ impl Notifier {
                 .any(|(_, _, overdue)| *overdue >= alert.wait)
         {
             for (entry, until, _) in resolving {
-                (entry.until, entry.is_told) = (Some(until), entry.problem.is_event());
+                entry.until = Some(until);
+                entry.is_told = entry.problem.is_event();
             }
         }
     }

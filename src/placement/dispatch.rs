@@ -403,7 +403,8 @@ impl DispatchState {
     pub fn instance_failed(&mut self, is_sent: bool) {
         self.failure = None;
         if self.instance.take().is_none() && is_sent {
-            (self.peers_left, self.has_failed) = (0, true);
+            self.peers_left = 0;
+            self.has_failed = true;
         }
     }
 }

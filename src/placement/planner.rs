@@ -198,7 +198,8 @@ impl Planner {
                 if !same_place {
                     self.clear_entry(entry);
                     let this = &mut self.entries[entry as usize];
-                    (this.key, this.rank) = (want.key(name), NodeRanking::default());
+                    this.key = want.key(name);
+                    this.rank = NodeRanking::default();
                 }
                 self.total -= demand(&self.entries[entry as usize].want);
                 self.total += demand(&want);

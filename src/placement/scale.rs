@@ -257,7 +257,8 @@ impl Autoscaler {
             self.last_event = now;
         } else if now.since(self.last_event) >= policy.window {
             // Scale to zero after a whole window without events, regardless of the average.
-            (self.average, self.peaks) = (0, [0; WINDOW_STEPS + 1]);
+            self.average = 0;
+            self.peaks = [0; WINDOW_STEPS + 1];
         }
         let capacity = self.count.saturating_mul(policy.limit.get());
         let steady = self.steady(demand, capacity, now);

@@ -556,7 +556,9 @@ impl HttpBody for Body {
                 watch.registered.note();
             } else if watch.end.as_mut().poll(cx).is_ready() {
                 // End the stream cleanly, so that browsers reconnect.
-                (this.source, this.hold, this.watch) = (BodySource::Empty, None, None);
+                this.source = BodySource::Empty;
+                this.hold = None;
+                this.watch = None;
                 return Poll::Ready(None);
             }
         }

@@ -56,7 +56,8 @@ impl InstanceSpec {
                 let program = supervisor::host_binary().display().to_string();
                 command.argv = vec![program, IDLE_ARG.to_owned()];
                 // Run without a port, since another instance may be using the component's port.
-                (component.kind, component.port) = (Kind::Worker, None);
+                component.kind = Kind::Worker;
+                component.port = None;
             }
             Workload::Image(image) => {
                 image.entrypoint = vec![IDLE_PROGRAM.to_owned(), IDLE_ARG.to_owned()];

@@ -90,7 +90,8 @@ impl Cluster {
             .map(|site| Relay::start(site.ports.peer, &faults))
             .collect();
         let mut cluster = Self::empty();
-        (cluster.relays, cluster.weather) = (relays, faults);
+        cluster.relays = relays;
+        cluster.weather = faults;
         cluster.join(test, sites)
     }
 

@@ -807,7 +807,8 @@ pub fn component(name: &str, workload: Workload, port: Option<NonZeroU16>) -> Co
     let doc = serde_json::json!({"command": "x", "memory": "16MiB"});
     let name = name.parse().expect("a name");
     let mut component = Component::parse(&name, &doc).expect("a component");
-    (component.workload, component.port) = (workload, port);
+    component.workload = workload;
+    component.port = port;
     component
 }
 

@@ -664,7 +664,8 @@ fn job(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) ->
     } else if body.contains("refuse") {
         status = 400;
     } else if body.contains("busy") && first {
-        (status, retry) = (429, "retry-after: 2\r\n");
+        status = 429;
+        retry = "retry-after: 2\r\n";
     }
     let headers: String = request
         .text

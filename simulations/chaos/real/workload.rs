@@ -110,7 +110,8 @@ impl RecordDir {
 
     pub fn callee(&self) -> Value {
         let mut document = self.process(CALLEE, "c1");
-        (document["protocol"], document["idle"]) = (json!("http"), json!({"stop": "300ms"}));
+        document["protocol"] = json!("http");
+        document["idle"] = json!({"stop": "300ms"});
         document
     }
 
@@ -147,7 +148,8 @@ impl RecordDir {
         let mut document = self.process(SINGLE, "s1");
         document["env"]["WITNESS"] = json!(self.witness());
         document["singleton"] = json!("strict");
-        (document["min"], document["max"]) = (json!(1), json!(1));
+        document["min"] = json!(1);
+        document["max"] = json!(1);
         document
     }
 

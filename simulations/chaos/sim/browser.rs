@@ -144,7 +144,8 @@ impl Simulation {
                 .process(host)
                 .and_then(|process| process.components.component(&name));
             if let (Some((callee, _)), Some(_)) = (callee, caller) {
-                (request.dispatch, request.may_wait) = (DispatchState::call(&callee), true);
+                request.dispatch = DispatchState::call(&callee);
+                request.may_wait = true;
             }
             request.visit = Some(BrowserRequestState {
                 browser: index,

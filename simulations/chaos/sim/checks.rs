@@ -345,11 +345,9 @@ impl Simulation {
         let now = self.net.now();
         for host in 0..self.machines.len() {
             let machine = &mut self.machines[host];
-            (
-                machine.skew,
-                machine.disk.rows.fails_writes,
-                machine.planned_power_failure,
-            ) = (host as i64, false, None);
+            machine.skew = host as i64;
+            machine.disk.rows.fails_writes = false;
+            machine.planned_power_failure = None;
             self.report_disk_health(host);
             self.boot(host);
             self.later(host, now, SimTask::Retry);
@@ -546,7 +544,7 @@ impl Simulation {
                 let state = membership.state(other.id);
                 if state != Some(State::Alive) {
                     let theirs = other.process.as_ref();
-                    let theirs = theirs.map(|process| process.node.membership());
+                    let theirs = theirs.map(|running| running.node.membership());
                     let theirs =
                         theirs.map(|membership| (membership.me(), membership.state(process.id)));
                     let me = membership.me();

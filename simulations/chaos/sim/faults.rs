@@ -368,7 +368,8 @@ impl Simulation {
         if self.is_partitioned {
             self.last_fault_at = self.net.now();
         }
-        (self.is_partitioned, self.mtu) = (false, 1_500);
+        self.is_partitioned = false;
+        self.mtu = 1_500;
         self.net.heal();
         let now = self.net.now();
         for machine in self
@@ -428,7 +429,8 @@ impl Simulation {
         );
         self.oracle.left(host);
         let machine = &mut self.machines[host];
-        (machine.healthy_since, machine.paused) = (None, None);
+        machine.healthy_since = None;
+        machine.paused = None;
         machine.websockets.clear();
         let waiting = std::mem::take(&mut machine.waiting).into_values();
         let flights = std::mem::take(&mut machine.flights)
@@ -560,10 +562,8 @@ impl Simulation {
         let machine = &mut self.machines[host];
         machine.is_powered_off = true;
         // Even on the first host, the new node does not create a cluster.
-        (
-            machine.disk.known.is_joining,
-            machine.disk.known.is_newcomer,
-        ) = (true, true);
+        machine.disk.known.is_joining = true;
+        machine.disk.known.is_newcomer = true;
         self.coverage.note("node replaced");
         let hosts = self.removed.iter().map(|node| self.at[node]);
         if hosts.collect::<BTreeSet<_>>().len() == self.machines.len() {

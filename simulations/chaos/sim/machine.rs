@@ -118,7 +118,9 @@ fn with_overrides(
         return (component, version);
     }
     let mut component = Component::clone(&component);
-    (component.overrides, component.home, component.moves) = (overrides, binding, moves);
+    component.overrides = overrides;
+    component.home = binding;
+    component.moves = moves;
     (component.into(), version)
 }
 

@@ -206,7 +206,8 @@ impl Queue {
                 break;
             }
             self.next += 1;
-            (stored.receipt, stored.visible) = (self.next, now.after(VISIBILITY_TIMEOUT));
+            stored.receipt = self.next;
+            stored.visible = now.after(VISIBILITY_TIMEOUT);
             stored.receives += 1;
             out.push(message(stored));
             // Further messages of the same group may come with the same receive, in their order.

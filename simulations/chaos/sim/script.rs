@@ -913,7 +913,8 @@ fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
             let at_ms = (at_ms + rng.below(takes_ms + 500)).min(end_ms - 1);
             steps.push(Step { at_ms, act });
         }
-        (owner, at_ms) = (to, at_ms + 1_000 + rng.below(25_000));
+        owner = to;
+        at_ms = at_ms + 1_000 + rng.below(25_000);
     }
     steps
 }

@@ -553,11 +553,9 @@ impl Simulation {
         let seed = self.rng.next_u64();
         let machine = &mut self.machines[host];
         machine.resumed = None;
-        (
-            machine.is_powered_off,
-            machine.paused,
-            machine.healthy_since,
-        ) = (false, None, Some(now.mono));
+        machine.is_powered_off = false;
+        machine.paused = None;
+        machine.healthy_since = Some(now.mono);
         if self.script.mix.behind_routers.contains(&host) {
             machine.healthy_since = Some(now.mono.after(Duration::from_millis(RELAY_FALLBACK_MS)));
         }

@@ -67,7 +67,8 @@ impl Simulation {
         let copy = volume.copies.entry(host).or_default();
         let total = volume.writes.entry(copy.epoch).or_default();
         let writes = *total;
-        (*total, copy.writes) = (writes + 1, writes + 1);
+        *total = writes + 1;
+        copy.writes = writes + 1;
         if volume.restores.keys().any(|epoch| *epoch > copy.epoch) {
             self.coverage.note("former owner wrote after a restore");
         }

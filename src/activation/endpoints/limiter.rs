@@ -105,9 +105,11 @@ enum Phase {
 
 impl Throttle {
     fn set_limit(&mut self, limit: u32, round_start: Mono) {
-        (self.limit, self.round_start) = (limit, round_start);
+        self.limit = limit;
+        self.round_start = round_start;
         self.phase = Phase::Steady { rounds: 0 };
-        (self.round_samples, self.round_latency) = (0, Duration::ZERO);
+        self.round_samples = 0;
+        self.round_latency = Duration::ZERO;
     }
 
     fn record_response(&mut self, sample: &Sample, floor: u32) {
@@ -210,7 +212,8 @@ impl Limiter {
     fn record_parallelism(&mut self, parallelism: u32, in_flight: u32) {
         self.window_samples += 1;
         if self.window_samples > PARALLELISM_WINDOW.max(in_flight) {
-            (self.parallelism, self.window_samples) = ([0, self.parallelism[0]], 0);
+            self.parallelism = [0, self.parallelism[0]];
+            self.window_samples = 0;
         }
         self.parallelism[0] = self.parallelism[0].max(parallelism);
         if let Some(throttle) = &mut self.throttle {

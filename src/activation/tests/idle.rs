@@ -163,7 +163,8 @@ fn warm_minimum_starts_without_demand_and_never_freezes() {
 fn cpu_activity_defers_idle_stop_for_up_to_a_day() {
     let seconds = Duration::from_secs;
     let (mut harness, ids) = harness_with_instances(1, |component| {
-        (component.freeze_after, component.idle_timeout) = (None, Some(seconds(60)));
+        component.freeze_after = None;
+        component.idle_timeout = Some(seconds(60));
     });
     harness.target(0, 0);
     let mut spent = seconds(0);
@@ -248,7 +249,8 @@ fn unplanned_instance_stays_until_idle_timeout_unless_node_drains() {
 fn only_the_last_instance_of_a_function_stays_for_two_hours_and_is_evicted_last() {
     for is_last_elsewhere in [false, true] {
         let (mut harness, _) = harness_with_instances(3, |component| {
-            (component.idle_timeout, component.freeze_after) = (None, None);
+            component.idle_timeout = None;
+            component.freeze_after = None;
         });
         harness.handle_input(ActivationInput::SetTarget(NodeTarget {
             is_last_elsewhere,

@@ -52,8 +52,8 @@ fn stopped_component_terminates_despite_cpu_activity_and_stays_stopped() {
 fn an_outdated_plan_starts_no_worker_that_was_scaled_to_0() {
     let (mut harness, id) = Harness::warm(|c| (c.kind, c.min_instances) = (Kind::Worker, 1));
     let mut component = Component::clone(harness.activation.component());
-    (component.min_instances, component.overrides) =
-        (0, OperatorOverrides::default().end(harness.now.wall));
+    component.min_instances = 0;
+    component.overrides = OperatorOverrides::default().end(harness.now.wall);
     let fingerprint = harness.activation.fingerprint().to_owned();
     harness.handle_input(ActivationInput::Define(Arc::new(component), fingerprint));
     harness.handle_input(ActivationInput::Stopped(id, Ok(())));

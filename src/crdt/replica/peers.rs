@@ -49,7 +49,8 @@ pub(super) struct PeerSyncState {
 
 impl PeerSyncState {
     pub(super) fn stop(&mut self) {
-        (self.check, self.pull) = (None, None);
+        self.check = None;
+        self.pull = None;
     }
 
     /// Deadline of the next hash exchange or fetch. Fetches are deferred while another is running.
@@ -163,11 +164,13 @@ impl Replica {
         let Some(peer) = self.peer(from) else { return };
         peer.differs = !is_equal;
         if is_equal {
-            (peer.equal_at, peer.equal_wall) = (Some(now.mono), now.wall);
+            peer.equal_at = Some(now.mono);
+            peer.equal_wall = now.wall;
             peer.is_heard = true;
         }
         if is_same {
-            (peer.pull, peer.step) = (None, 0);
+            peer.pull = None;
+            peer.step = 0;
         } else if !busy && !is_fetching && peer.pull.is_none_or(|(_, seen)| seen != generation) {
             peer.pull = Some((now.mono.after(wait), generation));
         }

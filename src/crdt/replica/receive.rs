@@ -261,7 +261,8 @@ impl Replica {
                     }
                     None => continue,
                 }
-                (has_changed, self.is_save_due) = (true, true);
+                has_changed = true;
+                self.is_save_due = true;
             }
             has_changed |= self.registry.adopt(&context);
             if let Some(peer) = self.peers.get_mut(&peer) {

@@ -452,7 +452,8 @@ impl NodeTask {
         let mut set = modes.get(&me).copied().unwrap_or_default();
         drop(modes);
         if self.has_disk_pressure && set.mode != NodeMode::Draining {
-            (set.mode, set.keeps_bound) = (NodeMode::Draining, true);
+            set.mode = NodeMode::Draining;
+            set.keeps_bound = true;
         }
         if self.inbox.stop_serving.is_cancelled() {
             return;

@@ -200,11 +200,9 @@ fn timing_of<B>(catalog: &Catalog, started_at: Mono, response: &http::Response<B
     let mut ready = Duration::ZERO;
     if let Some(timings) = timings {
         let part = |from: Mono, to: Mono| to.since(from.max(started_at));
-        (pull, start, ready) = (
-            part(timings.asked, timings.pulled),
-            part(timings.pulled, timings.started),
-            part(timings.started, timings.ready),
-        );
+        pull = part(timings.asked, timings.pulled);
+        start = part(timings.pulled, timings.started);
+        ready = part(timings.started, timings.ready);
     }
     let rest = timing.wait.saturating_sub(pull + start + ready);
     InvokeTiming {

@@ -168,7 +168,8 @@ pub(super) fn run_views(
         .iter_mut()
         .filter(|run| run.status == RunState::Running);
     for run in sent.skip(slots) {
-        (run.status, run.started_at) = (RunState::Waiting, None);
+        run.status = RunState::Waiting;
+        run.started_at = None;
     }
     let ended = history.ended().iter();
     Ok(open

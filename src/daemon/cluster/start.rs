@@ -166,7 +166,8 @@ async fn find_rejection(
         match response {
             Err(why @ DialError::DuplicateNodeId) => return Some((addr, why)),
             Err(why @ DialError::SecretExpired) if is_peer => {
-                (rejection, may_accept) = (Some((addr, why)), may_accept - 1);
+                rejection = Some((addr, why));
+                may_accept -= 1;
                 // Stop waiting once so many peers have rejected the secret that the remaining
                 // responses cannot change the outcome.
                 if keyring::must_stop(may_accept, peers.len()) {

@@ -125,7 +125,8 @@ impl Daemon {
                 if has_peers {
                     info.draining = true
                 } else {
-                    (info.serves_sources, info.lacks_disk) = (false, false);
+                    info.serves_sources = false;
+                    info.lacks_disk = false;
                 }
             })
             .await;

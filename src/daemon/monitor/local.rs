@@ -232,7 +232,8 @@ impl Monitor {
         let message = Message::UpdateInfo(change);
         // If the node task is too busy, the next call tries again.
         if self.agent.messages.try_send(message).is_ok() {
-            (local.reported, local.reported_at) = (found, now.mono);
+            local.reported = found;
+            local.reported_at = now.mono;
             opened.iter().for_each(|problem| self.log_opened(problem));
         }
     }

@@ -268,7 +268,8 @@ impl Monitor {
         let mut sources: BTreeMap<String, [u64; 2]> = BTreeMap::new();
         for ((source, _), queue) in self.merged_queues() {
             let [waiting, dead] = sources.entry(source).or_default();
-            (*waiting, *dead) = (*waiting + queue.waiting, *dead + queue.dead);
+            *waiting += queue.waiting;
+            *dead += queue.dead;
         }
         let metrics = [
             (

@@ -161,7 +161,8 @@ impl ConnectionSlots {
             activity.close();
         }
         state.held += 1;
-        (state.taken, state.arrivals) = (state.taken + 1, state.arrivals + 1);
+        state.taken += 1;
+        state.arrivals += 1;
         let arrival = state.arrivals;
         let holder = state.clients.entry(client).or_default();
         holder.is_proxy = is_proxy;

@@ -197,7 +197,8 @@ fn retries_of_an_upload_neither_take_nor_delay_a_snapshot() {
     let mut history = hourly(0..1, PEERS);
     let minute = |minutes: u64| Wall(minutes * 60_000);
     let status = history.status.as_mut().unwrap();
-    (status.failures, status.attempted) = (6, minute(31));
+    status.failures = 6;
+    status.attempted = minute(31);
     assert!(history.recent(HOUR, minute(59)).is_some());
     assert!(!history.is_due(HOUR, true, minute(59)));
     assert!(history.recent(HOUR, minute(60)).is_none());

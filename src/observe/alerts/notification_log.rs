@@ -113,7 +113,8 @@ impl NotificationLog {
         if attempt(&other) > attempt(&self) {
             self.failed = other.failed;
         }
-        (self.delivered, self.writer) = (self.delivered.max(other.delivered), 0);
+        self.delivered = self.delivered.max(other.delivered);
+        self.writer = 0;
         for (key, entry) in other.marks {
             match self.marks.entry(key) {
                 Entry::Occupied(mut ours) => ours.get_mut().merge(entry),

@@ -100,7 +100,8 @@ impl OutageDetector {
                 kind: None,
                 error: String::new(),
             });
-            (episode.last_failure, episode.error) = (now.mono, error);
+            episode.last_failure = now.mono;
+            episode.error = error;
         }
         let Some(episode) = &mut self.0 else {
             return;

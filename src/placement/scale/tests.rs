@@ -188,7 +188,8 @@ fn steady(rule: ScalingPolicy, rate: u64, seed: u64) -> (u32, u32, u32, u32) {
         let count = owner.demand(ends.len() as u32);
         highest = highest.max(ends.len() as u32);
         if step > 60 * 20 {
-            (least, most) = (least.min(count), most.max(count));
+            least = least.min(count);
+            most = most.max(count);
         } else {
             warm = owner.changes;
         }

@@ -394,7 +394,8 @@ fn pinned_component_stays_on_a_draining_node_until_full_drain() {
     };
     assert_eq!(place(&cluster), (1, 1, 1, false));
     let node = cluster.nodes.get_mut(&bound_node).expect("a node");
-    (node.mode, node.keeps_bound) = (NodeMode::Draining, true);
+    node.mode = NodeMode::Draining;
+    node.keeps_bound = true;
     cluster.update_nodes();
     assert_eq!(place(&cluster), (1, 1, 1, false));
     cluster
@@ -623,7 +624,8 @@ fn scale_from_zero(is_job: bool, duration: u64, arrivals: impl Fn(u64) -> u32) -
         mut schedulers,
         ..
     } = Cluster::new(1);
-    (definition.rule.target, definition.rule.limit) = (NonZeroU32::MIN, NonZeroU32::MIN);
+    definition.rule.target = NonZeroU32::MIN;
+    definition.rule.limit = NonZeroU32::MIN;
     definition.is_job = is_job;
     let (id, mut scheduler) = schedulers.pop_first().expect("a node");
     let mut starts = Vec::<u64>::new();
@@ -680,10 +682,8 @@ fn cold_start_backlog_that_does_not_shrink_scales_out() {
 fn unbound_component_with_a_volume_starts_on_only_one_node() {
     for host in (1..=4).map(NodeId) {
         let mut cluster = Cluster::new(4);
-        (
-            cluster.definition.awaits_binding,
-            cluster.definition.rule.max,
-        ) = (true, 1);
+        cluster.definition.awaits_binding = true;
+        cluster.definition.rule.max = 1;
         let desired = DesiredCount {
             count: 1,
             ..DesiredCount::default()

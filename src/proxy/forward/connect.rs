@@ -154,7 +154,8 @@ impl Forwarder {
             return Err(not_accepted(&live.0, reason.to_owned()));
         }
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
-        (delivery.held, delivery.is_connection) = (WAITING_MEMORY, true);
+        delivery.held = WAITING_MEMORY;
+        delivery.is_connection = true;
         delivery.queue_lock = Some(self.tcp.connect_lock(&live.0.name));
         let forwarder = self;
         let sender = &mut TcpSender {

@@ -125,7 +125,8 @@ impl HttpSender<'_> {
                     if idle_time > IDLE_MIN {
                         pool.closes_after(idle_time);
                     }
-                    (request, started) = (unsent, admission.now());
+                    request = unsent;
+                    started = admission.now();
                 }
                 unsent => {
                     let reason = with_causes(error.error());

@@ -51,7 +51,8 @@ impl Forwarder {
             ..
         } = head;
         let (mut parts, ()) = Response::new(()).into_parts();
-        (parts.status, parts.headers) = (status, headers);
+        parts.status = status;
+        parts.headers = headers;
         headers::to_client(
             &mut parts,
             request_id,

@@ -347,7 +347,8 @@ fn token_cannot_route_the_hostname_of_another_project() {
 #[test]
 fn token_reads_new_queues_only_with_its_own_credentials() {
     let read = |mut sqs: Value, queue: &str| {
-        (sqs["queue"], sqs["region"]) = (json!(queue), json!("us-east-1"));
+        sqs["queue"] = json!(queue);
+        sqs["region"] = json!("us-east-1");
         put_source("shop", &json!({"component": "shop", "sqs": sqs}))
     };
     let mut model = Model::new();

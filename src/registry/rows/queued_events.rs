@@ -332,7 +332,8 @@ mod tests {
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
         for sequence in 0..5 {
             let mut event = enqueue(&mut registry, sequence);
-            (event.state, event.at) = (EventState::Dead, Wall(10 - sequence));
+            event.state = EventState::Dead;
+            event.at = Wall(10 - sequence);
             settle(&mut registry, event.key, Some(event), Wall(2));
         }
         let waiting = enqueue(&mut registry, 5);

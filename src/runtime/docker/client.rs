@@ -330,7 +330,8 @@ fn explain(host: &str, operation: &str, error: &Error) -> CallError {
         message,
     } = error
     {
-        (status, unavailable) = (Some(*status_code), false);
+        status = Some(*status_code);
+        unavailable = false;
         format!("Docker rejected `{operation}`: {}", message.trim())
     } else if io_kind(error) == Some(io::ErrorKind::PermissionDenied) {
         format!(

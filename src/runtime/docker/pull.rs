@@ -176,7 +176,8 @@ async fn fetch_with(
                 let (done, total) = layers.sum();
                 state.send_if_modified(|state| {
                     let changed = (state.done, state.total) != (done, total);
-                    (state.done, state.total) = (done, total);
+                    state.done = done;
+                    state.total = total;
                     changed
                 });
             }

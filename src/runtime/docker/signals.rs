@@ -143,7 +143,9 @@ mod tests {
     fn status_of(ids: &str, blocked: u64, ignored: u64, caught: u64) -> Status {
         let mut status = Status::from_file("/proc/self/status").expect("our own status");
         status.nspid = ids.split('\t').map(|id| id.parse().ok()).collect();
-        (status.sigblk, status.sigign, status.sigcgt) = (blocked, ignored, caught);
+        status.sigblk = blocked;
+        status.sigign = ignored;
+        status.sigcgt = caught;
         status
     }
 

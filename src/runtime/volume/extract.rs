@@ -250,7 +250,8 @@ impl Member {
             if offset < end || offset > size || length > size - offset {
                 return Err(malformed(()));
             }
-            (end, total) = (offset + length, total + length);
+            end = offset + length;
+            total += length;
             extents.push(offset..end);
         }
         if total != stored {

@@ -178,7 +178,8 @@ impl Comparison {
         if let Some(old) = old.as_ref().filter(|old| old.stat.kind == new.stat.kind)
             && !self.merge.permissions.contains(name)
         {
-            (attributes.owner, attributes.mode) = (old.stat.owner, old.stat.mode);
+            attributes.owner = old.stat.owner;
+            attributes.mode = old.stat.mode;
         }
         match old {
             None if new.stat.kind == FileType::Directory => {

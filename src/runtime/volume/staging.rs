@@ -226,7 +226,8 @@ impl Staging {
     }
 
     pub(crate) fn discard(&mut self) -> io::Result<()> {
-        (self.index, self.version) = (Index::new(), fastrand::u64(..));
+        self.index = Index::new();
+        self.version = fastrand::u64(..);
         remove_tree(&self.dir)
     }
 

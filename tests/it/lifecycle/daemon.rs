@@ -230,7 +230,8 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
         env!("CARGO_BIN_EXE_maelstromd")
     ));
     // The timeout must be long enough for the process to bind its port, even on a busy machine.
-    (wrong["port"], wrong["start_timeout"]) = (json!(chosen), json!("10s"));
+    wrong["port"] = json!(chosen);
+    wrong["start_timeout"] = json!("10s");
     put(&daemon, "wrong", wrong);
     let (status, body) = daemon.ask("wrong.localhost", "/");
     assert_eq!(status, 503);

@@ -705,7 +705,8 @@ fn lego_recipe_renews_a_wildcard_with_a_token_for_only_that_name() {
 fn doctor_checks_dns_records_and_certificates() {
     let mut testbed = AcmeTestbed::start("doctor-dns", 1);
     let mut site = NetworkLocation::from(Ports::free());
-    (site.host, site.ports.http) = ([127, 0, 0, 20].into(), testbed.ports[1]);
+    site.host = [127, 0, 0, 20].into();
+    site.ports.http = testbed.ports[1];
     let _other_cluster = Cluster::start_at("doctor-other", vec![site]);
     let records = "127.0.0.10 shop.test\n127.0.0.20 other.test\n127.0.0.10 stale.test\n127.0.0.30 stale.test\n";
     fs::write(testbed.file("hosts.new"), records).expect("written");

@@ -113,7 +113,8 @@ fn node_refuses_a_preview_that_shares_anything_with_production() {
         |spec: &serde_json::Value| node.api("PUT", "/v1/projects/shop--pr", &spec.to_string());
     for case in cases.as_array().expect("a list") {
         let mut doc = case[0].clone();
-        (doc["image"], doc["pull"]) = (image.into(), "never".into());
+        doc["image"] = image.into();
+        doc["pull"] = "never".into();
         let mut spec =
             json!({"preview_ttl_seconds": 60, "components": {"shop--pr-web": {"definition": doc}}});
         if !case[1].is_null() {

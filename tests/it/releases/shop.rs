@@ -119,7 +119,8 @@ fn deploy(cluster: &Cluster, shop: &str, db_node: usize, directory: &Path, is_do
             // Use each node's local image without pulling, because the image has a different digest
             // on each Docker engine.
             document["pull"] = json!("never");
-            (document["image"], document["volumes"]) = (json!(IMAGE), json!(volumes));
+            document["image"] = json!(IMAGE);
+            document["volumes"] = json!(volumes);
         }
         cluster.nodes[0].put("components", &format!("{shop}-{name}"), &document);
     };

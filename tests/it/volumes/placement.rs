@@ -82,7 +82,8 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     // Image volumes are discovered on whichever node tries the first start.
     for (name, min) in [("cache", 1), ("lazy", 0)] {
         let mut added = service(&[]);
-        (added["image"], added["x-maelstrom"]["min"]) = (json!("cache:1"), json!(min));
+        added["image"] = json!("cache:1");
+        added["x-maelstrom"]["min"] = json!(min);
         project["services"][name] = added;
     }
     laptop.write("compose.yaml", &project.to_string());

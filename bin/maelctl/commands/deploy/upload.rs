@@ -225,7 +225,8 @@ impl LocalArtifacts {
             .map(|component| &mut component.definition);
         for doc in docs.filter(|doc| doc["image"] == name && is_unpinned(doc)) {
             let plain = name.split('@').next().unwrap_or(name);
-            (doc["image"], doc["pinned"]) = (plain.into(), format!("{plain}@{manifest}").into());
+            doc["image"] = plain.into();
+            doc["pinned"] = format!("{plain}@{manifest}").into();
             doc["pull"] = "cluster".into();
         }
         Ok(())

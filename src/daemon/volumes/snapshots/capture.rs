@@ -473,7 +473,9 @@ async fn record_attempt(
         } else {
             0
         };
-        (status.attempted, status.error, status.warning) = (now, error.clone(), warning.clone());
+        status.attempted = now;
+        status.error = error.clone();
+        status.warning = warning.clone();
     });
     if let Err(error) = context.registry_writer.edit(edit).await {
         tracing::warn!(%error, "cannot record the result of a snapshot");

@@ -45,7 +45,8 @@ impl Progress {
     /// Begins a step, and returns its byte counter.
     pub(crate) fn phase(&self, description: impl Into<String>, total: Option<u64>) -> ByteCounter {
         let mut view = self.view.lock();
-        (view.phase, view.total) = (description.into(), total);
+        view.phase = description.into();
+        view.total = total;
         self.bytes.store(0, Ordering::Relaxed);
         Arc::clone(&self.bytes)
     }
@@ -110,7 +111,8 @@ impl Operations {
         {
             let mut view = progress.view.lock();
             view.id = format!("{}-{:016x}", self.node, fastrand::u64(..));
-            (view.node, view.volumes) = (self.name.clone(), volumes.into_iter().collect());
+            view.node = self.name.clone();
+            view.volumes = volumes.into_iter().collect();
         }
         self.register(&progress)?;
         let started = progress.view();

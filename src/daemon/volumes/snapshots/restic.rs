@@ -311,7 +311,8 @@ async fn stalled(pid: i32, position: impl Fn(u64) -> u64) {
         let ticks = stat.map_or(0, |stat| stat.utime + stat.stime);
         let at = position(written);
         if read >= last.0 + PROGRESS_BYTES || ticks >= last.1 + PROGRESS_TICKS || at != last.2 {
-            (last, idle) = ((read, ticks, at), Duration::ZERO);
+            last = (read, ticks, at);
+            idle = Duration::ZERO;
         } else {
             idle += POLL_INTERVAL;
         }

@@ -86,7 +86,7 @@ impl Definitions {
         // snapshots would discard more writes than necessary.
         let replaced = self.revisions(name).and_then(|all| {
             let next = all.iter().find(|candidate| candidate.number > revision);
-            next.map(|revision| revision.at())
+            next.map(|next| next.at())
         });
         let starts = releases.iter().map(|release| release.began);
         let first = starts.filter(|began| Some(*began) <= replaced).max();

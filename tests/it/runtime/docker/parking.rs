@@ -78,7 +78,8 @@ async fn a_parked_container_runs_nothing_and_then_equals_a_normal_one() {
         node.spec(|component| {
             component.workload = workload(&derived.name);
             if let Workload::Image(image) = &mut component.workload {
-                (image.init, image.container.read_only) = (false, true);
+                image.init = false;
+                image.container.read_only = true;
             }
         })
     });
