@@ -288,7 +288,7 @@ fn tour(nodes: &[Node], binary: &Path) {
     let maelctl = if sibling.exists() {
         sibling.display().to_string()
     } else {
-        "cargo run -q --bin maelctl --".to_owned()
+        "cargo run --bin maelctl --".to_owned()
     };
     let at = |node: &Node| format!("{maelctl} --node http://{}", node.api);
     let ctl = if first.api.port() == 8374 {
