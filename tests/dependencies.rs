@@ -25,7 +25,13 @@ const REQUIRED: [(&str, &str); 10] = [
 
 #[test]
 fn every_required_crate_is_used_outside_tests() {
-    let direct = cargo(&["tree", "--edges=normal", "--depth=1", "--prefix=none"]);
+    let direct = cargo(&[
+        "tree",
+        "--edges=normal",
+        "--depth=1",
+        "--prefix=none",
+        "--no-dedupe",
+    ]);
     let files = rust_files(&["src", "bin"]);
     let used = production_paths(&files);
     for (name, item) in REQUIRED {
