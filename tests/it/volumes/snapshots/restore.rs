@@ -96,6 +96,10 @@ fn cp_moves_data_between_volumes(fleet: &Fleet, owner: usize, via: usize) {
     fleet.ok(owner, "stop staging");
     fleet.ok(owner, &format!("cp -a --new {copy}/. staging:/data"));
     fleet.ok(owner, "start staging");
+    fleet.until("the start reaches the other node", || {
+        let (_, body) = fleet.node(via).ask("staging", "/read?path=/data/row");
+        !body.contains(r#""code":"stopped""#)
+    });
     assert_eq!(fleet.read(via, "staging"), "second");
     let metadata = |path: &Path| {
         let stat = path.metadata().expect("a file");
