@@ -1,6 +1,6 @@
 //! Event source definitions. Each kind has a submodule for its document section and an entry in
-//! `triggers!`. Events are produced by a [`SourceWorker`](maelstrom_source::worker::SourceWorker)
-//! registered in `Daemon::build`.
+//! `triggers!`. Events are produced by a `SourceWorker` of `maelstrom-source`, which the daemon
+//! registers.
 
 use maelstrom_base::id::{ComponentName, SourceName};
 use serde_json::{Map, Value, json};
