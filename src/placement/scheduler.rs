@@ -577,11 +577,13 @@ impl Scheduler {
             self.timers.insert((due, name.clone()));
         }
         // Instances that serve on a cordoned node continue to do so, so they need no replacement.
+        // Pinned ones have no other node, and stay by `last_resort_node`.
         let cordoned = entry.observed.running.iter().filter(|(id, _)| {
             self.nodes.get(id).is_some_and(|node| {
                 node.mode == NodeMode::Cordoned && node.presence.keeps_instances()
             })
         });
+        let cordoned = cordoned.filter(|_| !definition.needs().is_pinned());
         let covered = cordoned.fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready));
         let planned = entry.wanted.count.saturating_sub(covered);
         let mut want = definition.want(planned, entry.wanted.because);
@@ -678,7 +680,8 @@ impl Scheduler {
             .values()
             .fold(0_u32, |sum, count| sum.saturating_add(*count));
         let keeps_bound = self.nodes.get(&self.me).is_some_and(|me| me.keeps_bound);
-        let kept_last = keeps_bound.then(|| self.last_resort_node(name)).flatten();
+        let kept_last = (keeps_bound || is_cordoned).then(|| self.last_resort_node(name));
+        let kept_last = kept_last.flatten();
         let last = kept_last.map_or(0, |(id, count)| if id == self.me { count } else { 0 });
         let definition = entry.observed.definition.as_ref();
         let (min, max) = definition.map_or((0, 0), |definition| {
@@ -813,7 +816,9 @@ impl Scheduler {
             here.ready + here.starting > 0
         };
         let candidates = self.nodes.iter().filter(|(_, node)| {
-            node.keeps_bound && node.presence.can_act() && needs.unmet_requirement(node).is_none()
+            needs.has_last_resort(node)
+                && node.presence.can_act()
+                && needs.unmet_requirement(node).is_none()
         });
         let (_, first) = candidates.map(|(id, _)| (!has_some(id), *id)).min()?;
         Some((first, wanted.min(definition.max_per_node.get())))

@@ -99,8 +99,8 @@ impl PlacementSnapshot {
         eligible.map(order).min().map(|(.., id)| id)
     }
 
-    /// Returns the reason a node is ineligible even when empty. A draining node stays eligible for
-    /// components that no other node can run.
+    /// Returns the reason a node is ineligible even when empty. A draining or cordoned node can stay
+    /// eligible for components that no other node can run.
     fn unschedulable_reason(
         &self,
         needs: &NodeRequirements<'_>,
@@ -111,7 +111,7 @@ impl PlacementSnapshot {
             candidate.node.presence.can_act()
                 && needs.unschedulable_reason(&candidate.node).is_none()
         };
-        if planned.node.keeps_bound && !self.nodes.values().any(fits) {
+        if needs.has_last_resort(&planned.node) && !self.nodes.values().any(fits) {
             return needs.unmet_requirement(&planned.node);
         }
         Some(rejection)

@@ -157,6 +157,17 @@ impl NodeRequirements<'_> {
         self.unmet_requirement(node)
     }
 
+    /// Whether a node that takes no new work still runs this, if no other node can. A cordon must not
+    /// keep a pinned service from restarting.
+    pub(crate) fn has_last_resort(&self, node: &Node) -> bool {
+        node.keeps_bound || (node.mode == NodeMode::Cordoned && self.is_pinned())
+    }
+
+    /// Whether only one node can run this.
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.constraints.iter().any(Constraint::names_node)
+    }
+
     /// Returns the first unmet requirement, ignoring the node's liveness and mode.
     pub fn unmet_requirement(&self, node: &Node) -> Option<UnschedulableReason> {
         if !node.engines.contains(&self.engine) {

@@ -418,6 +418,21 @@ fn pinned_component_stays_on_a_draining_node_until_full_drain() {
 }
 
 #[test]
+fn only_a_pinned_component_starts_on_a_cordoned_node() {
+    let pin = samples::only_on(1);
+    for (constraint, count) in [(Some(pin), 1), (None, 0)] {
+        let mut cluster = Cluster::new(1);
+        cluster.nodes.get_mut(&NodeId(1)).expect("a node").mode = NodeMode::Cordoned;
+        cluster.update_nodes();
+        cluster.definition.rule.min = 1;
+        cluster.definition.constraints = constraint.into_iter().collect();
+        cluster.update_nodes();
+        cluster.demand(1, 1);
+        assert_eq!(cluster.total(), count);
+    }
+}
+
+#[test]
 fn a_component_that_is_removed_is_wanted_nowhere() {
     let mut cluster = Cluster::new(3);
     cluster.demand(1, 21);
