@@ -11,10 +11,12 @@ use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Wall};
 use maelstrom_crdt::{Hlc, Key, Kind, Registry, Row, Version, Write, WritePrecondition};
+use maelstrom_deploy::plan::{self, Condition, Dependency, Facts, Plan, Request, Service};
 use maelstrom_deploy::release::{
-    Health, Project, ProjectResources, Release, ReleaseAction, ReleaseComponent, ReleaseFailure,
-    SnapshotState, Stage, restore_points,
+    DriverState, Health, Observation, Project, ProjectResources, Release, ReleaseAction,
+    ReleaseFailure, SnapshotState, Stage, restore_points,
 };
+use maelstrom_model::Component;
 use maelstrom_model::blob::Digest;
 use maelstrom_placement::Candidate;
 use maelstrom_placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
@@ -56,18 +58,18 @@ struct Node {
     down_until: u64,
     /// Tick until which the disk is full, so that the node can neither write nor replicate.
     full_until: u64,
-    /// Work queue keyed by release ID. Each entry holds the time at which all components became
-    /// ready, and the tick at which the release's job ends.
-    queue: WorkQueue<u64, (Option<Mono>, Option<u64>)>,
+    /// Work queue keyed by release ID and whether it is going back. Each entry also holds the tick at
+    /// which the release's job ends.
+    queue: WorkQueue<(u64, bool), (DriverState, Option<u64>)>,
 }
 
 struct Simulation {
     rng: Rng,
     tick: u64,
     nodes: Vec<Node>,
-    /// The target and previous component versions of each release, by release ID. Entries are
-    /// immutable.
-    contents: BTreeMap<u64, (Versions, Versions)>,
+    /// The target and previous component versions and the plan of each release, by release ID. Entries
+    /// are immutable.
+    contents: BTreeMap<u64, (Versions, Versions, Plan)>,
     /// IDs of the releases whose migration job has succeeded on some node.
     migrated: BTreeSet<u64>,
     /// Whether the scenario injects faults. Without faults, releases only race with each other, and
@@ -96,6 +98,39 @@ fn is_broken(component: &ComponentName, version: u64) -> bool {
     (version + component.as_str().len() as u64).is_multiple_of(11) && version > 0
 }
 
+/// Plans the release of the project from one set of versions to another.
+fn plan(before: &Versions, target: &Versions) -> Plan {
+    let services = |versions: &Versions| {
+        let all = PROJECT.iter().map(|(component, after)| {
+            let runs = *component == JOB;
+            let component = name(component);
+            let kind = if runs { "job" } else { "service" };
+            let doc = serde_json::json!({"command": ["app", versions[&component].to_string()], "kind": kind});
+            let dependency = Dependency {
+                condition: Condition::Ready,
+                restart: false,
+            };
+            let service = Service {
+                component: Component::parse(&component, &doc).expect("a definition"),
+                depends_on: after.iter().map(|other| (name(other), dependency)).collect(),
+                runs,
+                settings: 0,
+            };
+            (component, service)
+        });
+        all.collect()
+    };
+    let facts = Facts {
+        deployed: services(before),
+        ..Facts::default()
+    };
+    let request = Request {
+        services: services(target),
+        ..Request::default()
+    };
+    plan::plan(&facts, &request).expect("a plan")
+}
+
 fn snapshot(release: &mut Release, is_migrated: bool, tick: u64) {
     let id = if is_migrated { "migrated" } else { UNMIGRATED };
     let state = SnapshotState::Finished {
@@ -115,7 +150,8 @@ impl Node {
                 .siblings()
                 .iter()
                 .filter_map(|sibling| serde_json::from_slice(&sibling.row.as_ref()?.bytes).ok());
-            *parsed = Project::merge(siblings).map(|project| (version, project));
+            *parsed =
+                Project::merge(siblings, plan::Scope::Project).map(|project| (version, project));
         }
         parsed.as_ref().map(|(_, project)| project.clone())
     }
@@ -187,7 +223,7 @@ impl Simulation {
             }
             6 => self.nodes[at].full_until = self.tick + self.rng.below(40),
             7..=14 if self.nodes[at].down_until.max(self.nodes[at].full_until) <= self.tick => {
-                self.fail_rollout(at)
+                self.abort(at)
             }
             _ => {}
         }
@@ -209,7 +245,8 @@ impl Simulation {
             .values_mut()
             .filter(|_| self.rng.below(3) > 0)
             .for_each(|version| *version = self.tick + 1);
-        self.contents.insert(id, (target, before));
+        let plan = plan(&before, &target);
+        self.contents.insert(id, (target, before, plan));
         let mut release = Release::new(project.as_ref(), id, Wall(0), node.registry.node());
         if self.has_volume {
             release
@@ -227,8 +264,8 @@ impl Simulation {
         node.write(&project, Versions::new(), self.tick);
     }
 
-    /// The rollout controller, which may run on any node, rolls back one service of an open release.
-    fn fail_rollout(&mut self, at: usize) {
+    /// A user, who may talk to any node, aborts an open release.
+    fn abort(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let web = name("web");
         if let Some(mut project) = node.project()
@@ -236,12 +273,11 @@ impl Simulation {
             && project.release.parent.is_some()
             && project.release.put.contains(&web)
         {
-            let before = self.contents[&project.release.id].1[&web];
             project.release.stage = Stage::GoingBack(ReleaseFailure {
-                component: Some(web.clone()),
-                text: "it fails requests".to_owned(),
+                component: None,
+                text: "aborted".to_owned(),
             });
-            node.write(&project, [(web, before)].into(), self.tick);
+            node.write(&project, Versions::new(), self.tick);
         }
     }
 
@@ -283,21 +319,24 @@ impl Simulation {
             .collect();
         let node = &mut self.nodes[at];
         let open = node.project().filter(|project| project.release.is_open());
-        node.queue
-            .retain(&open.iter().map(|project| project.release.id).collect());
+        let key = |project: &Project| (project.release.id, project.release.stage != Stage::Rolling);
+        node.queue.retain(&open.iter().map(key).collect());
         let Some(mut project) = open else {
             return Ok(());
         };
-        let id = project.release.id;
+        let key = key(&project);
+        let (id, is_going_back) = key;
         let versions = node.versions();
-        let Some((ready_since, job_ends)) =
-            node.queue
-                .poll(&id, &Scope::release(id, project.release.driver), &view, now)
-        else {
+        let Some((driver, job_ends)) = node.queue.poll(
+            &key,
+            &Scope::release(id, project.release.driver),
+            &view,
+            now,
+        ) else {
             return Ok(());
         };
         if tick < node.full_until {
-            node.queue.handle_failure(&id, now, self.rng.next_u64());
+            node.queue.handle_failure(&key, now, self.rng.next_u64());
             return Ok(());
         }
         if project.release.driver != view.me {
@@ -305,41 +344,38 @@ impl Simulation {
             node.write(&project, Versions::new(), tick);
             return Ok(());
         }
-        let (target, before) = &self.contents[&id];
-        let runs = [JOB, "web"]
-            .map(name)
-            .iter()
-            .any(|component| target[component] != before[component]);
-        let part = |(component, after): &(&str, Option<&str>)| {
+        let (target, before, plan) = &self.contents[&id];
+        let goal = if is_going_back { before } else { target };
+        if is_going_back {
+            self.jobs.remove(&id);
+        }
+        let runs = plan.jobs().next().is_some();
+        let observe = |(component, _): &(&str, Option<&str>)| {
             let is_job = *component == JOB;
             let component = name(component);
-            let differs = versions[&component] != target[&component];
-            let is_pending = if is_job {
-                runs && job_ends.is_none_or(|end| tick < end)
-            } else {
-                tick < FAULTY_TICKS && self.rng.below(20) == 0
-            };
-            let health = if is_pending {
-                Health::Pending
-            } else if !differs && is_broken(&component, target[&component]) {
+            let differs = versions[&component] != goal[&component];
+            let outcome = if !differs && is_broken(&component, goal[&component]) {
                 Health::Failed("it exits".to_owned())
             } else {
                 Health::Ready
             };
-            let after = after.iter().map(|dependency| name(dependency)).collect();
-            (
-                component,
-                ReleaseComponent {
-                    after,
-                    differs,
-                    runs: is_job && runs,
-                    health,
-                },
-            )
+            let mut observed = Observation {
+                differs,
+                ..Observation::default()
+            };
+            if is_job {
+                observed.health = Health::Ready;
+                if job_ends.is_some_and(|end| tick >= end) {
+                    observed.job = outcome;
+                }
+            } else if tick >= FAULTY_TICKS || self.rng.below(20) > 0 {
+                observed.health = outcome;
+            }
+            (component, observed)
         };
-        let parts = PROJECT.iter().map(part).collect();
+        let observations = PROJECT.iter().map(observe).collect();
         let mut writes = Vec::new();
-        for step in project.release.next(&parts, ready_since, now) {
+        for step in project.release.next(plan, &observations, driver, now) {
             let release = &mut project.release;
             let mut written = Versions::new();
             match step {
@@ -349,12 +385,15 @@ impl Simulation {
                 }
                 ReleaseAction::Lock => continue,
                 ReleaseAction::Put(component)
-                    if component.as_str() == "web" && runs && !self.migrated.contains(&id) =>
+                    if component.as_str() == "web"
+                        && !is_going_back
+                        && runs
+                        && !self.migrated.contains(&id) =>
                 {
                     return Err("a component is changed after the job before it has run");
                 }
                 ReleaseAction::Put(component) => {
-                    written.insert(component.clone(), target[&component]);
+                    written.insert(component.clone(), goal[&component]);
                     release.put.insert(component);
                 }
                 ReleaseAction::Run(_) => {
@@ -367,15 +406,11 @@ impl Simulation {
                     continue;
                 }
                 ReleaseAction::Ran(job) => _ = (self.migrated.insert(id), release.ran.insert(job)),
-                ReleaseAction::Finish => release.stage = Stage::Done,
-                ReleaseAction::Abort(problem) => release.stage = Stage::GoingBack(problem),
-                ReleaseAction::Restore(all, problem) => {
-                    self.jobs.remove(&id);
-                    written.extend(
-                        all.into_iter()
-                            .map(|component| (component.clone(), before[&component])),
-                    );
-                    release.stage = Stage::Failed(problem);
+                ReleaseAction::Started(component) => _ = release.started.insert(component),
+                ReleaseAction::Route => driver.is_routed = true,
+                ReleaseAction::Enter(stage) => release.stage = stage,
+                ReleaseAction::Pull(_) | ReleaseAction::Stop(_) | ReleaseAction::Keep(_) => {
+                    unreachable!("the project has neither images nor volumes")
                 }
             }
             release.generation += u64::from(!written.is_empty());
@@ -384,7 +419,7 @@ impl Simulation {
         for (project, written) in writes {
             node.write(&project, written, tick);
         }
-        node.queue.handle_success(&id);
+        node.queue.handle_success(&key);
         Ok(())
     }
 
@@ -395,10 +430,14 @@ impl Simulation {
             let Some(Project { release, .. }) = node.project() else {
                 continue;
             };
-            let (target, before) = &self.contents[&release.id];
+            let (target, before, _) = &self.contents[&release.id];
             let is_done = release.stage == Stage::Done;
             if release.is_open() {
                 return Err("a release ends when the faults are over");
+            } else if matches!(release.stage, Stage::Halted(_)) {
+                if release.parent.is_some() {
+                    return Err("only a first release stays in place when it fails");
+                }
             } else if node.versions() != *if is_done { target } else { before } {
                 return Err("all components have the definitions of one release");
             } else if restore_points([&release])

@@ -8,6 +8,7 @@ use std::time::Duration;
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::time::{Mono, Now, Wall};
 use maelstrom_model::Component;
+use maelstrom_model::component::HealthPolicy;
 use maelstrom_model::component::Kind;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failure::Phase;
@@ -211,7 +212,7 @@ impl Instance {
 
     /// Whether the instance is failing, and must therefore be replaced.
     pub(super) fn is_unhealthy(&self) -> bool {
-        self.is_failing() && self.component.replaces_unhealthy()
+        self.is_failing() && self.component.health.policy == HealthPolicy::Replace
     }
 
     pub(super) fn in_flight(&self) -> u32 {

@@ -432,13 +432,8 @@ impl Activation {
                 reason,
                 log,
             } => {
-                _ = self.start_failed(
-                    id,
-                    StartFailureDetails::new(phase, reason, log, now),
-                    now,
-                    rng,
-                    out,
-                )
+                let problem = StartFailureDetails::new(phase, reason, log, now);
+                self.start_failed(id, problem, now, rng, out);
             }
             ActivationInput::NoRuntime(id, phase, reason) => {
                 let problem = StartFailureDetails::new(phase, reason, Vec::new(), now);
@@ -446,12 +441,17 @@ impl Activation {
                     self.starts.blame_runtime();
                 }
             }
-            ActivationInput::NotReady(id, reason) => self.report_not_ready(id, reason, now, out),
+            ActivationInput::NotReady(id, reason) => {
+                self.report_not_ready(id, Phase::Ready, reason, now, out)
+            }
+            ActivationInput::Unhealthy(id, reason) => {
+                self.report_not_ready(id, Phase::Health, reason, now, out)
+            }
             ActivationInput::Unreachable(id, reason) => {
                 if let Some(instance) = self.instances.get_mut(&id) {
                     instance.is_unreachable = true;
                 }
-                self.report_not_ready(id, reason, now, out);
+                self.report_not_ready(id, Phase::Ready, reason, now, out);
                 if let Some(failure) = self.backoff_failure(now.mono) {
                     self.reject_all(&failure, out);
                 }
@@ -725,12 +725,12 @@ impl Activation {
     fn report_not_ready(
         &mut self,
         id: InstanceId,
+        phase: Phase,
         reason: String,
         now: Now,
         out: &mut Vec<Effect>,
     ) {
-        if let Some(State::Starting(phase)) = self.instances.get(&id).map(|instance| instance.state)
-        {
+        if let Some(State::Starting(_)) = self.instances.get(&id).map(|instance| instance.state) {
             out.push(Effect::Log(Some(id), None, reason.clone()));
             self.starts
                 .set_problem(StartFailureDetails::new(phase, reason, Vec::new(), now));

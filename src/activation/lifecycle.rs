@@ -54,7 +54,7 @@ impl Activation {
             Phase::Start if before == Phase::Pull => instance.timings.pulled = now.mono,
             Phase::Start => {}
             Phase::Ready => instance.timings.started = now.mono,
-            Phase::Queue | Phase::Pull | Phase::Handler => {}
+            Phase::Queue | Phase::Pull | Phase::Handler | Phase::Health => {}
         }
     }
 
@@ -224,10 +224,10 @@ impl Activation {
                 // one-shot command.
                 let is_success = is_success && instance.component.kind != Kind::Worker;
                 if is_success {
-                    reason.push_str(if instance.component.is_compose_service() {
-                        COMPOSE_EXIT_HINT
-                    } else {
+                    reason.push_str(if instance.component.port_variable {
                         EARLY_EXIT_HINT
+                    } else {
+                        COMPOSE_EXIT_HINT
                     });
                 }
                 // Report a clean exit as a readiness failure, so that other nodes do not rerun the

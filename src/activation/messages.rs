@@ -64,6 +64,8 @@ pub enum ActivationInput {
     NoRuntime(InstanceId, Phase, String),
     /// A starting instance is not ready yet, with a user-facing reason. It may still become ready.
     NotReady(InstanceId, String),
+    /// Like `NotReady`, but the health check has ruled out that the instance becomes ready.
+    Unhealthy(InstanceId, String),
     /// The instance is running but unreachable. Carries a user-facing reason, as in
     /// [`Self::NotReady`].
     Unreachable(InstanceId, String),

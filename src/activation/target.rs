@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use maelstrom_model::Component;
-use maelstrom_model::component::{Kind, UpdateOrder, Workload};
+use maelstrom_model::component::{Kind, Workload};
 use maelstrom_model::node_target::NodeTarget;
 
 use super::Activation;
@@ -42,7 +42,7 @@ impl Activation {
                 .values()
                 .any(|instance| instance.state == State::Ready);
         let count = self.target.count.max(u32::from(replaces || has_demand));
-        if self.ignored_port.is_some() && self.has_fixed_host_port() {
+        if self.ignored_port.is_some() && self.component.uses_host_network() {
             count.min(1)
         } else {
             count
@@ -181,19 +181,13 @@ impl Activation {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Whether two instances can never run side by side on this node: the user asked for it, or
-    /// their ports would collide.
+    /// Whether two instances can never run side by side on this node.
     pub(super) fn is_exclusive(&self) -> bool {
-        self.has_fixed_host_port() || self.component.update_order == UpdateOrder::StopFirst
+        self.component.stops_first() || self.ignores_its_port()
     }
 
-    /// Whether all instances would listen on the same port in the host's network namespace.
-    fn has_fixed_host_port(&self) -> bool {
-        match self.component.workload {
-            Workload::Command(_) => {
-                self.component.named_port().is_some() || self.ignored_port.is_some()
-            }
-            Workload::Image(_) => self.component.network.as_deref() == Some("host"),
-        }
+    /// Whether a host process has turned out to listen on a port of its own choice.
+    fn ignores_its_port(&self) -> bool {
+        self.ignored_port.is_some() && matches!(self.component.workload, Workload::Command(_))
     }
 }

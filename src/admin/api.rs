@@ -42,8 +42,8 @@ pub use overview::{
     RunSummary, ScheduleSummary, TopPaths, Verdict,
 };
 pub use project::{
-    BlobList, ComponentSpec, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan, ProjectSpec,
-    ProjectView, ReleaseQuery, ReleaseState, ReleaseView, restore_advice,
+    BlobList, ComponentSpec, Condition, Dependency, PlannedAction, PlannedChange, PlannedVolume,
+    ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery, ReleaseState, ReleaseView, restore_advice,
 };
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,

@@ -17,7 +17,7 @@ use super::variables::{COMMAND_KEYS, VariableLookup, argument_setting, parse_env
 use super::yaml::{Node, Value, read_text};
 
 /// Compose keys that map directly to a definition field.
-const DIRECT_MAPPED_KEYS: [(&str, &str); 21] = [
+const DIRECT_MAPPED_KEYS: [(&str, &str); 22] = [
     ("user", "user"),
     ("working_dir", "cwd"),
     ("hostname", "hostname"),
@@ -33,6 +33,7 @@ const DIRECT_MAPPED_KEYS: [(&str, &str); 21] = [
     ("healthcheck.interval", "health.interval"),
     ("healthcheck.timeout", "health.timeout"),
     ("healthcheck.retries", "health.failures"),
+    ("healthcheck.start_period", "health.start_period"),
     // For the PID and CPU limits below, 0 and -1 mean unlimited.
     ("pids_limit", "pids_limit"),
     ("deploy.resources.limits.pids", "pids_limit"),

@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use maelstrom_admin::api::ComponentSpec;
+use maelstrom_admin::api::{ComponentSpec, Condition, Dependency};
 use maelstrom_base::hash::hash64;
-use maelstrom_deploy::release::find_cycle;
 use maelstrom_model::address::parse_host;
 use maelstrom_model::component::{Kind, merge};
 use maelstrom_model::source::{Segment, Trigger};
@@ -142,7 +141,7 @@ impl ComposeFiles {
                 }
             }
         }
-        let after = self.order(&services, diagnostics);
+        let mut order = self.order(&services, diagnostics);
         for service in &services {
             let sources = service.checked_sources(&self.name, &host, &services);
             project.spec.sources.extend(sources);
@@ -150,7 +149,7 @@ impl ComposeFiles {
         for (service, runs) in services.into_iter().zip(runs) {
             let (name, mut spec) = service.finish(&mut project.permissions);
             spec.runs = runs;
-            spec.after = after[&name].iter().cloned().collect();
+            spec.depends_on = order.remove(&name).unwrap_or_default();
             project.spec.components.insert(name, spec);
         }
         (!diagnostics.has_errors()).then_some(project)
@@ -242,10 +241,10 @@ impl ComposeFiles {
         &self,
         services: &[Service<'_>],
         diagnostics: &Diagnostics,
-    ) -> BTreeMap<String, BTreeSet<String>> {
+    ) -> BTreeMap<String, BTreeMap<String, Dependency>> {
         let mut after = BTreeMap::new();
         for service in services {
-            let mut before = BTreeSet::new();
+            let mut before = BTreeMap::new();
             for (name, entry) in service.dependencies() {
                 let is_optional = entry
                     .get("required")
@@ -255,7 +254,8 @@ impl ComposeFiles {
                     .get("services")
                     .is_some_and(|all| all.child(&name).is_some());
                 match services.iter().find(|other| other.name == name) {
-                    Some(other) => drop(before.insert(other.component.clone())),
+                    // `links` follows `depends_on`, and must not override its condition.
+                    Some(other) => _ = before.entry(other.component.clone()).or_insert_with(|| dependency(&entry)),
                     None if is_optional => {}
                     None if is_omitted => diagnostics.warn(
                         &entry,
@@ -269,7 +269,10 @@ impl ComposeFiles {
             }
             after.insert(service.component.clone(), before);
         }
-        if let Some(names) = find_cycle(&after) {
+        let edges = after
+            .iter()
+            .map(|(name, before)| (name.clone(), before.keys().cloned().collect()));
+        if let Some(names) = find_cycle(&edges.collect()) {
             let members: Vec<_> = services
                 .iter()
                 .filter(|service| names.contains(&service.component))
@@ -341,6 +344,9 @@ impl Service<'_> {
         self.set("kind", &node, json!(kind));
         if is_container {
             self.set("port_variable", &node, false);
+            if kind != Kind::Job && self.extension("health.path").is_none() {
+                self.set("health.policy", &node, "report");
+            }
         }
         let replicas = self.read_scale(kind);
         // A service that scales on demand must start again for the next event.
@@ -564,6 +570,33 @@ impl Service<'_> {
             ..ComponentSpec::default()
         };
         (self.component, spec)
+    }
+}
+
+/// Returns the names blocked by a dependency cycle, or `None` if the graph is acyclic.
+fn find_cycle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Vec<N>> {
+    let mut remaining: BTreeSet<&N> = after.keys().collect();
+    loop {
+        let before = remaining.clone();
+        remaining.retain(|name| {
+            after[name]
+                .iter()
+                .any(|dependency| before.contains(dependency))
+        });
+        if remaining.len() == before.len() {
+            return (!remaining.is_empty()).then(|| remaining.into_iter().cloned().collect());
+        }
+    }
+}
+
+/// Reads an entry of `depends_on` or `links`.
+fn dependency(entry: &Node) -> Dependency {
+    Dependency {
+        condition: match entry.get_text("condition") {
+            None | Some("service_started") => Condition::Started,
+            Some(_) => Condition::Ready,
+        },
+        restart: entry.is_on("restart"),
     }
 }
 

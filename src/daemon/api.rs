@@ -54,6 +54,7 @@ mod offsite;
 mod overview;
 mod projects;
 mod queues;
+mod releases;
 mod restore;
 mod rollouts;
 mod rotation;

@@ -79,9 +79,7 @@ impl Context {
         let started = {
             let definitions = self.catalog.read();
             let is_replaced = fingerprint(&definitions, name).is_some_and(|now| now != before);
-            let revision = is_replaced.then(|| revisions::current_revision(&definitions, name));
-            (revision.flatten())
-                .map(|revision| revisions::label(&definitions, name, revision.number))
+            is_replaced.then(|| revisions::label(&definitions, name))
         };
         if let Some(label) = started {
             let text = format!("updating instances to {label}");

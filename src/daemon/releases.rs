@@ -5,6 +5,7 @@ pub(crate) mod locks;
 pub(crate) mod planner;
 pub(crate) mod previews;
 pub(crate) mod project_nodes;
+pub(crate) mod removal;
 pub(crate) mod rollout;
 pub(crate) mod rpc;
 pub(crate) mod seeds;

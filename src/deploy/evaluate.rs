@@ -39,6 +39,8 @@ pub struct StartupObservation {
     pub ready: Option<Duration>,
     /// Failed starts across all nodes.
     pub failures: u32,
+    /// Whether an instance has failed a health check in a way that waiting longer cannot fix.
+    pub is_unhealthy: bool,
     /// Error of the last failed start.
     pub problem: Option<String>,
     /// The fingerprints of the instances currently serving.
@@ -177,6 +179,8 @@ fn evaluate_revision(
             observed.failures,
             reason.unwrap_or_else(|| "unknown reason".to_owned())
         )
+    } else if observed.is_unhealthy {
+        format!("unhealthy: {}", reason.unwrap_or_default())
     } else if observed.tried >= deadline {
         let late = format!("not ready within {}", format_duration(deadline));
         reason.map_or_else(|| late.clone(), |reason| format!("{late}: {reason}"))
@@ -224,6 +228,7 @@ mod tests {
             tried,
             ready,
             failures,
+            is_unhealthy: false,
             problem,
             serving: BTreeSet::new(),
         }
@@ -324,6 +329,25 @@ mod tests {
                 problem,
                 back_to: Some(1)
             }
+        );
+    }
+
+    #[test]
+    fn an_unhealthy_instance_fails_its_revision_at_once() {
+        let unhealthy = StartupObservation {
+            is_unhealthy: true,
+            ..observed(1, None, 0)
+        };
+        let verdict = verdict(&two(), 2, &unhealthy);
+        assert!(
+            matches!(
+                verdict,
+                StartupVerdict::Failed {
+                    back_to: Some(1),
+                    ..
+                }
+            ),
+            "{verdict:?}"
         );
     }
 

@@ -1,11 +1,11 @@
-//! Deployment logic: revision history, rollout progress and rollback decisions.
+//! Deployment logic: release planning, revision history, rollout progress and rollback decisions.
 //!
-//! Sans-IO. Definitions are opaque documents with a fingerprint, and instances are seen only
-//! through node reports.
+//! Sans-IO. Instances are seen only through node reports.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
 
 mod evaluate;
+pub mod plan;
 pub mod release;
 mod revisions;
 mod status;

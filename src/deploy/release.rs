@@ -1,11 +1,9 @@
-//! Project releases: all-or-nothing changes to several components.
+//! Releases: all-or-nothing changes to a project, or to one component.
 //!
 //! A [`Project`] is a registry row, written atomically with each change that the release makes, so
-//! any node can resume the release after a failover. [`Release::next`] decides the next step, and
-//! [`Project::merge`] resolves concurrent writes.
-//!
-//! A change to a single component that needs a `before` job or a snapshot is also a release, stored
-//! in its own row.
+//! any node can resume the release after a failover. [`Release::next`] executes the steps that
+//! [`crate::plan`] has ordered, and [`Project::merge`] resolves concurrent writes. The releases of a
+//! single component have a row of their own.
 //!
 //! An open release locks its components. Two nodes can begin releases concurrently, so a release
 //! runs no job until every live node reports it as the [`Project::lock_holder`]. From then on,
@@ -19,15 +17,17 @@ use std::fmt;
 use std::time::Duration;
 
 use maelstrom_base::id::{ComponentName, NodeId, SourceName};
-use maelstrom_base::time::{Mono, Wall};
-use maelstrom_model::Component;
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
 use crate::Revision;
+use crate::plan::{Plan, Scope};
 
 mod snapshots;
+mod steps;
 
 pub use snapshots::{SnapshotFailure, SnapshotState, restore_points};
+pub use steps::{DriverState, Health, Observation, Presence, ReleaseAction};
 
 /// Time all components must stay ready before a release completes. Many applications start and
 /// respond, then exit on first use of a missing dependency.
@@ -77,7 +77,7 @@ pub struct Release {
     pub driver: NodeId,
     /// The number of the last release that had succeeded when this one began.
     pub parent: Option<u32>,
-    /// For an undo, the number of the release (or single component's revision) that it restores.
+    /// For an undo, the number of the release that it restores.
     pub undo_to: Option<u32>,
     pub author: Option<String>,
     /// The git commit that the client reported.
@@ -94,6 +94,12 @@ pub struct Release {
     pub generation: u64,
     /// Components that this release has changed so far.
     pub put: BTreeSet<ComponentName>,
+    /// Components that are stopped until a later step replaces or removes them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped: BTreeSet<ComponentName>,
+    /// Services and jobs whose new version has been started, and so may have changed data.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub started: BTreeSet<ComponentName>,
     /// Jobs that completed successfully for this release.
     pub ran: BTreeSet<ComponentName>,
     /// Components that the release's rollback did not revert, with the reason.
@@ -101,7 +107,7 @@ pub struct Release {
 }
 
 /// The reason a rollback does not revert a component.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum RollbackSkipReason {
     #[strum(to_string = "the job has already run, and its effects are not reverted")]
@@ -110,6 +116,9 @@ pub enum RollbackSkipReason {
         to_string = "the new image is kept because it may have upgraded the volume's data format"
     )]
     Data,
+    /// The registry rejected the write.
+    #[strum(to_string = "{0}")]
+    Rejected(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +130,19 @@ pub enum Stage {
     Done,
     /// The rollback is complete.
     Failed(ReleaseFailure),
+    /// The release failed and stays in place, because no earlier one has succeeded.
+    Halted(ReleaseFailure),
+}
+
+impl Stage {
+    pub fn failure(&self) -> Option<&ReleaseFailure> {
+        match self {
+            Self::GoingBack(failure) | Self::Failed(failure) | Self::Halted(failure) => {
+                Some(failure)
+            }
+            Self::Rolling | Self::Done => None,
+        }
+    }
 }
 
 /// The reason a release was aborted.
@@ -130,6 +152,15 @@ pub struct ReleaseFailure {
     pub text: String,
 }
 
+impl ReleaseFailure {
+    pub fn of(component: &ComponentName, text: &str) -> Self {
+        Self {
+            component: Some(component.clone()),
+            text: text.to_owned(),
+        }
+    }
+}
+
 impl fmt::Display for ReleaseFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(component) = &self.component {
@@ -137,50 +168,6 @@ impl fmt::Display for ReleaseFailure {
         }
         f.write_str(&self.text)
     }
-}
-
-/// Observed state of one component of a release.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReleaseComponent {
-    /// Dependencies that must be ready, or have run, before this component changes.
-    pub after: BTreeSet<ComponentName>,
-    /// Whether the component's current definition or settings differ from those in the release.
-    pub differs: bool,
-    /// Whether the component is a job that must run for this release.
-    pub runs: bool,
-    pub health: Health,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Health {
-    /// Instances are starting, or the job has not finished.
-    Pending,
-    /// Instances are ready, so dependents may change, but the revision can still fail its bake.
-    Baking,
-    Ready,
-    Failed(String),
-}
-
-/// An action for the release controller to execute.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReleaseAction {
-    /// Start or poll the snapshot of [`Release::next_snapshot`], and record its state.
-    Snapshot,
-    /// Set [`Release::is_locked`] if every live node names this release as the lock holder, and has
-    /// the results of its snapshots.
-    Lock,
-    /// Write the component, and add it to [`Release::put`] in the same edit.
-    Put(ComponentName),
-    /// Run the job, unless it is already running.
-    Run(ComponentName),
-    /// Add the job to [`Release::ran`].
-    Ran(ComponentName),
-    /// Write the event sources, remove pruned resources, and enter [`Stage::Done`].
-    Finish,
-    /// Start the rollback by entering [`Stage::GoingBack`].
-    Abort(ReleaseFailure),
-    /// Restore these components' previous definitions, and enter [`Stage::Failed`].
-    Restore(BTreeSet<ComponentName>, ReleaseFailure),
 }
 
 impl Release {
@@ -202,6 +189,8 @@ impl Release {
             generation: 0,
             stage: Stage::Rolling,
             put: BTreeSet::new(),
+            stopped: BTreeSet::new(),
+            started: BTreeSet::new(),
             ran: BTreeSet::new(),
             kept: BTreeMap::new(),
         }
@@ -216,124 +205,14 @@ impl Release {
         self.put.contains(name) && revision.at() >= self.began
     }
 
-    /// Returns the reason the rollback must skip a component, if any. `before` is the component's
-    /// previous definition.
-    pub fn keeps(
-        &self,
-        current: &Component,
-        before: Option<&Component>,
-    ) -> Option<RollbackSkipReason> {
-        let name = &current.name;
-        if matches!(&self.stage, Stage::GoingBack(problem) if problem.component.as_ref() == Some(name))
-        {
-            return None;
-        }
-        current
-            .may_have_upgraded_data(before?)
-            .then_some(RollbackSkipReason::Data)
+    /// Whether the release has yet to get its lock confirmed, before a job or after a snapshot.
+    pub fn needs_lock(&self, plan: &Plan) -> bool {
+        !self.is_locked && (!self.snapshots.is_empty() || plan.jobs().next().is_some())
     }
 
     /// A deterministic delivery id for the job, so another node can find it after failover.
     pub fn delivery(&self, job: &ComponentName) -> String {
         format!("release/{:016x}/{job}", self.id)
-    }
-
-    /// Returns the steps that are due. `ready_since` is caller-held state: the time at which all
-    /// components became ready.
-    pub fn next(
-        &self,
-        components: &BTreeMap<ComponentName, ReleaseComponent>,
-        ready_since: &mut Option<Mono>,
-        now: Mono,
-    ) -> Vec<ReleaseAction> {
-        match &self.stage {
-            Stage::Rolling => {}
-            Stage::GoingBack(why) => {
-                return vec![ReleaseAction::Restore(self.put.clone(), why.clone())];
-            }
-            Stage::Done | Stage::Failed(_) => return Vec::new(),
-        }
-        if self.next_snapshot().is_some() {
-            return vec![ReleaseAction::Snapshot];
-        }
-        let needs_lock = !self.snapshots.is_empty() || components.values().any(|part| part.runs);
-        if needs_lock && !self.is_locked {
-            return vec![ReleaseAction::Lock];
-        }
-        let mut problems = components.iter();
-        if let Some(problem) = problems.find_map(|(name, part)| self.problem(name, part)) {
-            return vec![ReleaseAction::Abort(problem)];
-        }
-        if components.keys().all(|name| self.is_done(name, components)) {
-            let is_steady = now.since(*ready_since.get_or_insert(now)) >= MIN_READY_TIME;
-            let is_baking = components
-                .values()
-                .any(|part| part.health == Health::Baking);
-            return (is_steady && !is_baking)
-                .then_some(ReleaseAction::Finish)
-                .into_iter()
-                .collect();
-        }
-        *ready_since = None;
-        let step = |(name, part): (&ComponentName, &ReleaseComponent)| {
-            let may_begin = self.may_begin(name, components);
-            let name = name.clone();
-            match (part.differs, part.runs && !self.ran.contains(&name)) {
-                (false, true) if part.health == Health::Ready => Some(ReleaseAction::Ran(name)),
-                _ if !may_begin => None,
-                (true, _) => Some(ReleaseAction::Put(name)),
-                (false, true) => Some(ReleaseAction::Run(name)),
-                (false, false) => None,
-            }
-        };
-        components.iter().filter_map(step).collect()
-    }
-
-    /// Whether all transitive dependencies are done, including those reached through unchanged
-    /// components.
-    fn may_begin(
-        &self,
-        name: &ComponentName,
-        components: &BTreeMap<ComponentName, ReleaseComponent>,
-    ) -> bool {
-        let mut seen = BTreeSet::new();
-        let mut open = vec![name];
-        while let Some(next) = open.pop() {
-            let before = components
-                .get(next)
-                .into_iter()
-                .flat_map(|part| &part.after);
-            open.extend(before.filter(|dependency| seen.insert(*dependency)));
-        }
-        seen.into_iter()
-            .all(|dependency| self.is_done(dependency, components))
-    }
-
-    /// Whether a component needs no further work. Unchanged components are not awaited, because
-    /// this release may be the fix for them.
-    fn is_done(
-        &self,
-        name: &ComponentName,
-        components: &BTreeMap<ComponentName, ReleaseComponent>,
-    ) -> bool {
-        components.get(name).is_none_or(|part| {
-            if part.differs {
-                false
-            } else if part.runs {
-                self.ran.contains(name)
-            } else {
-                !self.put.contains(name) || matches!(part.health, Health::Baking | Health::Ready)
-            }
-        })
-    }
-
-    fn problem(&self, name: &ComponentName, part: &ReleaseComponent) -> Option<ReleaseFailure> {
-        let text = match &part.health {
-            Health::Failed(text) if self.put.contains(name) || part.runs => text.clone(),
-            Health::Pending | Health::Baking | Health::Ready | Health::Failed(_) => return None,
-        };
-        let component = Some(name.clone());
-        Some(ReleaseFailure { component, text })
     }
 }
 
@@ -377,6 +256,12 @@ impl Project {
         self.succeeded().next()
     }
 
+    /// The release whose definitions are deployed: the current one, or a failed first one.
+    pub fn in_place(&self) -> Option<&Release> {
+        self.releases()
+            .find(|release| matches!(release.stage, Stage::Done | Stage::Halted(_)))
+    }
+
     /// The release that introduced the current state, and that an undo therefore reverts.
     pub fn origin(&self) -> Option<&Release> {
         let mut releases = self.succeeded();
@@ -403,16 +288,14 @@ impl Project {
     /// Merges concurrently written siblings, independently of their order.
     ///
     /// One release wins. Components are merged separately by last-writer-wins and may come from
-    /// either side, so the release is reopened until a node has reconciled them all.
-    pub fn merge(siblings: impl IntoIterator<Item = Self>) -> Option<Self> {
+    /// either side, so the release of a project is reopened until a node has reconciled them all.
+    /// Concurrent definitions of a single component remain a conflict, which is shown to the user.
+    pub fn merge(siblings: impl IntoIterator<Item = Self>, scope: Scope) -> Option<Self> {
         let mut siblings: Vec<_> = siblings.into_iter().collect();
         siblings.sort_by_cached_key(|sibling| {
             let Release { number, id, .. } = sibling.release;
             // An aborted sibling wins over others of the same release.
-            let is_aborted = matches!(
-                sibling.release.stage,
-                Stage::GoingBack(_) | Stage::Failed(_)
-            );
+            let is_aborted = sibling.release.stage.failure().is_some();
             (number, id, is_aborted, serde_json::to_vec(sibling).ok())
         });
         // Deduplicate, so that equal siblings do not reopen the release. The registry does not
@@ -420,7 +303,7 @@ impl Project {
         siblings.dedup();
         let mut merged = siblings.pop()?;
         let release = &mut merged.release;
-        let is_reopened = !siblings.is_empty();
+        let is_reopened = !siblings.is_empty() && scope == Scope::Project;
         for other in siblings {
             merged.members.extend(other.members);
             // Also reconcile components changed by earlier releases that only the other sibling
@@ -433,7 +316,9 @@ impl Project {
                 unseen.flat_map(|release| release.put.intersection(&merged.members.components));
             release.put.extend(changed.cloned());
             release.put.extend(other.release.put);
+            release.stopped.extend(other.release.stopped);
             if other.release.id == release.id {
+                release.started.extend(other.release.started);
                 release.is_locked |= other.release.is_locked;
                 release.ran.extend(other.release.ran);
                 release.merge_snapshots(other.release.snapshots);
@@ -441,27 +326,11 @@ impl Project {
         }
         if is_reopened {
             match release.stage.clone() {
-                Stage::Rolling | Stage::Done => release.stage = Stage::Rolling,
+                Stage::Rolling | Stage::Done | Stage::Halted(_) => release.stage = Stage::Rolling,
                 Stage::GoingBack(why) | Stage::Failed(why) => release.stage = Stage::GoingBack(why),
             }
         }
         Some(merged)
-    }
-}
-
-/// Returns the names blocked by a dependency cycle, or `None` if the graph is acyclic.
-pub fn find_cycle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Vec<N>> {
-    let mut remaining: BTreeSet<&N> = after.keys().collect();
-    loop {
-        let before = remaining.clone();
-        remaining.retain(|name| {
-            after[name]
-                .iter()
-                .any(|dependency| before.contains(dependency))
-        });
-        if remaining.len() == before.len() {
-            return (!remaining.is_empty()).then(|| remaining.into_iter().cloned().collect());
-        }
     }
 }
 
@@ -489,30 +358,5 @@ mod tests {
         }
         assert_eq!(project.history.len(), HISTORY_MAX);
         assert_eq!(project.current().map(|release| release.number), Some(1));
-    }
-
-    #[test]
-    fn a_rollback_keeps_an_upgraded_database_unless_it_is_what_failed() {
-        for (failed, image, mount, expected) in [
-            ("web", "db:2", "data:/data", Some(RollbackSkipReason::Data)),
-            ("db", "db:2", "data:/data", None),
-            ("web", "db:1", "data:/data", None),
-            ("web", "db:2", "data:/data:ro", None),
-        ] {
-            let [old, new] = ["db:1", image].map(|image| {
-                let doc = serde_json::json!({"image": image, "volumes": [mount]});
-                Component::parse(&"db".parse().expect("a name"), &doc).expect("valid")
-            });
-            let problem = ReleaseFailure {
-                component: failed.parse().ok(),
-                text: String::new(),
-            };
-            let release = after(None, Stage::GoingBack(problem)).release;
-            assert_eq!(
-                release.keeps(&new, Some(&old)),
-                expected,
-                "{failed} {image} {mount}"
-            );
-        }
     }
 }

@@ -289,45 +289,19 @@ impl Revisions {
             .find(|revision| revision.fingerprint == fingerprint)
     }
 
-    /// Returns the `undo` target: the newest revision before `number` that has a document, did not
-    /// fail and passes `is_other`, which excludes settings-only changes.
-    pub fn before(&self, number: u32, is_other: impl Fn(&Revision) -> bool) -> Option<&Revision> {
-        // Revisions that were undone are not ancestors, so that a second undo goes further back.
-        let mut ancestors = BTreeSet::new();
-        let mut newest = number;
-        for revision in self.iter().rev() {
-            if revision.number <= newest {
-                ancestors.insert(revision.number);
-                if let ChangeReason::Undo { to } | ChangeReason::Rollback { to, .. } = revision.why
-                {
-                    newest = to;
-                }
-            }
-        }
-        self.others_before(number)
-            .filter(|revision| ancestors.contains(&revision.number))
-            .filter(|revision| !revision.has_failed() && !revision.has_errors())
-            .find(|revision| is_other(revision))
-    }
-
     /// Returns the rollback target: the newest revision before `number` with a different definition
     /// that is healthy or in `serving`.
     pub(crate) fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
-        self.others_before(number).find(|revision| {
+        let current = self.get(number)?;
+        let mut older = self.iter().rev().filter(|revision| {
+            revision.number < number
+                && revision.doc.is_some()
+                && revision.fingerprint != current.fingerprint
+        });
+        older.find(|revision| {
             let serves = serving.contains(&revision.fingerprint) && revision.outcome.is_none();
             revision.is_healthy() || serves
         })
-    }
-
-    fn others_before(&self, number: u32) -> impl Iterator<Item = &Revision> {
-        let fingerprint = self
-            .get(number)
-            .map(|revision| revision.fingerprint.as_str());
-        let older = self
-            .iter()
-            .rev()
-            .filter(move |revision| revision.number < number && revision.doc.is_some());
-        older.filter(move |revision| Some(revision.fingerprint.as_str()) != fingerprint)
     }
 }
 
@@ -411,15 +385,8 @@ mod tests {
     }
 
     #[test]
-    fn undo_targets_previous_revision_and_rollback_newest_healthy() {
+    fn rollback_targets_the_newest_healthy_revision() {
         let mut all = of(&["a", "b", "c", "c2"]);
-        let before = |all: &Revisions, number: u32| {
-            let found = all.before(number, |_| true);
-            found.map(|revision| revision.number)
-        };
-        assert_eq!(before(&all, 4), Some(3));
-        let skipped = all.before(4, |revision| revision.number < 3);
-        assert_eq!(skipped.map(|revision| revision.number), Some(2));
         let none = BTreeSet::new();
         assert_eq!(all.good_before(4, &none), None);
         assert!(
@@ -440,11 +407,6 @@ mod tests {
                 .map(|revision| revision.number),
             Some(2)
         );
-        assert_eq!(before(&all, 4), Some(2), "what failed is not put again");
-        // `undo` looks for another definition, not for an older revision of the current one.
-        let again = of(&["a", "b", "a"]);
-        assert_eq!(before(&again, 3), Some(2));
-        assert_eq!(before(&of(&["a"]), 1), None);
     }
 
     #[test]
@@ -522,26 +484,6 @@ mod tests {
         );
         assert!(all.encode(0).len() < 30);
         assert_eq!(Revisions::parse(b"[]"), None);
-    }
-
-    #[test]
-    fn a_second_undo_goes_further_back() {
-        let mut all = of(&["a", "b", "c"]);
-        for (number, current, to, restored) in [(3, "c", 2, "b"), (4, "b", 1, "a")] {
-            assert_eq!(
-                all.before(number, |_| true).map(|revision| revision.number),
-                Some(to)
-            );
-            let why = ChangeReason::Undo { to };
-            all.push(
-                (current, &json!({})),
-                restored.into(),
-                Wall(3),
-                why,
-                json!({}),
-            );
-        }
-        assert_eq!(all.before(5, |_| true), None);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
+use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 
 use crate::evaluate::StartupObservation;
@@ -81,6 +82,7 @@ impl RolloutTracker {
         for failure in failures.filter(|failure| failure.fingerprint == fingerprint) {
             is_tried = true;
             observation.failures = observation.failures.saturating_add(failure.count);
+            observation.is_unhealthy |= failure.phase == Phase::Health;
             observation.problem = Some(failure.problem.to_owned());
         }
         let known = self.open.remove(name);

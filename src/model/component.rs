@@ -222,9 +222,14 @@ impl Component {
         })
     }
 
-    /// Whether this is a container with Compose conventions: it is not told a port, and has peers.
-    pub fn is_compose_service(&self) -> bool {
-        !self.port_variable && (!self.peers.is_empty() || self.network.is_some())
+    /// Whether an instance must stop before its replacement starts: the definition asks for that, or
+    /// both would listen on the same port of the host.
+    pub fn stops_first(&self) -> bool {
+        let has_fixed_port = match self.workload {
+            Workload::Command(_) => self.named_port().is_some(),
+            Workload::Image(_) => self.network.as_deref() == Some("host"),
+        };
+        has_fixed_port || self.update_order == UpdateOrder::StopFirst
     }
 
     /// Whether an instance that exits may have completed, and is then not replaced.
@@ -370,6 +375,14 @@ pub struct Image {
     pub container: ContainerOptions,
 }
 
+impl Image {
+    /// Whether a node that runs `old` may have to pull this image before it can start it.
+    pub fn may_need_pull_after(&self, old: &Workload) -> bool {
+        let is_same = |old: &Self| old.resolved_reference() == self.resolved_reference();
+        self.pull == PullPolicy::Always || !matches!(old, Workload::Image(old) if is_same(old))
+    }
+}
+
 /// A registry login. `Debug` does not show the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
@@ -427,9 +440,22 @@ pub struct HealthCheckConfig {
     pub interval: Duration,
     /// Timeout per check.
     pub timeout: Duration,
-    /// Consecutive failures after which the instance is unhealthy; see
-    /// [`Component::replaces_unhealthy`].
+    /// Consecutive failures after which the instance is unhealthy.
     pub failures: NonZeroU32,
+    /// The time after the start during which failed checks do not count.
+    pub start_period: Duration,
+    pub policy: HealthPolicy,
+}
+
+/// What failing health checks do to an instance that has been ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum HealthPolicy {
+    /// It is replaced, as by a liveness probe in Kubernetes.
+    Replace,
+    /// It is only reported, as by Docker. Checks that were written for Docker fail whenever a
+    /// dependency does. Without a check of its own, a worker has that of its image.
+    Report,
 }
 
 /// The default `Host` for a component without a route. Web frameworks have it in their default
@@ -441,6 +467,11 @@ impl HealthCheckConfig {
         self.command
             .first()
             .is_some_and(|program| !program.is_empty())
+    }
+
+    /// The time after the start at which Docker calls an instance unhealthy, if no check has passed.
+    pub fn patience(&self) -> Duration {
+        self.start_period + self.interval * self.failures.get()
     }
 
     /// Returns the `Host` for node-originated requests. Django, Rails and others reject unknown

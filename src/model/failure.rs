@@ -23,6 +23,8 @@ pub enum Phase {
     Ready,
     /// The event was handed to the instance.
     Handler,
+    /// The instance is running, but its health check has ruled out that it becomes ready.
+    Health,
 }
 
 /// An event delivery failure. Each message suggests a next step to the user.

@@ -737,7 +737,7 @@ impl StatusView {
     }
 
     /// Returns a predicate for nodes that have the component's image. Always true if it needs none.
-    pub(crate) fn has_image(&self, component: &Component) -> impl Fn(NodeId) -> bool {
+    pub fn has_image(&self, component: &Component) -> impl Fn(NodeId) -> bool {
         let image = match &component.workload {
             Workload::Image(image) => image_hash(&image.resolved_reference()),
             Workload::Command(_) => None,

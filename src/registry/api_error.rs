@@ -34,8 +34,6 @@ impl From<EditError> for ApiError {
                     _ => error,
                 }
             }
-            EditError::NoRevision { name, .. } => Self::new(ErrorCode::NotFound, text)
-                .hint(format!("`maelctl project show {name}` lists its releases")),
             EditError::RouteInUse { .. } | EditError::Unreadable(_) => conflict,
             EditError::InUse { .. } => {
                 conflict.hint("update these components to stop using it first, or use --force")

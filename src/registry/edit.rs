@@ -114,11 +114,6 @@ pub enum EditError {
         "route conflict: event source {other} already has this host, path and method; change or disable one of the event sources"
     )]
     RouteInUse { other: SourceName },
-    #[error("component {name} {problem}")]
-    NoRevision {
-        name: ComponentName,
-        problem: String,
-    },
     #[error("{key} is still required by {}", names(.users))]
     InUse {
         key: CfgKey,

@@ -95,7 +95,7 @@ impl Catalog {
     }
 
     /// Returns the component with its registry password decrypted for the runtime.
-    pub(crate) fn with_login(&self, mut component: Arc<Component>) -> Arc<Component> {
+    pub fn with_login(&self, mut component: Arc<Component>) -> Arc<Component> {
         if login(&component).is_some()
             && let Component {
                 name,

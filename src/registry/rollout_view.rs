@@ -16,6 +16,7 @@ use maelstrom_node::ClusterView;
 use maelstrom_node::status::ComponentCounters;
 
 use super::catalog::Catalog;
+use super::rows::projects::ReleaseOwner;
 use super::rows::{Definitions, revisions};
 
 /// The state of the rollout of a component. `None` if there is no such component.
@@ -31,10 +32,12 @@ pub fn status(
     let min = component.remaining_min();
     let age = Clock::wall().since(revision.at());
     let restore_commands = match revision.why {
-        ChangeReason::Rollback { to, .. } | ChangeReason::Undo { to } => {
-            definitions.restore_commands_since(name, to)
+        ChangeReason::Rollback { .. } => {
+            let owner = ReleaseOwner::Component(name.clone());
+            let history = definitions.history(&owner)?;
+            definitions.restore_commands(&owner, &history)
         }
-        ChangeReason::Put => Vec::new(),
+        ChangeReason::Put | ChangeReason::Undo { .. } => Vec::new(),
     };
     drop(definitions);
     let view = cluster.status();
@@ -90,11 +93,10 @@ pub fn status(
             &definitions,
             name,
             state,
-            &revision,
             (ready, starting, old),
             problem.as_deref(),
         ),
-        release: revisions::release_number(&definitions, name, revision.number),
+        release: revisions::release_number(&definitions, name),
         ready,
         coming: starting,
         old,
@@ -120,33 +122,30 @@ fn message(
     definitions: &Definitions,
     name: &ComponentName,
     state: State,
-    revision: &Revision,
     (ready, starting, old): (u32, u32, u32),
     problem: Option<&str>,
 ) -> String {
-    let label = revisions::label(definitions, name, revision.number);
+    let label = revisions::label(definitions, name);
     let problem = problem.unwrap_or("unknown reason");
     if (definitions.component(name)).is_some_and(|entry| entry.value.is_completed()) {
         return format!("{label} has completed (exited with code 0)");
     }
-    match (state, &revision.why) {
-        (State::Done, _) if ready + starting == 0 => {
+    match state {
+        State::Done if ready + starting == 0 => {
             format!("{label} is current; scaled to zero (instances start on demand)")
         }
-        (State::Done, _) => format!("{label} is current; instances: {ready} ready"),
-        (State::Stopped, _) => {
+        State::Done => format!("{label} is current; instances: {ready} ready"),
+        State::Stopped => {
             format!("{label} is current; the component is stopped until you run `maelctl start`")
         }
-        (State::Rolling, _) => format!(
+        State::Rolling => format!(
             "{label}: new instances: {ready} ready, {starting} starting; old instances: {old} running"
         ),
-        (State::Failing, _) => format!(
+        State::Failing => format!(
             "{label} is failing to start (retrying); old instances: {old} running; {problem}"
         ),
-        (State::RolledBack, ChangeReason::Rollback { of, to, .. }) => {
-            revisions::describe_rollback(definitions, name, (*of, *to), problem)
-        }
-        (State::Failed | State::RolledBack, _) => {
+        State::RolledBack => format!("{label} failed and was rolled back: {problem}"),
+        State::Failed => {
             format!("{label} failed; old instances: {old} running; {problem}")
         }
     }

@@ -483,8 +483,21 @@ impl Runtime for DockerRuntime {
     fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), CheckError>>> {
         Box::pin(async move {
             let instance = self.0.table.get(id)?;
-            let (command, limit) = instance.check.get()?.clone();
-            Some(check::run(&self.0, instance.container()?, command, limit).await)
+            let check = instance.check.get()?.clone();
+            Some(check::run(&self.0, instance.container()?, check.command, check.timeout).await)
+        })
+    }
+
+    fn check_patience(&self, id: &InstanceId) -> Duration {
+        let instance = self.0.table.get(id);
+        let patience = instance.and_then(|instance| Some(instance.check.get()?.patience));
+        patience.unwrap_or_default()
+    }
+
+    fn pull<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(async {
+            let progress: ProgressCallback = Arc::new(|_| {});
+            start::provide(&self.0, image, &progress).await.map(drop)
         })
     }
 

@@ -45,6 +45,21 @@ pub enum CheckError {
     Task(#[from] tokio::task::JoinError),
 }
 
+impl CheckError {
+    /// Whether the check's program is missing or not executable. Docker and shells report that with
+    /// the exit codes 127 and 126.
+    pub fn cannot_run(&self) -> bool {
+        matches!(
+            self,
+            Self::Spawn(..)
+                | Self::ExecFailed {
+                    code: 126 | 127,
+                    ..
+                }
+        ) || matches!(self, Self::ProcessFailed(_, status) if matches!(status.code(), Some(126 | 127)))
+    }
+}
+
 /// An error starting a command in an instance.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {

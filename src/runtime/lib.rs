@@ -483,6 +483,13 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
+    /// Fetches an image as a start would, so that the start need not. A runtime without images does
+    /// nothing.
+    fn pull<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        let _ = image;
+        Box::pin(async { Ok(()) })
+    }
+
     /// Fetches the image if it is missing, creates the instance and starts it. Returns once it
     /// runs; the caller checks its readiness.
     fn start<'a>(
@@ -559,6 +566,13 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), CheckError>>> {
         let _ = id;
         Box::pin(async { None })
+    }
+
+    /// The time after which Docker would call an instance unhealthy if the health check of its image
+    /// never passed. Zero without such a check.
+    fn check_patience(&self, id: &InstanceId) -> Duration {
+        let _ = id;
+        Duration::ZERO
     }
 
     /// Runs a command for at most `limit` with an instance's user, environment, files and working

@@ -83,7 +83,7 @@ fn release_returning_500_is_rolled_back_and_leaves_no_open_problem() {
     });
     assert!(problems(&cluster.nodes[2])["rollback/api"].is_null());
     let history = node.get_json("/v1/projects/api/releases");
-    assert_eq!(history["items"][1]["state"], "failed", "{history}");
+    assert_eq!(history["items"][0]["state"], "failed", "{history}");
 }
 
 #[test]
@@ -143,12 +143,12 @@ fn consecutive_bad_releases_roll_back_to_the_good_one() {
     let cluster = start("bake-twice", 1, json!({}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
-    for (status, rollback) in [(500, 3), (503, 5)] {
+    for (status, release) in [(500, 2), (503, 3)] {
         put(node, status, json!({}));
         node.until("it is rolled back", || {
             send_request(node, "GET", "/release", 1);
             let rollout = rollout(node);
-            rollout["state"] == "rolled-back" && rollout["release"] == rollback
+            rollout["state"] == "rolled-back" && rollout["release"] == release
         });
         node.until("only the first definition serves", || {
             send_request(node, "GET", "/release", 1) == 200 && node.states() == ["ready"]

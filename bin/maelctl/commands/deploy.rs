@@ -44,8 +44,9 @@ Examples:
 const AFTER_HELP: &str = "\
     maelctl shows the planned changes and then starts a release, which is a versioned deployment \
     of the whole project. The release runs in the cluster and continues if maelctl disconnects. If \
-    any service fails to deploy, the whole release is rolled back. To revert a successful release, \
-    run `maelctl rollback`. If Docker Compose is still running the project on a node, stop those \
+    any service fails to deploy, the whole release is rolled back, except that a failed first \
+    release stays in place. To revert a successful release, run `maelctl rollback`. If Docker \
+    Compose is still running the project on a node, stop those \
     containers first, because Maelstrom does not take over a volume that another container is \
     writing to. Without a Compose file, maelctl builds the directory's Dockerfile, or runs its code \
     as an AWS Lambda function (--handler) or as a host process (--command). Env files, .git and the \

@@ -7,7 +7,8 @@ use maelstrom_admin::api::{ProjectView, ReleaseQuery, ReleaseView};
 
 use super::deploy::local_project;
 use super::release::{
-    begun, confirm_plan, follow, is_address, problem, report_outcome, unchanged, url_lines,
+    begun, confirm_plan, follow, is_address, print_restore_advice, problem, report_outcome,
+    unchanged, url_lines,
 };
 use crate::cli::{self, Confirmation};
 use crate::context::Context;
@@ -223,6 +224,7 @@ pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<()
         context.require_confirmation(&prompt, yes)?;
         context.client.release(name, None, &query).await?;
         let view = follow(name, open, &[], time, context).await?;
+        print_restore_advice(&view, context);
         return context.show(
             &view,
             name,
@@ -273,8 +275,7 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
     let view = context.client.remove_project(name).await?;
     if !volumes.is_empty() {
         context.print_status(&format!(
-            "note: the project's volumes were kept; after the instances stop, you can delete the \
-             volumes with `maelctl volume rm {volumes}`"
+            "note: the project's volumes were kept; you can delete them with `maelctl volume rm {volumes}`"
         ));
     }
     context.show(&view, name, format!("project {name} removed"))

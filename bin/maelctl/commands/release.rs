@@ -161,9 +161,6 @@ pub(super) async fn follow(
             for (component, reason) in &view.kept {
                 context.print_status(&format!("not rolled back: {component}: {reason}"));
             }
-            for command in &view.restore_commands {
-                context.print_status(&format!("note: {}", restore_advice(command)));
-            }
             return Ok(Some(view));
         }
         Ok(None)
@@ -279,6 +276,7 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
     let ProjectView { name, number, .. } = view;
     print_expiry(view, context);
     if view.state == ReleaseState::Done {
+        print_restore_advice(view, context);
         warn_about_queues(view, context).await;
         await_certificates(view, context).await;
         return context.show(
@@ -306,7 +304,7 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
     }
     let is_kept = |component: &String| view.kept.contains_key(component);
     let outcome = if view.failed.as_ref().is_some_and(is_kept) {
-        "failed"
+        "failed and was left in place"
     } else {
         "failed and was rolled back"
     };
@@ -314,7 +312,23 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
         "release {number} of project {name} {outcome}: {}",
         problem(view)
     );
-    Err(Failure::other(text).hint(hint))
+    Err(Failure::other(text).hint(with_restore_advice(hint, &view.restore_commands)))
+}
+
+pub(super) fn print_restore_advice(view: &ProjectView, context: &Context) {
+    for command in &view.restore_commands {
+        context.print_status(&format!("note: {}", restore_advice(command)));
+    }
+}
+
+/// Appends the advice to a hint, so that it follows the error that it is about.
+pub(super) fn with_restore_advice(hint: String, commands: &[String]) -> String {
+    let advice = commands.iter().map(|command| restore_advice(command));
+    [hint]
+        .into_iter()
+        .chain(advice)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// The last lines of the instance that failed. Instances that still serve belong to the earlier

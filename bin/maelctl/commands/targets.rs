@@ -28,7 +28,7 @@ impl Target {
     pub(super) fn depends_on(&self, other: &Self) -> bool {
         self.spec
             .as_ref()
-            .is_some_and(|spec| spec.after.contains(&other.name))
+            .is_some_and(|spec| spec.depends_on.contains_key(&other.name))
     }
 }
 

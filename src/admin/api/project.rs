@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use maelstrom_deploy::plan::{Condition, Dependency};
 use maelstrom_model::seed::OnConflict;
 use maelstrom_model::snapshot::PolicyUpdate;
 use serde::{Deserialize, Serialize};
@@ -53,8 +54,8 @@ pub struct ComponentSpec {
     pub service: String,
     #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
-    /// Dependencies that must be ready, or have run, before this component is updated.
-    pub after: Vec<String>,
+    /// The components that this one waits for before it is updated, by name.
+    pub depends_on: BTreeMap<String, Dependency>,
     /// Whether the component is a job that runs in every release that changes the job or one of its
     /// dependents.
     pub runs: bool,
@@ -239,7 +240,8 @@ pub struct BlobList {
     pub blobs: BTreeMap<String, u64>,
 }
 
-/// The state of a project's latest release: `failed` once it has been rolled back.
+/// The state of a project's latest release: `failed` once it has been rolled back, or has been left
+/// in place because no earlier release succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]

@@ -186,8 +186,8 @@ impl Client {
         precondition: &VersionPrecondition,
     ) -> Result<T, ClientError> {
         let timeout = match (&method, path) {
-            // A component update may wait for a snapshot or a pre-deploy job.
-            (&Method::PUT | &Method::PATCH, ["components", _]) => CHANGE_TIMEOUT,
+            // A component update may wait for a snapshot or a pre-deploy job, and a removal for an exit.
+            (_, ["components", _]) => CHANGE_TIMEOUT,
             // A project update waits for its images to replicate to a second node.
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => RESPONSE_TIMEOUT,

@@ -58,9 +58,10 @@ impl Client {
             .await
     }
 
-    /// Deletes a project and the resources it created, and returns the deleted project.
+    /// Deletes a project and the resources it created, and returns it once its instances have exited.
     pub async fn remove_project(&self, name: &str) -> Result<ProjectView, ClientError> {
-        self.remove(&["projects", name], &()).await
+        let request = self.request(Method::DELETE, &["projects", name], &(), "")?;
+        self.request_json(request, CHANGE_TIMEOUT).await
     }
 
     /// Returns the subset of `blobs` that the cluster lacks.

@@ -123,7 +123,7 @@ fn release_of(
         let project = Arc::clone(project);
         Some((
             ObservedRelease { name, project },
-            target.jobs.first().cloned(),
+            target.plan.jobs().next().cloned(),
         ))
     })
 }

@@ -1,38 +1,45 @@
 //! Handlers for components.
 
-mod release;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::IntoResponse;
 use http::HeaderMap;
 use maelstrom_admin::api::{
-    ApiError, ComponentDefinition, ComponentView, ConflictView, DeleteResponse, List,
-    NodeBindingView, PutQuery, PutResponse, StartFailureView, VersionPrecondition, rfc3339,
+    ApiError, ComponentDefinition, ComponentView, ConflictView, DeleteResponse, ErrorCode, List,
+    NodeBindingView, PlannedVolume, PutQuery, PutResponse, ReleaseQuery, StartFailureView,
+    VersionPrecondition, restore_advice, rfc3339,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query, etag};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::Sibling;
-use maelstrom_deploy::ChangeReason;
+use maelstrom_deploy::release::{Presence, Release};
 use maelstrom_model::Component;
 use maelstrom_model::alert::ProblemKind;
-use maelstrom_model::component::{NodeBinding, RESTART_LABEL};
+use maelstrom_model::component::RESTART_LABEL;
 use maelstrom_model::failure::Phase;
 use maelstrom_node::status::StatusView;
 use maelstrom_registry::image_digest::pin;
-use maelstrom_registry::rollout_view;
-use maelstrom_registry::rows::{Definitions, Entry, components, overrides};
+use maelstrom_registry::rows::projects::ReleaseOwner;
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot};
+use maelstrom_registry::rows::{Definitions, Entry, overrides};
 use maelstrom_registry::workers;
 use serde_json::{Value, json};
 
+use super::projects::snapshot_outcomes;
+use super::releases::{PlannedRelease, busy, lost_race};
 use super::{ApiContext, ApiResult, ApiState, calls, change};
 use crate::agent::task::ComponentStatus;
-use crate::releases::locks::check_not_releasing;
-use crate::releases::planner::{ComponentRelease, ReleasePlanner};
-use crate::releases::volume_checks::place_host_paths;
+use crate::releases::controller::health::presence;
+use crate::releases::planner::{ReleasePlanner, describe_ports};
+
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a removal waits for an exit beyond the stop grace period, which covers draining.
+const EXIT_MARGIN: Duration = Duration::from_secs(30);
 
 /// Lists components.
 #[utoipa::path(get, path = "/v1/components", responses((status = 200, body = List<ComponentView>)))]
@@ -150,7 +157,8 @@ pub(super) async fn unstop_component(
     context.put(name.as_str(), edit).await
 }
 
-/// Removes a component, its event sources and its configuration values.
+/// Removes a component, its event sources and its configuration values. If it has volumes or
+/// published ports, responds once its instances have exited.
 #[utoipa::path(
     delete,
     path = "/v1/components/{name}",
@@ -163,12 +171,26 @@ pub(super) async fn delete_component(
     _: Query<()>,
     precondition: VersionPrecondition,
 ) -> ApiResult<DeleteResponse> {
-    check_not_releasing(&context.catalog.read(), &name)?;
-    if context.current(&name).is_none() {
-        return Err(context.unknown_component(&name));
+    let old = context.current(&name);
+    let old = &old.ok_or_else(|| context.unknown_component(&name))?.value;
+    let owner = ReleaseOwner::Component(name.clone());
+    let target = ProjectSnapshot {
+        prune: true,
+        ..ProjectSnapshot::default()
+    };
+    let planned = context
+        .plan_release(owner, target, None, &ReleaseQuery::default())
+        .await?;
+    let (_, edited) = context.submit(planned, precondition).await?;
+    if old.data_sources().next().is_some() || old.workload.publishes_ports() {
+        // The next command may give its volumes or ports to another component.
+        let gone = async {
+            while presence(&context, &name).await == Presence::Stopping {
+                tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            }
+        };
+        _ = tokio::time::timeout(old.stop_grace() + EXIT_MARGIN, gone).await;
     }
-    let edit = components::remove(name.clone(), change::expected(precondition)?);
-    let edited = context.edit(edit).await?;
     Ok(Json(DeleteResponse {
         component: Some(name.to_string()),
         sources: edited.sources.iter().map(ToString::to_string).collect(),
@@ -188,10 +210,8 @@ enum ComponentUpdate {
 /// A validated definition.
 struct ValidatedComponent {
     new: Component,
-    /// Whether `kind` was set explicitly.
-    has_explicit_kind: bool,
-    /// The node binding, if known before the first start.
-    home: Option<NodeBinding>,
+    /// The canonical document, with `kind` if that was set explicitly.
+    doc: Value,
     notes: Vec<String>,
     /// Whether no registry has the image.
     unresolved: bool,
@@ -199,126 +219,108 @@ struct ValidatedComponent {
     old: Option<Arc<Entry<Component>>>,
 }
 
-/// Changes a component. If that moves it from a fixed address to the service mesh, as scaling does,
-/// restarts the direct services that depend on it.
+/// Releases the change of one component, and waits until its definition is written.
 async fn put(
     context: &ApiContext,
     name: ComponentName,
     change: ComponentUpdate,
-    precondition: VersionPrecondition,
+    mut precondition: VersionPrecondition,
     query: PutQuery,
     headers: &HeaderMap,
 ) -> Result<PutResponse, ApiError> {
-    let old = context.current(&name);
-    let mut response = update(context, name.clone(), change, precondition, query, headers).await?;
-    let Some((old, new)) = old.zip(context.current(&name)) else {
-        return Ok(response);
+    let ValidatedComponent {
+        new,
+        doc,
+        mut notes,
+        unresolved,
+        old,
+    } = context.check(&name, &change, query.dry_run).await?;
+    let wanted = DesiredComponent {
+        doc,
+        ..DesiredComponent::default()
     };
-    let callers = context.catalog.read().stale_callers(&old.value, &new.value);
-    for caller in callers {
-        let restart =
-            ComponentUpdate::Patch(json!({"labels": {RESTART_LABEL: rfc3339(new.updated)}}));
-        let restarted = update(
-            context,
-            caller.clone(),
-            restart,
-            VersionPrecondition::Any,
-            PutQuery::default(),
-            &HeaderMap::new(),
-        )
-        .await;
-        response.notes.push(match restarted {
-            Ok(_) => format!("restarting {caller}, because {name} moves to the service mesh and gets another address"),
-            Err(error) => format!("{name} gets another address, so run `maelctl restart {caller}`: {}", error.message),
+    let target = ProjectSnapshot {
+        components: [(name.clone(), wanted)].into(),
+        call: calls::chosen_id(headers)?,
+        ends_instances: query.end_instances,
+        ..ProjectSnapshot::default()
+    };
+    let options = ReleaseQuery {
+        no_snapshot: query.no_snapshot,
+        dry_run: query.dry_run,
+        ..ReleaseQuery::default()
+    };
+    let owner = ReleaseOwner::Component(name.clone());
+    let planned = context
+        .plan_release(owner.clone(), target, None, &options)
+        .await?;
+    notes.extend(plan_notes(context, &planned, query.dry_run));
+    if query.dry_run {
+        return Ok(PutResponse {
+            notes,
+            unresolved,
+            warnings: planned.plan.warnings,
+            ..change::dry_run(name.as_str(), &new, old.as_deref(), &precondition)?
         });
     }
-    Ok(response)
+    if let (VersionPrecondition::Any, ComponentUpdate::Patch(_), Some(old)) =
+        (&precondition, &change, &old)
+    {
+        // A patch holds only for the definition that it was merged with.
+        precondition = VersionPrecondition::Version(old.version.to_string());
+    }
+    let id = planned.begin.release.id;
+    let waits = !planned.is_single_edit();
+    let _upgrade_waits = (waits.then(|| context.deploys.try_read()).transpose()).map_err(|_| {
+        busy(
+            name.as_str(),
+            "cannot be changed while this node is being upgraded",
+        )
+    })?;
+    let (plan, mut edited) = context.submit(planned, precondition).await?;
+    if waits {
+        let release = context.await_release(&owner, id).await?;
+        let release = release.ok_or_else(|| lost_race(name.as_str()))?;
+        context.check_outcome(&name, &release)?;
+        let taken = snapshot_outcomes(&release).into_iter();
+        notes.extend(taken.map(|(volume, text)| format!("volume {volume}: {text}")));
+        edited.version = context.current(&name).map(|entry| entry.version);
+        edited.created = old.is_none();
+    }
+    Ok(PutResponse {
+        notes,
+        warnings: plan.warnings,
+        ..change::put_response(name.as_str(), edited)
+    })
 }
 
-async fn update(
-    context: &ApiContext,
-    name: ComponentName,
-    change: ComponentUpdate,
-    precondition: VersionPrecondition,
-    PutQuery {
-        dry_run,
-        end_instances: ends,
-        no_snapshot,
-    }: PutQuery,
-    headers: &HeaderMap,
-) -> Result<PutResponse, ApiError> {
-    let mut checked = context.check(&name, &change, dry_run).await?;
-    let is_restart = matches!(&change, ComponentUpdate::Patch(patch) if patch["labels"].get(RESTART_LABEL).is_some());
-    let planner = ReleasePlanner::of(context);
-    if !is_restart {
-        checked.notes.extend(planner.overwrite_note(&name));
-    }
-    let job = planner.job_before(&checked.new, checked.old.as_deref())?;
-    let mut release = ComponentRelease::new(&checked.new, checked.has_explicit_kind, job);
-    if !no_snapshot {
-        release.plan_snapshots(context, &mut checked.notes)?;
-    }
-    if dry_run {
-        checked.notes.extend(release.describe_snapshots());
-        let old = checked.old.as_deref();
-        return Ok(PutResponse {
-            notes: checked.notes,
-            unresolved: checked.unresolved,
-            ..change::dry_run(name.as_str(), &checked.new, old, &precondition)?
+/// What a project's plan would show, apart from the change itself.
+fn plan_notes(context: &ApiContext, planned: &PlannedRelease, is_dry_run: bool) -> Vec<String> {
+    let target = &planned.begin.target;
+    let restarts = target.plan.restarts.iter();
+    let mut notes: Vec<_> = restarts
+        .map(|(name, reason)| format!("restarting {name}, because {reason}"))
+        .collect();
+    let at_risk = context.catalog.read().volumes_at_risk(target);
+    for PlannedVolume {
+        name,
+        snapshot,
+        unprotected,
+        new,
+        ..
+    } in &planned.plan.volumes
+    {
+        notes.extend(match unprotected {
+            _ if *snapshot => is_dry_run.then(|| {
+                format!("a snapshot of volume {name} will be taken before the change is applied")
+            }),
+            Some(reason) if at_risk.contains(name) && !new => {
+                Some(format!("volume {name} cannot be snapshotted: {reason}"))
+            }
+            Some(_) | None => None,
         });
     }
-    let known = checked
-        .old
-        .as_ref()
-        .map(|old| old.value.artifacts())
-        .unwrap_or_default();
-    for artifact in checked.new.artifacts() {
-        // An upload must survive the loss of the node that received it.
-        if !known.contains(&artifact)
-            && let Ok(Some(reason)) | Err(reason) = context.agent.blobs.secure(artifact).await
-        {
-            checked.notes.push(format!(
-                "uploaded image or directory {} is not replicated: {reason}",
-                artifact.digest()
-            ));
-        }
-    }
-    let version = checked.old.as_ref().map(|old| old.version.to_string());
-    let edited = if release.is_needed() {
-        precondition.check(name.as_str(), version.as_deref())?;
-        release.target.call = calls::chosen_id(headers)?;
-        release.target.ends_instances = ends;
-        let binding = checked.home.map(|binding| (name.clone(), binding));
-        release.target.bindings.extend(binding);
-        context
-            .run_release(release, checked.old.as_deref(), &mut checked.notes)
-            .await?
-    } else {
-        let precondition = if precondition == VersionPrecondition::Any
-            && matches!(change, ComponentUpdate::Patch(_))
-        {
-            // A patch holds only for the definition that it was merged with.
-            version.map_or(VersionPrecondition::Absent, VersionPrecondition::Version)
-        } else {
-            precondition
-        };
-        check_not_releasing(&context.catalog.read(), &name)?;
-        let put = components::PutComponent {
-            component: checked.new,
-            has_explicit_kind: checked.has_explicit_kind,
-            precondition: change::expected(precondition)?,
-            ends_instances: ends,
-            node_binding: checked.home,
-            reason: ChangeReason::Put,
-            is_serving: rollout_view::serves(&context.catalog, &context.view, &name),
-        };
-        context.edit(put.into()).await?
-    };
-    let response = change::put_response(name.as_str(), edited);
-    Ok(PutResponse {
-        notes: checked.notes,
-        ..response
-    })
+    notes
 }
 
 impl ApiContext {
@@ -346,30 +348,66 @@ impl ApiContext {
         let mut new = Component::parse_with(name, &doc, &declared)
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
         self.complete(&mut new)?;
-        self.may_put(&new).await?;
         let has_explicit_kind = workers::has_explicit_kind(&doc);
         let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)?;
-        let planned = place_host_paths(self, &new).await?;
-        let (mut new, binding) = self.node_bindings().bind(new, &[], planned.as_ref())?;
-        self.may_mount(&new, new.home.as_ref().map(|home| home.node))
-            .await?;
+        let (mut new, _) = self.node_bindings().bind(new, &[], None)?;
         new.overrides = self.catalog.read().overrides.of(name);
         let planner = ReleasePlanner::of(self);
-        let mut notes = planner.notes(&new, &doc, dry_run, &self.cluster.live_nodes());
-        let published = planner.check_published_ports(&new, &[])?;
-        notes.extend(published.map(|text| format!("{name} {text}")));
+        let unresolved = note.as_ref().is_some_and(|note| !note.is_kept);
+        let mut notes: Vec<_> = note.map(|reason| reason.note).into_iter().collect();
+        notes.extend(planner.notes(&new, &doc, dry_run));
+        notes.extend(describe_ports(&new).map(|text| format!("{name} {text}")));
+        if !matches!(change, ComponentUpdate::Patch(patch) if patch["labels"].get(RESTART_LABEL).is_some())
+        {
+            notes.extend(planner.overwrite_note(name));
+        }
+        let mut doc = new.to_doc();
+        if has_explicit_kind {
+            doc["kind"] = json!(new.kind);
+        }
         Ok(ValidatedComponent {
-            unresolved: note.as_ref().is_some_and(|note| !note.is_kept),
-            notes: note
-                .map(|reason| reason.note)
-                .into_iter()
-                .chain(notes)
-                .collect(),
             new,
-            has_explicit_kind,
-            home: binding,
+            doc,
+            notes,
+            unresolved,
             old,
         })
+    }
+
+    /// Fails if the release of a component has.
+    fn check_outcome(&self, name: &ComponentName, release: &Release) -> Result<(), ApiError> {
+        let Some(failure) = release.stage.failure() else {
+            return Ok(());
+        };
+        let owner = ReleaseOwner::Component(name.clone());
+        let definitions = self.catalog.read();
+        let history = definitions.history(&owner).into_iter();
+        let commands = history.flat_map(|history| definitions.restore_commands(&owner, &history));
+        let ran = release.ran.iter();
+        let mut hints: Vec<_> = ran
+            .map(|job| format!("job {job} has already run"))
+            .collect();
+        if let Some(failed) = failure
+            .component
+            .as_ref()
+            .filter(|it| release.started.contains(*it))
+        {
+            hints.push(format!("view the output with `maelctl logs {failed}`"));
+        }
+        hints.extend(commands.map(|command| restore_advice(&command)));
+        let outcome = if release.put.contains(name) && !release.kept.contains_key(name) {
+            "was rolled back"
+        } else if release.put.contains(name) {
+            "was changed, but its release failed"
+        } else {
+            "was not changed"
+        };
+        let mut error = ApiError::new(
+            ErrorCode::Upstream,
+            format!("component {name} {outcome}: {failure}"),
+        );
+        error.hint = Some(hints.join("; ")).filter(|hint| !hint.is_empty());
+        Err(error)
     }
 
     /// Builds a component's view from the local `status` and the peers' reports.

@@ -84,8 +84,9 @@ pub(super) async fn invoke(
         if definition.kind != Kind::Job {
             let message =
                 format!("component {component} is not a job; `maelctl run` supports only jobs");
-            let hint =
-                "send a request with `maelctl invoke`, or redeploy the component with `--kind job`";
+            let hint = format!(
+                "to run a command in a new instance, as `docker compose run` does, use `maelctl exec --new {component} -- COMMAND`"
+            );
             return Err(ApiError::invalid(message).hint(hint));
         }
         event_headers.insert(ARGUMENTS_HEADER, arguments.clone());

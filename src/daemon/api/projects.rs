@@ -1,42 +1,32 @@
-//! Handlers to list, show, release, undo and remove projects. A handler only starts a release; the
-//! release controller executes it even if the client disconnects.
+//! Handlers to list, show, release, undo and remove projects. A component outside any project has
+//! releases too, and can be shown and rolled back by the same handlers.
 
-mod standalone;
-
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::State;
 use maelstrom_admin::api::{
-    ApiError, ComponentSpec, ErrorCode, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
-    ReleaseState, ReleaseView, rfc3339,
+    ApiError, ComponentSpec, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
+    ReleaseState, ReleaseView, RolloutState, rfc3339,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
-use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, RestartPolicy};
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rollout_view;
 use maelstrom_registry::rows::previews;
-use maelstrom_registry::rows::projects::{self, BeginRelease, ObservedRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
+use maelstrom_registry::rows::releases::SnapshotKind;
 
 use super::{ApiContext, ApiResult, ApiState};
-use crate::context::event_log::AUTHOR;
-use crate::releases::locks::check_unlocked;
 use crate::releases::planner::{ReleasePlanner, is_affected, listens_to};
 use crate::releases::previews::plan_preview;
+use crate::releases::removal::{self, Removal};
 use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
-use crate::releases::volume_checks::{
-    check_planned_nodes, find_takeovers, locate_data, plan_conflicts, takeover_conflicts,
-};
-use crate::releases::{seeds, waiting};
+use crate::releases::waiting;
 use crate::volumes::snapshots::rpc::GetOperation;
-
-/// Maximum length of a release's git commit; fits a SHA-256 commit ID with a suffix.
-const COMMIT_MAX: usize = 80;
 
 /// Lists projects.
 #[utoipa::path(get, path = "/v1/projects", responses((status = 200, body = List<ProjectView>)))]
@@ -47,7 +37,7 @@ pub(super) async fn list_projects(
     let all = (*context.catalog.read().projects).clone();
     let views = all
         .iter()
-        .map(|(name, project)| context.project_view(name, project));
+        .map(|(name, project)| context.project_view(&ReleaseOwner::Project(name.clone()), project));
     Ok(context.list(views.collect()))
 }
 
@@ -59,11 +49,9 @@ pub(super) async fn get_project(
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<ProjectView> {
-    if let Some(component) = context.standalone(&name) {
-        return context.standalone_view(&name, &component).map(Json);
-    }
-    let project = context.project(&name)?;
-    let mut view = context.project_view(&name, &project);
+    let (owner, project) = context.history(&name)?;
+    let project = context.with_rollout(&owner, &project);
+    let mut view = context.project_view(&owner, &project);
     if project.release.stage == Stage::Rolling
         && let Some((_, SnapshotState::Running { node, operation })) =
             project.release.next_snapshot()
@@ -81,22 +69,17 @@ pub(super) async fn list_releases(
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<List<ReleaseView>> {
-    let project = match context.standalone(&name) {
-        Some(component) => Arc::new(context.standalone_project(&component)?.0),
-        None => context.project(&name)?,
-    };
-    let views = project.releases().map(|release| {
-        let (state, problem) = outcome(release);
-        ReleaseView {
-            number: release.number,
-            state,
-            current: project.current() == Some(release),
-            began_at: rfc3339(release.began),
-            author: release.author.clone(),
-            commit: release.commit.clone(),
-            undo_to: release.undo_to,
-            problem: problem.map(ToString::to_string),
-        }
+    let (owner, project) = context.history(&name)?;
+    let project = context.with_rollout(&owner, &project);
+    let views = project.releases().map(|release| ReleaseView {
+        number: release.number,
+        state: state(release),
+        current: project.current() == Some(release),
+        began_at: rfc3339(release.began),
+        author: release.author.clone(),
+        commit: release.commit.clone(),
+        undo_to: release.undo_to,
+        problem: release.stage.failure().map(ToString::to_string),
     });
     Ok(context.list(views.collect()))
 }
@@ -127,7 +110,9 @@ pub(super) async fn get_spec(
                 .filter(|service| !service.is_empty())
                 .unwrap_or_else(|| name.to_string()),
             definition: wanted.doc,
-            after: wanted.after.iter().map(ToString::to_string).collect(),
+            depends_on: (wanted.depends_on.into_iter())
+                .map(|(name, entry)| (name.to_string(), entry))
+                .collect(),
             runs: wanted.runs,
             secrets: wanted
                 .settings
@@ -148,7 +133,7 @@ pub(super) async fn get_spec(
 }
 
 /// Deploys the project definition in the request body as a new release. If any component fails to
-/// deploy, the whole release is rolled back.
+/// deploy, the whole release is rolled back, unless no earlier one has succeeded.
 #[utoipa::path(
     put,
     path = "/v1/projects/{name}",
@@ -172,7 +157,9 @@ pub(super) async fn put_project(
     let mut limits = plan_preview(&context, &name, &mut target, ttl).await?;
     ReleasePlanner::of(&context).assign_addresses(&name, &mut target)?;
     target.prune = query.prune;
-    let mut plan = context.release(name, target, None, &query).await?;
+    let mut plan = context
+        .release(ReleaseOwner::Project(name), target, None, &query)
+        .await?;
     limits.retain(|(resource, _)| is_affected(&plan, resource));
     warnings.extend(limits.into_iter().map(|(_, warning)| warning));
     plan.warnings.extend(warnings);
@@ -193,10 +180,7 @@ pub(super) async fn undo_project(
     Name(name): Name<ProjectName>,
     Query(query): Query<ReleaseQuery>,
 ) -> ApiResult<ProjectPlan> {
-    if let Some(component) = context.standalone(&name) {
-        return context.undo_standalone(&component, &query).await.map(Json);
-    }
-    let project = context.project(&name)?;
+    let (owner, project) = context.history(&name)?;
     if project.release.is_open() && query.to.is_none() {
         let plan = ProjectPlan {
             name: name.to_string(),
@@ -205,7 +189,7 @@ pub(super) async fn undo_project(
         };
         if !query.dry_run && project.release.stage == Stage::Rolling {
             let observed = ObservedRelease {
-                name: ReleaseOwner::Project(name),
+                name: owner,
                 project,
             };
             let stage = Stage::GoingBack(ReleaseFailure {
@@ -216,10 +200,17 @@ pub(super) async fn undo_project(
         }
         return Ok(Json(plan));
     }
-    let (to, mut target) = undo_target(&context.catalog.read(), &name, &project, query.to)?;
+    let (to, mut target) = undo_target(&context.catalog.read(), &owner, &project, query.to)?;
     target.preview = context.catalog.read().previews.0.get(&name).cloned();
     let kept = keep_current_secrets(&context.catalog.read(), &mut target);
-    let mut plan = context.release(name, target, Some(to), &query).await?;
+    let mut plan = context.release(owner, target, Some(to), &query).await?;
+    for change in plan
+        .changes
+        .iter_mut()
+        .filter(|it| it.name == name.as_str())
+    {
+        change.effect = format!("rolls back to release {to}; {}", change.effect);
+    }
     if !kept.is_empty() {
         plan.warnings.push(format!(
             "these secrets have changed since release {to}, and keep their current values: {}",
@@ -235,7 +226,8 @@ pub(super) async fn undo_project(
     Ok(Json(plan))
 }
 
-/// Deletes a project and the resources it created. Its volumes are kept, unless it is a preview.
+/// Deletes a project and the resources it created, and waits until its instances have exited,
+/// dependents first. Its volumes are kept, unless it is a preview.
 #[utoipa::path(delete, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
 pub(super) async fn delete_project(
     State(context): ApiState,
@@ -243,25 +235,36 @@ pub(super) async fn delete_project(
     _: Query<()>,
 ) -> ApiResult<ProjectView> {
     let project = context.project(&name)?;
-    let view = context.project_view(&name, &project);
+    let owner = ReleaseOwner::Project(name.clone());
+    let view = context.project_view(&owner, &project);
     let preview = context.catalog.read().previews.0.get(&name).cloned();
-    let mut edits: Vec<_> = preview.map(previews::terminate).into_iter().collect();
-    edits.extend(projects::removal(&context.catalog.read(), &name, &project));
-    for edit in edits {
-        match context.try_edit(edit).await {
-            Ok(_) | Err(EditError::NotFound { .. }) => {}
-            Err(error) => return Err(error.into()),
+    if let Some(preview) = preview {
+        context.edit(previews::terminate(preview)).await?;
+    }
+    loop {
+        match removal::next(&context, &name)? {
+            Removal::Apply(edit) => match context.try_edit(edit).await {
+                Ok(_) | Err(EditError::Conflict) => {}
+                Err(error) => return Err(error.into()),
+            },
+            Removal::Await(id) => {
+                let release = context.await_release(&owner, id).await?;
+                if let Some(failure) = release.as_ref().and_then(|it| it.stage.failure()) {
+                    let message = format!("project {name} was not removed: {failure}");
+                    return Err(EditError::Rejected(message).into());
+                }
+            }
+            Removal::Done => return Ok(Json(view)),
         }
     }
-    Ok(Json(view))
 }
 
-fn outcome(release: &Release) -> (ReleaseState, Option<&ReleaseFailure>) {
+fn state(release: &Release) -> ReleaseState {
     match &release.stage {
-        Stage::Rolling => (ReleaseState::Rolling, None),
-        Stage::GoingBack(problem) => (ReleaseState::GoingBack, Some(problem)),
-        Stage::Done => (ReleaseState::Done, None),
-        Stage::Failed(problem) => (ReleaseState::Failed, Some(problem)),
+        Stage::Rolling => ReleaseState::Rolling,
+        Stage::GoingBack(_) => ReleaseState::GoingBack,
+        Stage::Done => ReleaseState::Done,
+        Stage::Failed(_) | Stage::Halted(_) => ReleaseState::Failed,
     }
 }
 
@@ -298,204 +301,116 @@ impl ApiContext {
         })
     }
 
-    /// Makes the plan, and begins the release unless this is a dry run or nothing changes.
-    async fn release(
-        &self,
-        name: ProjectName,
-        mut target: ProjectSnapshot,
-        undo_to: Option<u32>,
-        query: &ReleaseQuery,
-    ) -> Result<ProjectPlan, ApiError> {
-        let project = self.catalog.read().projects.get(&name).cloned();
-        let planner = ReleasePlanner::of(self);
-        let is_undo = undo_to.is_some();
-        let (mut plan, before) = planner.plan(
-            &name,
-            project.as_deref(),
-            &mut target,
-            is_undo,
-            self.https_port,
-            &|component: &ComponentName| self.events_of(component),
-        )?;
-        let owner = ReleaseOwner::Project(name.clone());
-        self.may_release(&owner, &target)?;
-        check_unlocked(&self.catalog.read(), &target.members().components)?;
-        let takeovers = find_takeovers(self, name.as_str(), &target).await;
-        let origin = takeovers.first().map(|takeover| takeover.node);
-        if let Some(node) = origin {
-            plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add `-v`, which deletes the volumes", self.cluster.name(node)));
-        }
-        let components = planner.target_components(&target);
-        let search = locate_data(self, components, &target.external_volumes).await;
-        let confirmed = query.base.as_deref();
-        planner.place_project(&name, &mut plan, &mut target, &search, confirmed, origin)?;
-        self.may_mount_all(&target).await?;
-        planner.plan_ports(&mut plan, &target)?;
-        planner.plan_seeds(&mut plan, &target);
-        planner.plan_policies(&mut plan, &mut target, |volume, old, new| {
-            self.may_set_policy(volume, old, new)
-        })?;
-        let snapshots = planner.plan_snapshots(&owner, &mut plan, &mut target, query.no_snapshot);
-        check_planned_nodes(self, &mut plan, &snapshots)?;
-        if confirmed.is_some_and(|base| base != plan.base) {
-            return Err(EditError::Conflict.into());
-        }
-        let mut conflicts =
-            takeover_conflicts(self, &takeovers, &target, query.directory.as_deref()).await;
-        if conflicts.is_empty() {
-            conflicts = plan_conflicts(self, &plan, &target).await;
-        }
-        if query.dry_run || plan.changes.is_empty() {
-            // Report volume conflicts only as warnings here, so that a migration can be previewed
-            // while Docker Compose still runs the project.
-            plan.warnings.extend(conflicts);
-            if let Some(preview) = target.preview.filter(|_| !query.dry_run) {
-                self.edit(previews::renew(preview)).await?;
-            }
-            return Ok(plan);
-        }
-        if let Some(conflict) = conflicts.first() {
-            return Err(ApiError::new(
-                ErrorCode::Conflict,
-                format!("nothing was changed: {conflict}"),
-            )
-            .hint("`maelctl deploy --dry-run` lists all remaining conflicts"));
-        }
-        self.secure_artifacts(&mut plan, &target, is_undo).await?;
-        seeds::resolve_seeds(self, &mut plan, &mut target, query.on_conflict, is_undo).await?;
-        let restored = project
-            .iter()
-            .flat_map(|project| project.releases())
-            .find(|release| Some(release.number) == undo_to);
-        let commit = restored.map_or(&query.commit, |restored| &restored.commit);
-        let release = Release {
-            undo_to,
-            snapshots,
-            author: AUTHOR.try_with(Clone::clone).ok(),
-            commit: commit
-                .as_ref()
-                .map(|commit| commit.chars().take(COMMIT_MAX).collect()),
-            ..Release::new(
-                project.as_deref(),
-                self.agent.admission.random(),
-                Clock::wall(),
-                self.me.node,
-            )
-        };
-        plan.release = Some(format!("{:016x}", release.id));
-        let begin = BeginRelease {
-            name: owner,
-            release,
-            target,
-            base: (project, before),
-        };
-        self.edit(begin.into()).await?;
-        Ok(plan)
-    }
-
-    /// Authorizes and replicates the uploads that `target` uses.
-    async fn secure_artifacts(
-        &self,
-        plan: &mut ProjectPlan,
-        target: &ProjectSnapshot,
-        is_undo: bool,
-    ) -> Result<(), ApiError> {
-        let artifacts: BTreeSet<_> = target.artifacts().collect();
-        if !is_undo {
-            self.check_uploads(artifacts.clone()).await?;
-        }
-        for artifact in artifacts {
-            let warning = self.agent.blobs.secure(artifact).await.map_err(|reason| {
-                ApiError::new(
-                    ErrorCode::Unavailable,
-                    format!("nothing was changed: {reason}"),
-                )
-            })?;
-            let warning = warning.map(|reason| {
-                format!(
-                    "uploaded image or directory {} is stored on only one node: {reason}",
-                    artifact.digest()
-                )
-            });
-            plan.warnings.extend(warning);
-        }
-        Ok(())
-    }
-
-    /// Applies [`Self::may_mount`] to a target that has been placed.
-    async fn may_mount_all(&self, target: &ProjectSnapshot) -> Result<(), ApiError> {
-        for (name, wanted) in &target.components {
-            let new = self.catalog.read().wanted(name, wanted);
-            let new =
-                new.map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
-            // Any other binding does not keep the component on its node.
-            let binding = target.bindings.get(name).or(new.home.as_deref());
-            let pinned =
-                binding.filter(|binding| !binding.volumes.is_empty() || binding.named.is_some());
-            let home = pinned.map(|binding| binding.node);
-            self.may_mount(&new, home).await?;
-        }
-        Ok(())
-    }
-
-    fn project_view(&self, name: &ProjectName, project: &Project) -> ProjectView {
-        let release = &project.release;
-        let (state, problem) = outcome(release);
-        let components = project.members.components.iter();
-        let components = components.map(|member| {
-            (
-                member.to_string(),
-                self.component_state(name, project, member),
-            )
+    /// The releases of a project, or else of a component outside any project.
+    fn history(&self, name: &ProjectName) -> Result<(ReleaseOwner, Arc<Project>), ApiError> {
+        let standalone = name.as_str().parse().ok().and_then(|component| {
+            let definitions = self.catalog.read();
+            let is_standalone = !definitions.projects.contains_key(name)
+                && definitions.component(&component).is_some()
+                && definitions.projects.containing(&component).is_none();
+            let owner = is_standalone.then_some(ReleaseOwner::Component(component))?;
+            let history = definitions.history(&owner)?;
+            Some((owner, history))
         });
-        let components = components.collect();
-        let waiting = waiting::reasons(&self.catalog, &self.view, name, project);
+        standalone.map_or_else(
+            || Ok((ReleaseOwner::Project(name.clone()), self.project(name)?)),
+            Ok,
+        )
+    }
+
+    /// The release of a component ends with its write, but to the user it includes the rollout.
+    fn with_rollout(&self, owner: &ReleaseOwner, project: &Project) -> Project {
+        let mut project = project.clone();
+        let ReleaseOwner::Component(name) = owner else {
+            return project;
+        };
+        project.members.components = [name.clone()].into();
+        project.members.sources = self.catalog.read().sources.of(name).cloned().collect();
+        // Pass empty counters, because the bake statistics are not shown.
+        let rollout = rollout_view::status(&self.catalog, &self.view, name, &Default::default());
+        if let Some(rollout) = rollout.filter(|_| project.release.stage == Stage::Done) {
+            project.release.stage = match rollout.state {
+                RolloutState::Rolling | RolloutState::Failing => Stage::Rolling,
+                RolloutState::Failed => Stage::Halted(ReleaseFailure::of(
+                    name,
+                    &rollout.problem.unwrap_or_default(),
+                )),
+                RolloutState::Done | RolloutState::RolledBack | RolloutState::Stopped => {
+                    Stage::Done
+                }
+            };
+        }
+        project
+    }
+
+    fn project_view(&self, owner: &ReleaseOwner, project: &Project) -> ProjectView {
+        let release = &project.release;
+        let problem = release.stage.failure();
+        let components = project.members.components.iter();
+        let components = components
+            .map(|member| {
+                (
+                    member.to_string(),
+                    self.component_state(owner, project, member),
+                )
+            })
+            .collect();
+        let waiting = waiting::reasons(&self.catalog, &self.view, owner, project);
         let definitions = self.catalog.read();
         let sources = project.members.sources.iter().filter_map(|name| {
+            let source = &definitions.sources.get(name)?.value;
             Some((
                 name.to_string(),
-                listens_to(
-                    &definitions.sources.get(name)?.value,
-                    &definitions,
-                    self.https_port,
-                ),
+                listens_to(source, &definitions, self.https_port),
             ))
         });
-        let content = definitions.current_content(name);
+        let (content, preview) = match owner {
+            ReleaseOwner::Project(name) => (
+                definitions.current_content(name),
+                definitions.previews.0.get(name),
+            ),
+            ReleaseOwner::Component(_) => (None, None),
+        };
+        let kept = release.kept.iter();
+        let mut kept: BTreeMap<_, _> = kept
+            .map(|(name, reason)| (name.to_string(), reason.to_string()))
+            .collect();
+        let failed = problem.and_then(|problem| Some(problem.component.as_ref()?.to_string()));
+        if let Stage::Halted(_) = release.stage {
+            let reason = "no earlier release has succeeded, or automatic rollback is disabled";
+            kept.extend(failed.clone().map(|name| (name, reason.to_owned())));
+        }
         ProjectView {
-            name: name.to_string(),
-            state,
+            name: owner.as_str().to_owned(),
+            state: state(release),
             number: release.number,
             release: format!("{:016x}", release.id),
             undo: release.undo_to.is_some(),
             began_at: rfc3339(release.began),
             problem: problem.map(|problem| problem.text.clone()),
-            failed: problem.and_then(|problem| Some(problem.component.as_ref()?.to_string())),
+            failed,
             host: content.and_then(|content| content.host.clone()),
             inputs: content
                 .map(|content| content.inputs.clone())
                 .unwrap_or_default(),
-            kept: release
-                .kept
-                .iter()
-                .map(|(name, reason)| (name.to_string(), reason.to_string()))
-                .collect(),
+            kept,
             waiting,
             snapshots: snapshot_outcomes(release),
             operation: None,
-            expires_at: definitions
-                .previews
-                .0
-                .get(name)
-                .map(|preview| rfc3339(preview.expires)),
-            restore_commands: definitions.restore_commands(project.reverted()),
+            expires_at: preview.map(|preview| rfc3339(preview.expires)),
+            restore_commands: definitions.restore_commands(owner, project),
             components,
             sources: sources.collect(),
         }
     }
 
     /// A short status string for a project's component.
-    fn component_state(&self, of: &ProjectName, project: &Project, name: &ComponentName) -> String {
+    fn component_state(
+        &self,
+        of: &ReleaseOwner,
+        project: &Project,
+        name: &ComponentName,
+    ) -> String {
         let release = &project.release;
         let definitions = self.catalog.read();
         let target = definitions
@@ -503,10 +418,15 @@ impl ApiContext {
             .get(of, release.id, SnapshotKind::Target);
         let target = target.filter(|_| release.stage == Stage::Rolling);
         let wanted = target.and_then(|target| target.components.get(name));
-        if wanted.is_some_and(|wanted| definitions.differs(name, wanted, &project.members)) {
+        let is_undo = release.undo_to.is_some();
+        if wanted.is_some_and(|it| definitions.differs(name, it, &project.members, is_undo)) {
             return "waiting".to_owned();
         }
-        let is_due = target.is_some_and(|target| target.jobs.contains(name));
+        if target.is_some_and(|it| it.prune && wanted.is_none()) {
+            let exists = definitions.component(name).is_some();
+            return if exists { "to be removed" } else { "removed" }.to_owned();
+        }
+        let is_due = target.is_some_and(|target| target.plan.jobs().any(|job| job == name));
         let component = definitions
             .component(name)
             .map(|entry| Arc::clone(&entry.value));

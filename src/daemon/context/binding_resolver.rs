@@ -61,6 +61,7 @@ impl BindingResolver<'_> {
                 named.unwrap_or_default(),
             )
         });
+        let project_node = planned.filter(|_| new.direct_project().is_some());
         // A component that shares a volume may have been bound or moved since the plan was made.
         let planned = planned.filter(|planned| {
             let mut others = sharers
@@ -99,7 +100,9 @@ impl BindingResolver<'_> {
             return Err(ApiError::invalid(message).hint(hint));
         }
         if new.home.is_none() {
-            new.home = self.catalog.read().project_nodes.of(&new);
+            // The release may move the project to another node.
+            let planned = project_node.cloned().map(Arc::new);
+            new.home = planned.or_else(|| self.catalog.read().project_nodes.of(&new));
         }
         Ok((new, binding))
     }

@@ -76,6 +76,8 @@ fn released_rpcs_are_compatible() {
     check::<volumes::rpc::ListVolumes>();
     check::<volumes::rpc::RemoveVolume>();
     check::<releases::rpc::GetLockHolder>();
+    check::<releases::rpc::HasStopped>();
+    check::<releases::rpc::PullImage>();
     check::<monitor::doctor::Diagnose>();
     check::<monitor::nodes::DescribeNode>();
     check::<monitor::rpc::GetHistory>();

@@ -49,6 +49,8 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<volumes::rpc::ListVolumes>(agent)
         .route::<volumes::rpc::RemoveVolume>(context)
         .route::<releases::rpc::GetLockHolder>(&context.catalog)
+        .route::<releases::rpc::HasStopped>(agent)
+        .route::<releases::rpc::PullImage>(context)
         .route::<monitor::doctor::Diagnose>(&node)
         .route::<monitor::nodes::DescribeNode>(&node)
         .route::<monitor::rpc::GetHistory>(monitor)

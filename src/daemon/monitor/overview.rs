@@ -9,7 +9,7 @@ use maelstrom_admin::api::{
 };
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::{Mono, Wall, millis};
-use maelstrom_deploy::release::{Release, Stage};
+use maelstrom_deploy::release::Release;
 use maelstrom_gossip::State as MemberState;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::instance::InstanceState;
@@ -57,10 +57,7 @@ fn event_summary(record: &EventRecord) -> EventSummary {
 }
 
 fn project_release(release: &Release) -> ProjectRelease {
-    let failure = match &release.stage {
-        Stage::GoingBack(failure) | Stage::Failed(failure) => Some(failure),
-        Stage::Rolling | Stage::Done => None,
-    };
+    let failure = release.stage.failure();
     let failed = failure.and_then(|failure| failure.component.as_ref());
     ProjectRelease {
         number: release.number,

@@ -11,13 +11,13 @@ use std::time::Duration;
 use maelstrom_admin::api::{NodeOutage, ProblemView, ReleaseSummary};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Wall, millis};
-use maelstrom_deploy::ChangeReason;
 use maelstrom_deploy::release::Stage;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_observe::events::{EventRecord, Filter, Subject};
 use maelstrom_observe::health::Fault;
+use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::queued_events::EventState;
 use maelstrom_registry::rows::revisions;
 
@@ -459,26 +459,18 @@ impl Monitor {
     /// The release that a component runs, if there is an earlier one to go back to.
     fn last_release(&self, name: &ComponentName) -> Option<ReleaseSummary> {
         let definitions = self.context.catalog.read();
-        if let Some((project, row)) = definitions.projects.containing(name) {
-            // A release that fails is rolled back automatically, and going back further would
-            // revert one that worked.
-            let release = &row.release;
-            if release.stage != Stage::Done || release.parent.is_none() {
-                return None;
-            }
-            return Some(ReleaseSummary {
-                name: format!("release {} of project {project}", release.number),
-                at: release.began.0,
-                rollback: format!("maelctl rollback {project}"),
-            });
-        }
-        let revision = revisions::current_revision(&definitions, name)?;
-        // An automatic rollback has already restored a release that worked.
-        let is_rolled_back = matches!(revision.why, ChangeReason::Rollback { .. });
-        (revision.number > 1 && !is_rolled_back).then(|| ReleaseSummary {
-            name: format!("release {} of {name}", revision.number),
-            at: revision.at().0,
-            rollback: format!("maelctl rollback {name}"),
+        let (owner, label) = match definitions.projects.containing(name) {
+            Some((project, _)) => (ReleaseOwner::Project(project.clone()), "project "),
+            None => (ReleaseOwner::Component(name.clone()), ""),
+        };
+        let release = &definitions.history(&owner)?.release;
+        let owner = owner.as_str();
+        // A release that fails is rolled back automatically, and going back further would revert one
+        // that worked.
+        (release.stage == Stage::Done && release.parent.is_some()).then(|| ReleaseSummary {
+            name: format!("release {} of {label}{owner}", release.number),
+            at: release.began.0,
+            rollback: format!("maelctl rollback {owner}"),
         })
     }
 

@@ -1,8 +1,8 @@
-//! Executes the releases of projects and single components. `deploy::release` decides the steps.
+//! Executes the releases of projects and single components. `deploy::release` decides what is due.
 
-mod component;
-mod health;
+pub(crate) mod health;
 mod snapshot;
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,28 +13,29 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
 use maelstrom_crdt::WritePrecondition;
 use maelstrom_deploy::ChangeReason;
+use maelstrom_deploy::plan::{self, Operation};
 use maelstrom_deploy::release::{
-    Health, Project, ReleaseAction, ReleaseComponent, ReleaseFailure, Stage,
+    DriverState, Observation, Project, Release, ReleaseAction, ReleaseFailure, RollbackSkipReason,
+    Stage,
 };
-use maelstrom_io::telemetry;
 use maelstrom_model::component::Kind;
 use maelstrom_model::{Component, Source};
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rollout_view;
-use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
+use maelstrom_registry::rows::components::PutComponent;
+use maelstrom_registry::rows::projects::{self, ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
-use maelstrom_registry::rows::{components, revisions, snapshot_policies, sources};
-use maelstrom_runtime::delivery::TerminationSignal;
+use maelstrom_registry::rows::{project_nodes, revisions, snapshot_policies, sources};
 use tokio::sync::watch;
-use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::health::HealthTracker;
+use self::tasks::Tasks;
 use super::rpc::GetLockHolder;
 use crate::agent::Agent;
-use crate::agent::rpc::FindJob;
 use crate::context::Context;
 use crate::context::controller::{BoxError, Controller};
+use crate::context::event_log::AUTHOR;
 
 /// Poll interval for in-progress releases. A new release waits one interval, so that a concurrent
 /// release from another node is detected before anything changes.
@@ -44,28 +45,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// push was lost.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout for terminated jobs to exit. Exceeds the ten seconds after which a job is killed.
-const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
-
 /// In-memory controller state for one release.
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseProgress {
-    /// When the release was first seen, or its snapshot was last polled successfully.
+    /// When the release was first seen, or last polled a pull or snapshot successfully.
     waiting_since: Option<Mono>,
-    ready_since: Option<Mono>,
+    driver: DriverState,
     observer: HealthTracker,
-    /// When the rollback began to terminate the jobs.
-    terminating_since: Option<Mono>,
-    /// The jobs being awaited. Dropping a guard cancels the wait.
-    jobs: BTreeMap<ComponentName, (watch::Receiver<Health>, DropGuard)>,
+    tasks: Tasks,
+    /// What the rollback could not restore, apart from components.
+    rollback_errors: Vec<String>,
 }
 
-/// Identifies an open release. Each release has its own key, and so starts with fresh controller
-/// state.
+/// Identifies an open release. Each release, and its rollback, has its own key, and so starts with
+/// fresh controller state.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReleaseKey {
     owner: ReleaseOwner,
     id: u64,
+    is_going_back: bool,
 }
 
 impl fmt::Display for ReleaseKey {
@@ -100,9 +98,12 @@ impl Controller for ReleaseController {
         self.changes.mark_unchanged();
         self.open.clear();
         for (owner, project) in self.agent.context.catalog.read().projects.open() {
-            let id = project.release.id;
-            self.open
-                .insert(ReleaseKey { owner, id }, Arc::clone(project));
+            let key = ReleaseKey {
+                owner,
+                id: project.release.id,
+                is_going_back: project.release.stage != Stage::Rolling,
+            };
+            self.open.insert(key, Arc::clone(project));
         }
         self.open.keys().cloned().collect()
     }
@@ -145,6 +146,16 @@ impl Controller for ReleaseController {
     }
 }
 
+/// What one pass over a release works with.
+struct Pass<'a> {
+    agent: &'a Arc<Agent>,
+    observed: &'a ObservedRelease,
+    target: &'a ProjectSnapshot,
+    /// The state that the release is heading for: the target, or the previous one in a rollback.
+    content: &'a ProjectSnapshot,
+    is_going_back: bool,
+}
+
 impl ReleaseProgress {
     async fn advance(
         &mut self,
@@ -156,9 +167,8 @@ impl ReleaseProgress {
         let now = context.clock.mono();
         let waited = now.since(*self.waiting_since.get_or_insert(now));
         let content = |side| {
-            context
-                .catalog
-                .read()
+            let definitions = context.catalog.read();
+            definitions
                 .releases
                 .get(&observed.name, release.id, side)
                 .cloned()
@@ -179,151 +189,190 @@ impl ReleaseProgress {
             }
             return Ok(());
         };
-        if waited.is_zero() {
+        let is_going_back = release.stage != Stage::Rolling;
+        let may_act = if is_going_back {
+            self.tasks.terminate_jobs(agent, release, &target).await
+        } else {
+            !waited.is_zero()
+        };
+        if !may_act {
             return Ok(());
         }
-        let parts = self.parts(agent, observed, &target);
-        for step in release.next(&parts, &mut self.ready_since, now) {
-            let (component, done) = match step {
-                ReleaseAction::Snapshot => {
-                    return self.snapshot(context, observed, &target, waited).await;
-                }
-                ReleaseAction::Lock => return lock(context, observed, waited).await,
-                ReleaseAction::Put(name) if matches!(observed.name, ReleaseOwner::Component(_)) => {
-                    let done = component::commit(context, observed, &name, &before, &target).await;
-                    (Some(name), done)
-                }
-                ReleaseAction::Put(name) => (
-                    Some(name.clone()),
-                    put_member(context, observed, &target, name).await,
-                ),
-                ReleaseAction::Run(name) => {
-                    self.run_job(agent, observed, name);
-                    continue;
-                }
-                ReleaseAction::Ran(name) => {
-                    let edit =
-                        observed.with(None, |_, project| _ = project.release.ran.insert(name));
-                    (None, context.audited_edit(edit).await)
-                }
-                ReleaseAction::Finish => (None, finish(context, observed, &target).await),
-                ReleaseAction::Abort(problem) => {
-                    return context
-                        .audited_edit(observed.enter(Stage::GoingBack(problem)))
-                        .await
-                        .map(drop);
-                }
-                ReleaseAction::Restore(names, problem) => {
-                    if !self.terminate_jobs(agent, observed, &target).await {
-                        return Ok(());
-                    }
-                    return restore(context, observed, &before, names, problem).await;
-                }
-            };
-            if let Some(text) = permanent_failure(done)? {
-                let stage = Stage::GoingBack(ReleaseFailure { component, text });
-                return context.audited_edit(observed.enter(stage)).await.map(drop);
+        let pass = Pass {
+            agent,
+            observed,
+            target: &target,
+            content: if is_going_back { &before } else { &target },
+            is_going_back,
+        };
+        let observations = self.observe(&pass).await;
+        for action in release.next(&target.plan, &observations, &mut self.driver, now) {
+            let mut component = None;
+            if let ReleaseAction::Stop(name) | ReleaseAction::Put(name) = &action {
+                component = Some(name.clone());
+            }
+            if let Some(text) = permanent_failure(self.execute(&pass, action, waited).await)? {
+                return self.reject(&pass, component, text).await;
             }
         }
         Ok(())
     }
 
-    fn parts(
-        &mut self,
-        agent: &Arc<Agent>,
-        observed: &ObservedRelease,
-        target: &ProjectSnapshot,
-    ) -> BTreeMap<ComponentName, ReleaseComponent> {
-        let mut parts = BTreeMap::new();
-        for name in target.components.keys().chain(target.external_jobs()) {
-            let wanted = target.components.get(name);
-            let members = &observed.project.members;
-            let differs = wanted.is_some_and(|wanted| {
-                // A single-component release ends when its definition is written, so the write is
-                // still pending while the release is open.
-                matches!(observed.name, ReleaseOwner::Component(_))
-                    || agent.context.catalog.read().differs(name, wanted, members)
-            });
-            let runs = target.jobs.contains(name);
-            let health = match self.jobs.get(name) {
-                Some((health, _)) => health.borrow().clone(),
-                None if runs => Health::Pending,
-                None if observed.project.release.put.contains(name) => {
-                    self.observer
-                        .health(agent, &observed.project.release, name, differs)
+    async fn observe(&mut self, pass: &Pass<'_>) -> BTreeMap<ComponentName, Observation> {
+        let Project {
+            release, members, ..
+        } = &*pass.observed.project;
+        let plan = &pass.target.plan;
+        let steps = plan.forward.updates.iter().chain(&plan.forward.removals);
+        let mut all = BTreeMap::new();
+        for name in steps.map(|step| &step.component).collect::<BTreeSet<_>>() {
+            let mut seen = Observation {
+                pull: self.tasks.pull_result(name),
+                job: self.tasks.job_result(name),
+                ..Observation::default()
+            };
+            let wanted = pass.content.components.get(name);
+            {
+                let definitions = pass.agent.context.catalog.read();
+                let current = definitions.component(name);
+                seen.differs = match wanted {
+                    Some(wanted) => definitions.differs(name, wanted, members, pass.is_undo()),
+                    None => current.is_some(),
+                };
+                if let Some((current, wanted)) = current.zip(wanted).filter(|_| pass.is_going_back)
+                {
+                    let old = definitions.wanted(name, wanted);
+                    seen.has_upgraded_data =
+                        old.is_ok_and(|old| current.value.may_have_upgraded_data(&old));
                 }
-                None => Health::Ready,
-            };
-            let after = wanted.into_iter().flat_map(|wanted| &wanted.after);
-            let after = after.chain(target.migrations.get(name)).cloned().collect();
-            parts.insert(
-                name.clone(),
-                ReleaseComponent {
-                    after,
-                    differs,
-                    runs,
-                    health,
-                },
-            );
-        }
-        parts
-    }
-
-    /// Terminates the release's jobs and returns whether they have exited. The release lock must be
-    /// held until then, or the next migration would overlap with them.
-    async fn terminate_jobs(
-        &mut self,
-        agent: &Agent,
-        observed: &ObservedRelease,
-        target: &ProjectSnapshot,
-    ) -> bool {
-        self.jobs.clear();
-        let release = &observed.project.release;
-        let now = agent.context.clock.mono();
-        let mut is_running = false;
-        for job in target.jobs.difference(&release.ran) {
-            let request = FindJob {
-                component: Some(job.clone()),
-                id: release.delivery(job),
-                end: self
-                    .terminating_since
-                    .is_none()
-                    .then_some(TerminationSignal::Terminate),
-            };
-            let (found, _) = agent.jobs.find(&request).await;
-            is_running |= found.is_some_and(|found| found.is_running());
-        }
-        let waited = now.since(*self.terminating_since.get_or_insert(now));
-        !is_running || waited >= TERMINATION_TIMEOUT
-    }
-
-    fn run_job(&mut self, agent: &Agent, observed: &ObservedRelease, name: ComponentName) {
-        if self.jobs.contains_key(&name) {
-            return;
-        }
-        let (result, health) = watch::channel(Health::Pending);
-        let dropped = CancellationToken::new();
-        self.jobs
-            .insert(name.clone(), (health, dropped.clone().drop_guard()));
-        let sender = agent.event_sender.clone();
-        let delivery = observed.project.release.delivery(&name);
-        telemetry::spawn("release job", async move {
-            let ran = dropped.run_until_cancelled(sender.run_job(&name, delivery, true));
-            if let Some(ran) = ran.await {
-                result.send_replace(match ran {
-                    Ok(()) => Health::Ready,
-                    Err(error) => Health::Failed(error.to_string()),
-                });
             }
-        });
+            let mut stops = (plan.forward.components(Operation::Stop))
+                .chain(plan.rollback.components(Operation::Stop));
+            if wanted.is_none() || stops.any(|stopped| stopped == name) {
+                seen.presence = health::presence(&pass.agent.context, name).await;
+            }
+            // Nothing waits for the last write of a component's release, so it starts no instance.
+            let is_awaited = plan.scope == plan::Scope::Project
+                || plan
+                    .forward
+                    .updates
+                    .last()
+                    .is_some_and(|last| last.component != *name);
+            if release.put.contains(name) && (!seen.differs && is_awaited || seen.has_upgraded_data)
+            {
+                seen.health = self.observer.health(pass.agent, release, name);
+                seen.has_started = self.observer.has_started(&pass.agent.context, name).await;
+            }
+            all.insert(name.clone(), seen);
+        }
+        all
     }
+
+    async fn execute(
+        &mut self,
+        pass: &Pass<'_>,
+        action: ReleaseAction,
+        waited: Duration,
+    ) -> Result<(), EditError> {
+        let Pass {
+            agent,
+            observed,
+            target,
+            ..
+        } = *pass;
+        let context = &*agent.context;
+        let edit = match action {
+            ReleaseAction::Pull(name) => {
+                // A slow pull must not use up the timeouts of the steps that follow it.
+                self.waiting_since = Some(context.clock.mono());
+                return self.tasks.pull(agent, target, name, pass.is_undo());
+            }
+            ReleaseAction::Snapshot => {
+                return self.snapshot(context, observed, target, waited).await;
+            }
+            ReleaseAction::Lock => return lock(context, observed, waited).await,
+            ReleaseAction::Stop(name) => observed.stop(name),
+            ReleaseAction::Put(name) => return pass.put(name).await,
+            ReleaseAction::Started(name) => record(observed, |it| _ = it.started.insert(name)),
+            ReleaseAction::Run(name) => {
+                self.tasks.run_job(agent, &observed.project.release, name);
+                return Ok(());
+            }
+            ReleaseAction::Ran(name) => record(observed, |it| _ = it.ran.insert(name)),
+            ReleaseAction::Keep(name) => record(observed, |it| {
+                _ = it.kept.insert(name, RollbackSkipReason::Data)
+            }),
+            ReleaseAction::Route => {
+                pass.put_sources().await?;
+                self.driver.is_routed = true;
+                return Ok(());
+            }
+            ReleaseAction::Enter(Stage::Failed(mut problem)) => {
+                self.restore_policies(pass).await?;
+                problem.text.extend(self.rollback_errors.iter().cloned());
+                observed.enter(Stage::Failed(problem))
+            }
+            ReleaseAction::Enter(stage) => match &observed.name {
+                ReleaseOwner::Project(name) if stage == Stage::Done && target.is_removal() => {
+                    projects::remove(name.clone())
+                }
+                ReleaseOwner::Project(_) | ReleaseOwner::Component(_) => observed.enter(stage),
+            },
+        };
+        context.audited_edit(edit).await.map(drop)
+    }
+
+    /// Handles an action that the registry has refused for good. A rollback continues without it.
+    async fn reject(
+        &mut self,
+        pass: &Pass<'_>,
+        component: Option<ComponentName>,
+        text: String,
+    ) -> Result<(), EditError> {
+        let observed = pass.observed;
+        let edit = match component {
+            _ if !pass.is_going_back => {
+                observed.enter(Stage::GoingBack(ReleaseFailure { component, text }))
+            }
+            Some(name) => record(observed, |release| {
+                release
+                    .kept
+                    .insert(name, RollbackSkipReason::Rejected(text));
+            }),
+            None => {
+                let error = format!("; failed to roll back an event source: {text}");
+                self.rollback_errors.push(error);
+                self.driver.is_routed = true;
+                return Ok(());
+            }
+        };
+        pass.agent.context.audited_edit(edit).await.map(drop)
+    }
+
+    async fn restore_policies(&mut self, pass: &Pass<'_>) -> Result<(), EditError> {
+        for (volume, update) in &pass.content.policies {
+            let revert = snapshot_policies::put(volume.clone(), update.clone());
+            let why = permanent_failure(pass.edit(revert).await.map(drop))?;
+            self.rollback_errors.extend(why.map(|why| {
+                format!("; failed to roll back the snapshot settings of volume {volume}: {why}")
+            }));
+        }
+        Ok(())
+    }
+}
+
+fn record(
+    observed: &ObservedRelease,
+    change: impl FnOnce(&mut Release) + Send + Sync + 'static,
+) -> Edit {
+    observed.with(None, |_, project| change(&mut project.release))
 }
 
 /// Classifies an edit result: a permanent failure becomes `Ok(Some(reason))`, and a transient one
 /// stays `Err`.
-fn permanent_failure(done: Result<EditOutcome, EditError>) -> Result<Option<String>, EditError> {
+fn permanent_failure(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
     match done {
-        Ok(_) => Ok(None),
+        Ok(()) => Ok(None),
         Err(
             error @ (EditError::Disk(_)
             | EditError::Busy
@@ -369,160 +418,112 @@ async fn lock(
     Ok(())
 }
 
-/// Applies an edit only if the release is still in the observed state.
-async fn edit_in(
+/// Builds the write of a component that `content` defines. `is_undo` says that the definition has been
+/// deployed before.
+pub(crate) fn put_component(
     context: &Context,
-    observed: &ObservedRelease,
-    edit: Edit,
-) -> Result<EditOutcome, EditError> {
-    context
-        .audited_edit(observed.with(Some(edit), |_, _| {}))
-        .await
-}
-
-/// Reconciles a component to its state in `content`.
-async fn put_member(
-    context: &Context,
-    observed: &ObservedRelease,
     content: &ProjectSnapshot,
-    name: ComponentName,
-) -> Result<EditOutcome, EditError> {
-    let Some(wanted) = content.components.get(&name) else {
-        let remove = components::remove(name.clone(), WritePrecondition::Any);
-        let edit = observed.with(Some(remove), |_, project| {
-            _ = project.release.put.insert(name)
-        });
-        return context.audited_edit(edit).await;
-    };
+    name: &ComponentName,
+    is_undo: bool,
+) -> Result<PutComponent, EditError> {
     let (new, co_deployed) = {
         let definitions = context.catalog.read();
+        let wanted = content.components.get(name).ok_or(EditError::Conflict)?;
         let others = content
             .components
             .iter()
-            .filter(|(other, _)| **other != name);
+            .filter(|(other, _)| *other != name);
         let others = others.filter_map(|(other, wanted)| definitions.wanted(other, wanted).ok());
         (
-            definitions.wanted(&name, wanted),
+            definitions
+                .wanted(name, wanted)
+                .map_err(EditError::Invalid)?,
             others.collect::<Vec<Component>>(),
         )
     };
-    let new = new.map_err(EditError::Invalid)?;
-    if new.kind == Kind::Worker {
-        for source in member_sources(context, observed)
-            .iter()
-            .filter(|source| source.component == name)
-        {
-            edit_in(
-                context,
-                observed,
-                sources::remove(source.name.clone(), WritePrecondition::Any),
-            )
-            .await?;
-        }
-    }
     let (component, binding) = context
         .node_bindings()
-        .bind(new, &co_deployed, content.bindings.get(&name))
+        .bind(new, &co_deployed, content.bindings.get(name))
         .map_err(|error| EditError::Rejected(error.message))?;
-    // Record a restored definition as an undo, so that neither an automatic rollback nor a later
-    // undo restores the bad revision.
-    let release = &observed.project.release;
-    let restored = revisions::matching(&context.catalog.read(), &component)
-        .filter(|_| release.stage != Stage::Rolling || release.undo_to.is_some());
-    let put = components::PutComponent {
-        reason: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
+    // Record a restored definition as an undo, so that no automatic rollback restores the bad revision.
+    let restored = is_undo.then(|| revisions::matching(&context.catalog.read(), &component));
+    Ok(PutComponent {
+        reason: (restored.flatten()).map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
         component,
         has_explicit_kind: true,
         precondition: WritePrecondition::Any,
-        ends_instances: false,
+        ends_instances: content.ends_instances && !content.plan.restarts.contains_key(name),
         node_binding: binding,
-        is_serving: rollout_view::serves(&context.catalog, &context.view, &name),
-    };
-    context
-        .audited_edit(observed.put(name, wanted.clone(), put.into()))
-        .await
+        is_serving: rollout_view::serves(&context.catalog, &context.view, name),
+    })
 }
 
-fn member_sources(context: &Context, observed: &ObservedRelease) -> Vec<Source> {
-    let definitions = context.catalog.read();
-    let names = observed.project.members.sources.iter();
-    let found = names.filter_map(|name| definitions.sources.get(name));
-    found.map(|entry| Source::clone(&entry.value)).collect()
-}
-
-/// Reconciles the project's event sources to `content`.
-async fn put_sources(
-    context: &Context,
-    observed: &ObservedRelease,
-    content: &ProjectSnapshot,
-) -> Result<EditOutcome, EditError> {
-    let members = member_sources(context, observed);
-    let dropped: Vec<_> = dropped_sources(members.iter(), content)
-        .map(|source| source.name.clone())
-        .collect();
-    let wanted: Result<_, _> = content
-        .sources
-        .iter()
-        .map(|(name, doc)| Source::parse(name, doc))
-        .collect();
-    let apply = sources::apply(wanted.map_err(EditError::Invalid)?, dropped);
-    edit_in(context, observed, apply).await
-}
-
-async fn finish(
-    context: &Context,
-    observed: &ObservedRelease,
-    target: &ProjectSnapshot,
-) -> Result<EditOutcome, EditError> {
-    put_sources(context, observed, target).await?;
-    let members = observed.project.members.components.iter();
-    let pruned = members.filter(|name| target.prune && !target.components.contains_key(*name));
-    let pruned = context.catalog.read().removal_order(pruned);
-    for name in pruned {
-        // Failing to prune a component that is already gone or still needed does not fail the
-        // release.
-        permanent_failure(put_member(context, observed, target, name).await)?;
+impl Pass<'_> {
+    /// Whether the definitions of `content` have been deployed before.
+    fn is_undo(&self) -> bool {
+        self.is_going_back || self.observed.project.release.undo_to.is_some()
     }
-    context.audited_edit(observed.enter(Stage::Done)).await
-}
 
-async fn restore(
-    context: &Context,
-    observed: &ObservedRelease,
-    before: &ProjectSnapshot,
-    names: BTreeSet<ComponentName>,
-    mut problem: ReleaseFailure,
-) -> Result<(), EditError> {
-    let mut rollback_errors = Vec::new();
-    let names = context.catalog.read().removal_order(&names);
-    for name in names {
-        let current = context.catalog.read().component(&name).cloned();
-        let old = before.components.get(&name);
-        let old = old.and_then(|old| context.catalog.read().wanted(&name, old).ok());
-        if let Some(current) = &current
-            && let Some(reason) = observed.project.release.keeps(&current.value, old.as_ref())
+    /// Applies an edit only if the release is still in the observed state.
+    async fn edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
+        let edit = self.observed.with(Some(edit), |_, _| {});
+        self.agent.context.audited_edit(edit).await
+    }
+
+    /// Reconciles a component to its state in `content`.
+    async fn put(&self, name: ComponentName) -> Result<(), EditError> {
+        let context = &*self.agent.context;
+        let release = &self.observed.project.release;
+        // A project moves with its first change, when the new node has its images.
+        if let ReleaseOwner::Project(project) = &self.observed.name
+            && let Some((to, node)) = self.content.direct_node.clone()
         {
-            let keep = observed.with(None, move |_, project| {
-                _ = project.release.kept.insert(name, reason)
-            });
-            context.audited_edit(keep).await?;
-        } else if current.is_some() || before.components.contains_key(&name) {
-            let why = permanent_failure(put_member(context, observed, before, name.clone()).await)?;
-            rollback_errors.extend(why.map(|why| format!("; failed to roll back {name}: {why}")));
+            let from = context.catalog.read().project_nodes.node(project);
+            if from != Some(to) && release.put.is_empty() {
+                let relocate = project_nodes::relocate(project.clone(), from, to, node);
+                self.edit(relocate).await?;
+            }
+        }
+        let edit = if let Some(wanted) = self.content.components.get(&name) {
+            let put = put_component(context, self.content, &name, self.is_undo())?;
+            if put.component.kind == Kind::Worker {
+                let sources = self.member_sources().into_iter();
+                for source in sources.filter(|source| source.component == name) {
+                    self.edit(sources::remove(source.name, WritePrecondition::Any))
+                        .await?;
+                }
+            }
+            self.observed.put(name, wanted.clone(), put.into())
+        } else {
+            self.observed.remove(name)
+        };
+        let edit = context.audited_edit(edit);
+        match release.author.clone() {
+            Some(author) => AUTHOR.scope(author, edit).await.map(drop),
+            None => edit.await.map(drop),
         }
     }
-    let why = permanent_failure(put_sources(context, observed, before).await)?;
-    rollback_errors.extend(why.map(|why| format!("; failed to roll back an event source: {why}")));
-    for (volume, update) in &before.policies {
-        let revert = snapshot_policies::put(volume.clone(), update.clone());
-        let why = permanent_failure(edit_in(context, observed, revert).await)?;
-        rollback_errors.extend(why.map(|why| {
-            format!("; failed to roll back the snapshot settings of volume {volume}: {why}")
-        }));
+
+    fn member_sources(&self) -> Vec<Source> {
+        let definitions = self.agent.context.catalog.read();
+        let names = self.observed.project.members.sources.iter();
+        let found = names.filter_map(|name| definitions.sources.get(name));
+        found.map(|entry| Source::clone(&entry.value)).collect()
     }
-    problem.text.extend(rollback_errors);
-    context
-        .audited_edit(observed.enter(Stage::Failed(problem)))
-        .await
-        .map(drop)
+
+    /// Reconciles the project's event sources to `content`.
+    async fn put_sources(&self) -> Result<(), EditError> {
+        let members = self.member_sources();
+        let dropped: Vec<_> = dropped_sources(members.iter(), self.content)
+            .map(|source| source.name.clone())
+            .collect();
+        let wanted = self.content.sources.iter();
+        let wanted: Result<Vec<_>, _> =
+            wanted.map(|(name, doc)| Source::parse(name, doc)).collect();
+        let mut wanted = wanted.map_err(EditError::Invalid)?;
+        // A failed first release may not have reached every service.
+        let catalog = &self.agent.context.catalog;
+        wanted.retain(|source| catalog.read().component(&source.component).is_some());
+        self.edit(sources::apply(wanted, dropped)).await.map(drop)
+    }
 }

@@ -1,46 +1,49 @@
-//! Plans a release: the changes and their effect on instances. Rejects a release that cannot
-//! succeed or would modify resources that the project does not own.
+//! Prepares a release: gathers the facts for `deploy::plan`, which orders its steps, and describes the
+//! changes and their effect on instances. Rejects a release that would modify resources that its
+//! project does not own.
 //!
-//! Planning does no IO. It begins with [`ReleasePlanner::plan`]; between its later steps, the caller
-//! authorizes the release and asks other nodes.
+//! Planning does no IO. Between its steps, `api/releases.rs` authorizes the release and asks other
+//! nodes.
 //!
 //! Never shows potentially secret values.
 
-mod component;
+mod facts;
 mod networking;
+mod notes;
 mod placement;
 mod protection;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use maelstrom_admin::api::{
-    ApiError, ErrorCode, EventView, PlannedAction, PlannedChange, ProjectPlan,
+    ApiError, ErrorCode, EventView, PlannedAction, PlannedChange, ProjectPlan, rfc3339,
 };
 use maelstrom_base::hash::hash64;
-use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Wall;
-use maelstrom_deploy::release::{Project, ProjectResources, find_cycle};
-use maelstrom_model::component::{Kind, UpdateOrder, VolumeKind};
+use maelstrom_deploy::plan::{self, Facts, Operation, Refusal, Request, Scope, Service};
+use maelstrom_deploy::release::{Project, ProjectResources};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::component::{Kind, RESTART_LABEL, UpdateOrder, VolumeKind, merge};
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
 use maelstrom_node::ClusterView;
-use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::Definitions;
-use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot, dropped_sources};
+use maelstrom_registry::rows::projects::ReleaseOwner;
+use maelstrom_registry::rows::releases::{ProjectSnapshot, dropped_sources};
 use maelstrom_router::table::conflict;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use self::component::require_job;
-use super::locks::check_unlocked;
 use crate::context::Context;
 use crate::context::binding_resolver::BindingResolver;
 
-pub(crate) use self::component::ComponentRelease;
+pub(crate) use self::networking::describe_ports;
 pub(super) use self::placement::DataSearch;
 
 /// Prefixes of the fields whose values are safe to show.
@@ -62,6 +65,33 @@ pub(crate) struct ReleasePlanner<'a> {
     catalog: &'a Catalog,
     view: &'a ClusterView,
     node_bindings: BindingResolver<'a>,
+    /// The nodes whose daemon is restarting.
+    restarting: BTreeSet<NodeId>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PlanOptions {
+    pub(crate) is_undo: bool,
+    pub(crate) is_dry_run: bool,
+    pub(crate) https_port: Option<u16>,
+}
+
+/// The result of [`ReleasePlanner::plan`].
+pub(crate) struct Planned {
+    pub(crate) plan: ProjectPlan,
+    /// The history and the state that the plan is based on.
+    pub(crate) base: (Option<Arc<Project>>, ProjectSnapshot),
+    /// The requested components, bound to their nodes.
+    pub(crate) components: Vec<Component>,
+}
+
+/// What a change is described from.
+struct Comparison<'a> {
+    facts: &'a Facts,
+    request: &'a Request,
+    before: &'a ProjectSnapshot,
+    target: &'a ProjectSnapshot,
+    events_of: &'a dyn Fn(&ComponentName) -> Vec<EventView>,
 }
 
 impl<'a> ReleasePlanner<'a> {
@@ -70,104 +100,58 @@ impl<'a> ReleasePlanner<'a> {
             catalog: &context.catalog,
             view: &context.view,
             node_bindings: context.node_bindings(),
+            restarting: context
+                .cluster
+                .restarting(context.clock.mono())
+                .into_keys()
+                .collect(),
         }
     }
 
-    /// Computes the release plan and records in `target` which jobs must run. Also returns the
-    /// snapshot of current state that the plan is based on. `events_of` gives the latest events of a
-    /// component.
+    /// Plans the steps of a target that has been placed, and records them in it. `events_of` gives the
+    /// latest events of a component.
     pub(crate) fn plan(
         &self,
-        name: &ProjectName,
-        project: Option<&Project>,
+        owner: &ReleaseOwner,
         target: &mut ProjectSnapshot,
-        is_undo: bool,
-        https_port: Option<u16>,
-        events_of: &impl Fn(&ComponentName) -> Vec<EventView>,
-    ) -> Result<(ProjectPlan, ProjectSnapshot), ApiError> {
-        if let Some(project) = project {
-            check_unlocked(&self.catalog.read(), &project.members.components)?;
-        }
-        self.restart_stale_callers(target);
-        let own = project
-            .map(|project| project.members.clone())
-            .unwrap_or_default();
-        let mut members = own.clone();
-        members.extend(target.members());
-        let definitions = self.catalog.read();
-        check_names(&definitions, target, &own)?;
-        let known = definitions.current_content(name).map(|content| &**content);
-        let before = definitions.snapshot(&members, &known.into_iter().collect::<Vec<_>>());
-        let source_changes = source_changes(&definitions, &before, target, https_port)?;
-        let mut changed = BTreeMap::new();
-        for (name, wanted) in &target.components {
-            if definitions.differs(name, wanted, &members) {
-                let invalid = |invalid| ApiError::fields(&format!("component {name}"), invalid);
-                let new = definitions.wanted(name, wanted).map_err(invalid)?;
-                let old = definitions
-                    .component(name)
-                    .map(|entry| Component::clone(&entry.value));
-                changed.insert(name.clone(), (old, new));
+        options: PlanOptions,
+        events_of: &dyn Fn(&ComponentName) -> Vec<EventView>,
+    ) -> Result<Planned, ApiError> {
+        let history = self.catalog.read().history(owner);
+        let mut before = self.deployed(owner, target);
+        if owner.scope() == Scope::Component {
+            for (name, wanted) in &mut target.components {
+                let mut kept = before.components.get(name).cloned().unwrap_or_default();
+                kept.doc = wanted.doc.take();
+                *wanted = kept;
             }
         }
-        target.migrations = if is_undo {
-            BTreeMap::new()
-        } else {
-            migrations(&definitions, target, &changed)?
+        let request = Request {
+            is_rollback: options.is_undo,
+            is_dry_run: options.is_dry_run,
+            ..self.request(owner, &before, target)?
         };
-        drop(definitions);
-        // A new service changes the peers of all others, which is no reason to run their jobs again.
-        let needs_jobs = |name: &ComponentName| {
-            let [had, has] = [&before, &*target]
-                .map(|content| content.components.get(name).map(|wanted| &wanted.settings));
-            changed.get(name).is_some_and(|(old, new)| {
-                had != has
-                    || old
-                        .as_ref()
-                        .is_none_or(|old| !differs_only_in_peers(old, new))
-            })
-        };
-        target.jobs = jobs(target, |name| needs_jobs(name) && !is_undo);
-        target.jobs.extend(target.migrations.values().cloned());
-        let mut plan = ProjectPlan {
-            name: name.to_string(),
-            ..ProjectPlan::default()
-        };
-        let run =
-            |job: &ComponentName| planned(PlannedAction::Run, "component", job, JOB_RUN_EFFECT);
-        plan.changes.extend(target.external_jobs().map(run));
-        for (name, wanted) in &target.components {
-            let runs = target.jobs.contains(name);
-            match changed.get(name) {
-                None if runs => plan.changes.push(run(name)),
-                None => plan.warnings.extend(self.completed_server_warning(name)),
-                Some((old, new)) => {
-                    self.check_nodes_for(new, &mut plan.warnings)?;
-                    if let Some(old) = old {
-                        plan.warnings.extend(data_warnings(old, new, is_undo));
-                    }
-                    let old = old.as_ref().zip(before.components.get(name));
-                    plan.changes
-                        .push(self.describe(old, (new, wanted), runs, events_of));
-                }
+        let facts = self.facts(history.as_deref(), &before, target, &request);
+        for name in facts.obstacles.keys() {
+            if let Some(new) = request.services.get(name) {
+                self.check_engine_support(&new.component)?;
             }
         }
-        for name in before
-            .components
-            .keys()
-            .filter(|name| !target.components.contains_key(*name))
-        {
-            if target.prune {
-                let effect = "stops all instances; volumes are kept";
-                plan.changes
-                    .push(planned(PlannedAction::Remove, "component", name, effect));
-            } else {
-                plan.warnings.push(format!(
-                    "component {name} is no longer in the project but was kept; remove it with `--prune`"
-                ))
-            }
-        }
-        plan.changes.extend(source_changes);
+        target.plan = plan::plan(&facts, &request).map_err(refused)?;
+        let mut plan = self.describe(&Comparison {
+            facts: &facts,
+            request: &request,
+            before: &before,
+            target,
+            events_of,
+        });
+        plan.name = owner.as_str().to_owned();
+        plan.changes.extend(source_changes(
+            &self.catalog.read(),
+            &before,
+            target,
+            options.https_port,
+        )?);
         // Hash only definitions and changes, because a new secret's ciphertext differs between plans.
         let docs: Vec<_> = target
             .components
@@ -178,10 +162,151 @@ impl<'a> ReleasePlanner<'a> {
             .changes
             .iter()
             .map(|change| (change.action, &change.name, &change.fields));
-        let release = project.map(|project| project.release.id);
+        let release = history.as_ref().map(|project| project.release.id);
         let base = json_hash(&(release, &before, docs, changes.collect::<Vec<_>>()));
         plan.base = format!("{base:016x}");
-        Ok((plan, before))
+        label_restarts(&before, target);
+        if owner.scope() == Scope::Component {
+            before
+                .components
+                .retain(|name, _| target.components.contains_key(name));
+        }
+        Ok(Planned {
+            plan,
+            base: (history, before),
+            components: request
+                .services
+                .into_values()
+                .map(|new| new.component)
+                .collect(),
+        })
+    }
+
+    /// Lists the changes to components, and the warnings about them.
+    fn describe(&self, comparison: &Comparison<'_>) -> ProjectPlan {
+        let Comparison {
+            facts,
+            request,
+            target,
+            ..
+        } = *comparison;
+        let steps = &target.plan;
+        let mut plan = ProjectPlan::default();
+        let run =
+            |job: &ComponentName| planned(PlannedAction::Run, "component", job, JOB_RUN_EFFECT);
+        plan.changes.extend(target.external_jobs().map(run));
+        for (name, new) in &request.services {
+            let obstacle = facts.obstacles.get(name);
+            plan.warnings
+                .extend(obstacle.map(|reason| format!("{name} cannot start: {reason}")));
+            let old = facts.deployed.get(name);
+            if request.scope == Scope::Project
+                && old.is_some_and(|old| old.component.overrides.is_stopped)
+            {
+                plan.warnings.push(format!(
+                    "{name} is stopped, and its dependents do not wait for it; start it with `maelctl start {name}`"
+                ));
+            }
+            let runs = steps.jobs().any(|job| job == name);
+            let is_same = |old: &Service| {
+                old.component.to_doc() == new.component.to_doc()
+                    && (old.settings, &old.depends_on) == (new.settings, &new.depends_on)
+            };
+            match old {
+                None => {
+                    let effect = starts(&new.component, runs);
+                    plan.changes
+                        .push(planned(PlannedAction::Create, "component", name, &effect));
+                }
+                Some(old) if !is_same(old) => {
+                    let is_undo = request.is_rollback;
+                    plan.warnings
+                        .extend(data_warnings(&old.component, &new.component, is_undo));
+                    plan.changes
+                        .push(self.describe_change(comparison, old, new, runs));
+                }
+                Some(_) if runs => plan.changes.push(run(name)),
+                Some(_) if steps.restarts.contains_key(name) => {}
+                Some(old) => plan
+                    .warnings
+                    .extend(completed_server_warning(&old.component)),
+            }
+        }
+        for (name, reason) in &steps.restarts {
+            let effect = format!("restarts, because {reason}");
+            match plan
+                .changes
+                .iter_mut()
+                .find(|change| change.name == name.as_str())
+            {
+                Some(change) => change.effect = effect,
+                None => {
+                    plan.changes
+                        .push(planned(PlannedAction::Change, "component", name, &effect))
+                }
+            }
+        }
+        for name in facts.deployed.keys() {
+            if request.removed.contains(name) {
+                let effect = "stops all instances; volumes are kept";
+                plan.changes
+                    .push(planned(PlannedAction::Remove, "component", name, effect));
+            } else if request.scope == Scope::Project && !request.services.contains_key(name) {
+                plan.warnings.push(format!(
+                    "component {name} is no longer in the project but was kept; remove it with `--prune`"
+                ));
+            }
+        }
+        for name in steps.forward.components(Operation::Stop) {
+            let changes = plan.changes.iter_mut();
+            for change in changes.filter(|change| change.name == name.as_str()) {
+                change
+                    .effect
+                    .push_str("; stops before a volume or port changes hands");
+            }
+        }
+        plan
+    }
+
+    /// Rejects names that are in use outside a project.
+    pub(crate) fn check_names(
+        &self,
+        owner: &ReleaseOwner,
+        target: &ProjectSnapshot,
+    ) -> Result<(), ApiError> {
+        let ReleaseOwner::Project(project) = owner else {
+            return Ok(());
+        };
+        let definitions = self.catalog.read();
+        let own = definitions
+            .projects
+            .get(project)
+            .map(|project| project.members.clone());
+        let own = own.unwrap_or_default();
+        let check = |what: String, exists: bool, is_member: &dyn Fn(&ProjectResources) -> bool| {
+            let mut projects = definitions.projects.iter();
+            let whose = match projects.find(|(_, project)| is_member(&project.members)) {
+                Some((other, _)) => format!("belongs to project {other}"),
+                None if exists => "already exists and is not managed by this project".to_owned(),
+                None => return Ok(()),
+            };
+            let hint = "give the project another name with `--project-name`, or rename the service";
+            Err(ApiError::new(ErrorCode::Conflict, format!("{what} {whose}")).hint(hint))
+        };
+        let wanted = target.members();
+        for name in wanted.components.difference(&own.components) {
+            let exists = definitions.component(name).is_some();
+            check(format!("component {name}"), exists, &|members| {
+                members.components.contains(name)
+            })?;
+        }
+        for name in wanted.sources.difference(&own.sources) {
+            let exists = definitions.sources.contains_key(name);
+            check(format!("event source {name}"), exists, &|members| {
+                members.sources.contains(name)
+            })?;
+        }
+        Ok(())
     }
 
     /// Plans a release for seeds alone. A rollback reverts them even if it leaves a component in place.
@@ -212,29 +337,6 @@ impl<'a> ReleasePlanner<'a> {
             .collect()
     }
 
-    fn completed_server_warning(&self, name: &ComponentName) -> Option<String> {
-        let entry = self.catalog.read().component(name).cloned()?;
-        let has_ports = entry.value.declared_ports().next().is_some();
-        (has_ports && entry.value.is_completed()).then(|| {
-            format!(
-                "{name} has completed (exited) and no longer listens on its ports; rerun it with `maelctl \
-                 start {name}`, or set `restart: always`"
-            )
-        })
-    }
-
-    fn check_nodes_for(&self, new: &Component, warnings: &mut Vec<String>) -> Result<(), ApiError> {
-        let (bound, _) = self.node_bindings.bind(new.clone(), &[], None)?;
-        let placement = self.view.placement();
-        let needs = needs(&bound);
-        if !placement.fits_anywhere(&needs) {
-            self.check_engine_support(new)?;
-            let reason = placement.explain_no_fit(&needs);
-            warnings.push(format!("no node can run {} now: {reason}", new.name));
-        }
-        Ok(())
-    }
-
     /// Fails if there are Docker engines, and all lack a feature that the component requests.
     fn check_engine_support(&self, new: &Component) -> Result<(), ApiError> {
         let status = self.view.status();
@@ -258,32 +360,26 @@ impl<'a> ReleasePlanner<'a> {
         Ok(())
     }
 
-    /// Describes a component change: its action, changed fields and effect.
-    fn describe(
+    /// Describes a component change: its changed fields and effect.
+    fn describe_change(
         &self,
-        old: Option<(&Component, &DesiredComponent)>,
-        (new, wanted): (&Component, &DesiredComponent),
+        comparison: &Comparison<'_>,
+        old: &Service,
+        new: &Service,
         runs: bool,
-        events_of: &impl Fn(&ComponentName) -> Vec<EventView>,
     ) -> PlannedChange {
-        let Some((old, was)) = old else {
-            return planned(
-                PlannedAction::Create,
-                "component",
-                &new.name,
-                &starts(new, runs),
-            );
-        };
+        let is_replaced = new.replaces(old);
+        let old = &old.component;
+        let new = &new.component;
+        let was = &comparison.before.components[&new.name];
+        let wanted = &comparison.target.components[&new.name];
         let mut fields = fields(old, new);
+        fields.extend((was.depends_on != wanted.depends_on).then(|| "depends_on".to_owned()));
         let names: BTreeSet<_> = was.settings.keys().chain(wanted.settings.keys()).collect();
         let secrets = names
             .into_iter()
             .filter(|name| was.settings.get(*name) != wanted.settings.get(*name));
-        let secrets: Vec<_> = secrets.map(|name| format!("secret {name}")).collect();
-        let is_replaced = old.fingerprint(None) != new.fingerprint(None)
-            || old.cfg != new.cfg
-            || !secrets.is_empty();
-        fields.extend(secrets);
+        fields.extend(secrets.map(|name| format!("secret {name}")));
         let count = self
             .view
             .status()
@@ -292,18 +388,25 @@ impl<'a> ReleasePlanner<'a> {
             .count();
         let mut effect = match count {
             _ if new.kind == Kind::Job => starts(new, runs),
+            _ if old.overrides.is_stopped => "remains stopped".to_owned(),
             _ if !is_replaced => "no restart needed".to_owned(),
             0 => starts(new, runs),
             1 if new.update_order == UpdateOrder::StopFirst => {
-                let time = start_seconds(&events_of(&new.name));
+                let time = start_seconds(&(comparison.events_of)(&new.name));
                 let time = time.map_or_else(
                     || "until the new instance is ready".to_owned(),
                     |time| format!("for about {time} s"),
                 );
-                format!(
-                    "replaces the instance; {} will be unavailable {time}",
-                    wanted.service
-                )
+                let is_routed = self.catalog.read().sources.is_routed(&new.name);
+                let can_overlap = !new.workload.publishes_ports() && !new.uses_host_network();
+                let advice = if is_routed && can_overlap {
+                    START_FIRST_ADVICE
+                } else {
+                    ""
+                };
+                let service = Some(wanted.service.as_str()).filter(|name| !name.is_empty());
+                let service = service.unwrap_or_else(|| new.name.as_str());
+                format!("replaces the instance; {service} will be unavailable {time}{advice}")
             }
             1 => "replaces the instance; the new one starts first".to_owned(),
             count if new.update_order == UpdateOrder::StopFirst && new.max_per_node.get() > 1 => {
@@ -322,6 +425,50 @@ impl<'a> ReleasePlanner<'a> {
             ..planned(PlannedAction::Change, "component", &new.name, &effect)
         }
     }
+}
+
+const START_FIRST_ADVICE: &str = " (if two versions can run at once and share their volumes, unlike \
+    a database, `deploy.update_config.order: start-first` avoids that)";
+
+fn refused(refusal: Refusal) -> ApiError {
+    let message = format!("nothing was changed: {refusal}");
+    match refusal {
+        Refusal::Impossible { .. } => ApiError::new(ErrorCode::Conflict, message),
+        Refusal::Orphan { from, .. } => ApiError::new(ErrorCode::Conflict, message).hint(format!(
+            "add `--prune`, which stops {from} first and removes it; its volumes are kept"
+        )),
+        Refusal::Cycle(..) => ApiError::invalid(message),
+        Refusal::NoJob { job, .. } => ApiError::invalid(message).hint(format!(
+            "set `before` to an existing job, or define the job with `maelctl comp put {job} --kind job ...`"
+        )),
+    }
+}
+
+/// Gives the services that the plan restarts a new label, which replaces their instances.
+fn label_restarts(before: &ProjectSnapshot, target: &mut ProjectSnapshot) {
+    // `maelctl restart` gives all services the same time, so that each restarts only once.
+    let requested = target.components.iter().find_map(|(name, wanted)| {
+        let time = wanted.doc["labels"].get(RESTART_LABEL)?;
+        let was = before.components.get(name)?.doc["labels"].get(RESTART_LABEL);
+        (was.and_then(Value::as_str) < time.as_str()).then(|| time.clone())
+    });
+    let time = requested.unwrap_or_else(|| rfc3339(Clock::wall()).into());
+    for name in target.plan.restarts.keys() {
+        let wanted = target.components.entry(name.clone());
+        let wanted = wanted.or_insert_with(|| before.components[name].clone());
+        merge(&mut wanted.doc, &json!({"labels": {RESTART_LABEL: time}}));
+    }
+}
+
+fn completed_server_warning(component: &Component) -> Option<String> {
+    let name = &component.name;
+    let has_ports = component.declared_ports().next().is_some();
+    (has_ports && component.is_completed()).then(|| {
+        format!(
+            "{name} has completed (exited) and no longer listens on its ports; rerun it with `maelctl \
+             start {name}`, or set `restart: always`"
+        )
+    })
 }
 
 /// Estimated downtime in seconds: the last start's duration plus one second for the stop.
@@ -375,12 +522,7 @@ fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String>
 const JOB_RUN_EFFECT: &str = "runs once, before its dependents are updated";
 
 /// A change that lists no fields.
-pub(crate) fn planned(
-    action: PlannedAction,
-    kind: &str,
-    name: &impl ToString,
-    effect: &str,
-) -> PlannedChange {
+fn planned(action: PlannedAction, kind: &str, name: &impl ToString, effect: &str) -> PlannedChange {
     PlannedChange {
         action,
         kind: kind.to_owned(),
@@ -402,65 +544,8 @@ fn starts(component: &Component, runs: bool) -> String {
     }
 }
 
-fn differs_only_in_peers(old: &Component, new: &Component) -> bool {
-    let mut rest = new.clone();
-    rest.peers.clone_from(&old.peers);
-    old.peers != new.peers && rest.to_doc() == old.to_doc()
-}
-
-/// The jobs to run: those that changed, and direct dependencies of changed components.
-fn jobs(
-    target: &ProjectSnapshot,
-    changes: impl Fn(&ComponentName) -> bool,
-) -> BTreeSet<ComponentName> {
-    let changed = target.components.iter().filter(|(name, _)| changes(name));
-    let concerned = changed.flat_map(|(name, wanted)| wanted.after.iter().chain([name]));
-    let runs = |name: &&ComponentName| {
-        target
-            .components
-            .get(*name)
-            .is_some_and(|wanted| wanted.runs)
-    };
-    concerned.filter(runs).cloned().collect()
-}
-
-/// Maps each changed component to its pre-deploy (`before`) job. `changed` holds the components'
-/// old and new definitions.
-fn migrations(
-    definitions: &Definitions,
-    target: &ProjectSnapshot,
-    changed: &BTreeMap<ComponentName, (Option<Component>, Component)>,
-) -> Result<BTreeMap<ComponentName, ComponentName>, ApiError> {
-    let mut migrations = BTreeMap::new();
-    let components = target.components.iter();
-    let mut order: BTreeMap<_, _> = components
-        .map(|(name, wanted)| (name.clone(), wanted.after.clone()))
-        .collect();
-    for (name, (old, new)) in changed {
-        if let Some(job) = &new.before
-            && old.as_ref().is_none_or(|old| new.is_new_version_of(old))
-        {
-            let current = definitions.component(job).map(|entry| entry.value.kind);
-            require_job(job, changed.get(job).map(|(_, job)| job.kind).or(current))?;
-            order.entry(name.clone()).or_default().insert(job.clone());
-            migrations.insert(name.clone(), job.clone());
-        }
-    }
-    if let Some(names) = find_cycle(&order) {
-        let names = names
-            .iter()
-            .map(ComponentName::as_str)
-            .collect::<Vec<_>>()
-            .join(", ");
-        return Err(ApiError::invalid(format!(
-            "the `before` field creates a dependency cycle between {names}"
-        )));
-    }
-    Ok(migrations)
-}
-
 /// Lists the differences between two definitions.
-pub(crate) fn fields(old: &Component, new: &Component) -> Vec<String> {
+fn fields(old: &Component, new: &Component) -> Vec<String> {
     let (gone, changed) = old.differences(new);
     let before = old.redacted();
     let after = new.redacted();
@@ -512,38 +597,6 @@ pub(crate) fn fields(old: &Component, new: &Component) -> Vec<String> {
         }
     }
     all
-}
-
-/// Rejects names that are in use outside this project.
-fn check_names(
-    definitions: &Definitions,
-    target: &ProjectSnapshot,
-    own: &ProjectResources,
-) -> Result<(), ApiError> {
-    let check = |what: String, exists: bool, is_member: &dyn Fn(&ProjectResources) -> bool| {
-        let mut projects = definitions.projects.iter();
-        let whose = match projects.find(|(_, project)| is_member(&project.members)) {
-            Some((other, _)) => format!("belongs to project {other}"),
-            None if exists => "already exists and is not managed by this project".to_owned(),
-            None => return Ok(()),
-        };
-        let hint = "give the project another name with `--project-name`, or rename the service";
-        Err(ApiError::new(ErrorCode::Conflict, format!("{what} {whose}")).hint(hint))
-    };
-    let wanted = target.members();
-    for name in wanted.components.difference(&own.components) {
-        let exists = definitions.component(name).is_some();
-        check(format!("component {name}"), exists, &|members| {
-            members.components.contains(name)
-        })?;
-    }
-    for name in wanted.sources.difference(&own.sources) {
-        let exists = definitions.sources.contains_key(name);
-        check(format!("event source {name}"), exists, &|members| {
-            members.sources.contains(name)
-        })?;
-    }
-    Ok(())
 }
 
 /// Plans the source changes. Rejects a source whose route or port conflicts with another.

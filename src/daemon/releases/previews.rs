@@ -15,11 +15,10 @@ use maelstrom_placement::rendezvous::Key;
 use maelstrom_registry::edit::{Edit, EditError};
 use maelstrom_registry::rows::previews::{self, Preview};
 use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
-use maelstrom_registry::rows::{
-    image_volumes, projects, snapshot_policies, snapshots, volume_claims,
-};
+use maelstrom_registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};
 use serde_json::json;
 
+use super::removal::{self, Removal};
 use crate::agent::rpc::ListInstances;
 use crate::context::Context;
 use crate::context::controller::{BoxError, Controller};
@@ -70,16 +69,16 @@ impl Controller for PreviewController {
                 .releases
                 .get(name, project.release.id, SnapshotKind::Target)
                 .cloned();
+            let target =
+                target.ok_or("the preview's release has not replicated to this node yet")?;
             // During a partition, a permanent project may have taken the name.
-            if target
-                .ok_or("the preview's release has not replicated to this node yet")?
-                .preview
-                .is_none()
-            {
+            if target.preview.is_none() && !target.is_removal() {
                 return self.apply(vec![previews::remove(preview)]).await;
             }
             let mut edits = vec![previews::terminate(preview)];
-            edits.extend(projects::removal(&self.0.catalog.read(), name, &project));
+            if let Removal::Apply(edit) = removal::next(&self.0, name)? {
+                edits.push(edit);
+            }
             return self.apply(edits).await;
         }
         if !preview.is_terminating {

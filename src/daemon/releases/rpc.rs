@@ -2,12 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
+use maelstrom_model::Component;
+use maelstrom_model::component::Workload;
 use maelstrom_registry::catalog::Catalog;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use crate::cluster::rpc::{Rpc, RpcResult};
+use crate::agent::Agent;
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::context::Context;
 
 /// Returns the release that locks these components in the node's replica.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,4 +39,54 @@ impl Rpc for GetLockHolder {
             has_snapshots: project.release.next_snapshot().is_none(),
         }))
     }
+}
+
+/// Makes the image of a component's next definition available on the node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PullImage(pub(crate) ComponentName, pub(crate) Value);
+
+impl Rpc for PullImage {
+    const METHOD: &'static str = "pull_image";
+    /// A large image on a slow link is not a failure, and a stalled pull has its own timeout.
+    const TIMEOUT: Duration = Duration::from_hours(1);
+    type Response = ();
+    type State = Context;
+
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        let component = Component::parse_stored(&self.0, &self.1, &[]).map_err(RpcError::remote)?;
+        let component = context.catalog.with_login(Arc::new(component));
+        let Workload::Image(image) = &component.workload else {
+            return Ok(());
+        };
+        let pulled = context.runtime.pull(image).await;
+        pulled.map_err(|error| RpcError::Remote(error.reason))
+    }
+}
+
+/// Returns whether the node knows that a component is stopped or removed, and has no instance left.
+/// The node status is not enough, because it lags behind and is empty after a restart.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HasStopped(pub(crate) ComponentName);
+
+impl Rpc for HasStopped {
+    const METHOD: &'static str = "has_stopped";
+    type Response = bool;
+    type State = Agent;
+
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+        if is_enabled(&agent.context.catalog, &self.0) {
+            return Ok(false);
+        }
+        let statuses = agent
+            .statuses(Some(self.0))
+            .await
+            .ok_or(RpcError::Stopping)?;
+        Ok(statuses.iter().all(|status| status.instances.is_empty()))
+    }
+}
+
+/// Whether a component exists and is not stopped.
+pub(super) fn is_enabled(catalog: &Catalog, name: &ComponentName) -> bool {
+    let definitions = catalog.read();
+    (definitions.component(name)).is_some_and(|entry| !entry.value.overrides.is_stopped)
 }

@@ -10,12 +10,13 @@ use futures_util::future::try_join_all;
 use maelstrom_admin::api::{ApiError, ComponentSpec, ErrorCode, ProjectSpec};
 use maelstrom_base::id::{ComponentName, ProjectName, SourceName};
 use maelstrom_base::time::Wall;
-use maelstrom_deploy::release::{Project, Release, find_cycle};
+use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::{Kind, RESTART_LABEL};
 use maelstrom_model::{Component, Source};
 use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::image_digest::{UnresolvedDigest, pin};
+use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{
     DesiredComponent, ProjectSnapshot, SettingRow, SnapshotKind,
 };
@@ -67,27 +68,11 @@ pub(crate) async fn check_spec(
         }
         content.components.insert(name, wanted);
     }
-    let after = content.components.iter();
-    let after: BTreeMap<_, _> = after
-        .map(|(name, wanted)| (name.clone(), wanted.after.clone()))
-        .collect();
-    if let Some(other) = after
-        .values()
-        .flatten()
-        .find(|name| !after.contains_key(*name))
-    {
+    let all = content.components.values();
+    let mut dependencies = all.flat_map(|wanted| wanted.depends_on.keys());
+    if let Some(other) = dependencies.find(|name| !content.components.contains_key(*name)) {
         return Err(ApiError::invalid(format!(
-            "`after` refers to {other}, which is not a component of the project"
-        )));
-    }
-    if let Some(names) = find_cycle(&after) {
-        let names = names
-            .iter()
-            .map(ComponentName::as_str)
-            .collect::<Vec<_>>()
-            .join(", ");
-        return Err(ApiError::invalid(format!(
-            "`after` forms a dependency cycle between {names}"
+            "`depends_on` refers to {other}, which is not a component of the project"
         )));
     }
     for (name, doc) in spec.sources {
@@ -157,11 +142,9 @@ async fn check_component(
     let mut wanted = DesiredComponent {
         service: spec.service,
         doc: canonical,
-        after: spec
-            .after
-            .iter()
-            .map(|name| parsed("after", name))
-            .collect::<Result<_, _>>()?,
+        depends_on: (spec.depends_on.into_iter())
+            .map(|(name, entry)| Ok((parsed("depends_on", &name)?, entry)))
+            .collect::<Result<_, ApiError>>()?,
         runs: spec.runs,
         settings: BTreeMap::new(),
     };
@@ -243,14 +226,15 @@ pub(crate) fn keep_current_secrets(
 /// The number of the release that an undo restores, and its state.
 pub(crate) fn undo_target(
     definitions: &Definitions,
-    name: &ProjectName,
+    owner: &ReleaseOwner,
     project: &Project,
     to: Option<u32>,
 ) -> Result<(u32, ProjectSnapshot), ApiError> {
+    let name = owner.as_str();
     let content = |release: &Release, side| {
         definitions
             .releases
-            .get(name, release.id, side)
+            .get(owner, release.id, side)
             .map(|content| ProjectSnapshot::clone(content))
     };
     let Some(number) = to else {
@@ -264,18 +248,23 @@ pub(crate) fn undo_target(
             Some((origin.parent?, before))
         });
         return found.ok_or_else(|| {
-            let message = format!("project {name} has no earlier release to roll back to");
-            let hint = format!("deploy a corrected Compose file, or remove the project with `maelctl project rm {name}`");
-            ApiError::new(ErrorCode::NotFound, message).hint(hint)
+            let mut message = format!("{name} has no earlier release to roll back to");
+            if let Stage::Failed(_) = project.release.stage {
+                let number = project.release.number;
+                message += &format!(": release {number} failed and was already rolled back");
+            }
+            ApiError::new(ErrorCode::NotFound, message).hint("deploy a corrected definition")
         });
     };
     let release = project.succeeded().find(|release| release.number == number);
     let found = release.and_then(|release| {
-        content(release, SnapshotKind::Target).zip(content(release, SnapshotKind::Before))
+        // The implied first release of a component has no previous state.
+        let before = content(release, SnapshotKind::Before);
+        let before = before.or_else(|| release.parent.is_none().then(ProjectSnapshot::default));
+        content(release, SnapshotKind::Target).zip(before)
     });
     let (target, before) = found.ok_or_else(|| {
-        let message =
-            format!("release {number} of project {name} was not found or did not succeed");
+        let message = format!("release {number} of {name} was not found or did not succeed");
         let hint = format!("`maelctl project show {name}` lists its releases");
         ApiError::new(ErrorCode::NotFound, message).hint(hint)
     })?;

@@ -8,13 +8,14 @@ use maelstrom_admin::api::{ApiError, ErrorCode, ProjectPlan};
 use maelstrom_base::id::NodeId;
 use maelstrom_deploy::release::SnapshotState;
 use maelstrom_model::Component;
-use maelstrom_model::component::{NodeBinding, VolumeKind, Workload};
+use maelstrom_model::component::{VolumeKind, Workload};
 use maelstrom_node::binding::DataLocations;
+use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
 use maelstrom_runtime::ComposeMount;
 use maelstrom_runtime::docker::undeclared_volumes;
 
-use super::planner::{DataSearch, ReleasePlanner};
+use super::planner::DataSearch;
 use crate::context::Context;
 use crate::volumes::restore::takeover;
 use crate::volumes::rpc::{FindComposeMounts, FindConflict, FindData};
@@ -37,7 +38,13 @@ pub(crate) async fn locate_data(
         .collect();
     let mut data = DataLocations::default();
     // Bindings overrule the disks, which may hold stale copies or be unreachable.
-    for (_, binding) in context.catalog.read().node_bindings.iter() {
+    for (_, binding) in context
+        .catalog
+        .read()
+        .node_bindings
+        .iter()
+        .take_while(|_| !sources.is_empty())
+    {
         // Nothing deletes the binding of a host path, so it must not attract new components to
         // a removed node.
         let paths = binding
@@ -99,22 +106,6 @@ pub(crate) async fn locate_data(
     }
 }
 
-/// Plans the binding of a component that mounts host paths and is deployed on its own.
-pub(crate) async fn place_host_paths(
-    context: &Context,
-    component: &Component,
-) -> Result<Option<NodeBinding>, ApiError> {
-    if component.named_node().is_some()
-        || component.direct_project().is_some()
-        || component.data_mounts().next().is_none()
-    {
-        return Ok(None);
-    }
-    let search = locate_data(context, vec![component.clone()], &BTreeSet::new()).await;
-    let mut placed = ReleasePlanner::of(context).place(&search, None, None)?;
-    Ok(placed.bindings.remove(&component.name))
-}
-
 /// Warns of the plan's volumes whose node is lost, and fails if the release must snapshot one.
 pub(crate) fn check_planned_nodes(
     context: &Context,
@@ -135,7 +126,7 @@ pub(crate) fn check_planned_nodes(
 }
 
 /// Fails if the node of one of these volumes is down or removed.
-pub(super) fn check_volume_nodes<'a>(
+fn check_volume_nodes<'a>(
     context: &Context,
     volumes: impl Iterator<Item = &'a String>,
 ) -> Result<(), ApiError> {
@@ -173,22 +164,14 @@ pub(super) fn check_volume_nodes<'a>(
 pub(crate) async fn plan_conflicts(
     context: &Context,
     plan: &ProjectPlan,
-    target: &ProjectSnapshot,
+    components: &[Component],
 ) -> BTreeSet<String> {
-    let mut changed = Vec::new();
-    for component in ReleasePlanner::of(context).target_components(target) {
-        let is_changed = plan
-            .changes
-            .iter()
-            .any(|change| change.kind == "component" && change.name == component.name.as_str());
-        // Ignore binding errors, which `plan` has already reported.
-        if is_changed && let Ok((bound, _)) = context.node_bindings().bind(component, &[], None) {
-            changed.push(bound);
-        }
-    }
-    let checks = changed
-        .iter()
-        .map(|component| volume_conflicts(context, component));
+    let is_changed = |component: &&Component| {
+        let mut changes = plan.changes.iter();
+        changes.any(|change| change.kind == "component" && change.name == component.name.as_str())
+    };
+    let changed = components.iter().filter(is_changed);
+    let checks = changed.map(|component| volume_conflicts(context, component));
     let conflicts = futures_util::future::join_all(checks).await;
     conflicts.into_iter().flatten().collect()
 }
@@ -220,9 +203,12 @@ pub(crate) struct Takeover {
 /// Finds the Compose containers of the services that `target` creates.
 pub(crate) async fn find_takeovers(
     context: &Context,
-    project: &str,
+    owner: &ReleaseOwner,
     target: &ProjectSnapshot,
 ) -> Vec<Takeover> {
+    let ReleaseOwner::Project(project) = owner else {
+        return Vec::new();
+    };
     let created: Vec<_> = target
         .components
         .iter()
@@ -238,7 +224,7 @@ pub(crate) async fn find_takeovers(
     if created.is_empty() {
         return takeovers;
     }
-    let request = FindComposeMounts(project.to_owned());
+    let request = FindComposeMounts(project.to_string());
     for (node, mounts) in context.cluster.gather_all(&request).await.responses {
         takeovers.extend(mounts.into_iter().filter_map(|mount| {
             let (_, component) = created

@@ -1,7 +1,7 @@
 //! Explains what a release is waiting for. Uses only replicated state, so every node can respond.
 
-use maelstrom_base::id::{ComponentName, ProjectName};
-use maelstrom_deploy::release::{Project, Stage};
+use maelstrom_base::id::ComponentName;
+use maelstrom_deploy::release::{Project, SnapshotState, Stage};
 use maelstrom_deploy::{Revision, progress};
 use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
@@ -10,6 +10,7 @@ use maelstrom_node::ClusterView;
 use maelstrom_node::status::StatusView;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::SnapshotKind;
 use maelstrom_registry::rows::revisions;
 
@@ -18,33 +19,62 @@ use maelstrom_registry::rows::revisions;
 pub(crate) fn reasons(
     catalog: &Catalog,
     view: &ClusterView,
-    name: &ProjectName,
+    owner: &ReleaseOwner,
     project: &Project,
 ) -> Vec<String> {
     let release = &project.release;
-    if release.stage != Stage::Rolling {
-        return Vec::new();
+    let stopping = release
+        .stopped
+        .iter()
+        .filter(|_| release.is_open())
+        .filter_map(|name| {
+            let home = catalog.read().component(name)?.value.home.clone()?;
+            let is_down = !view.status().nodes.contains_key(&home.node);
+            is_down.then(|| {
+                format!(
+                    "{name}: node {} must confirm that it has stopped, but is down",
+                    home.name
+                )
+            })
+        });
+    let stopping: Vec<_> = stopping.collect();
+    if release.stage != Stage::Rolling || !stopping.is_empty() {
+        return stopping;
     }
     let target = catalog
         .read()
         .releases
-        .get(name, release.id, SnapshotKind::Target)
+        .get(owner, release.id, SnapshotKind::Target)
         .cloned();
     let Some(target) = target else {
-        return vec!["the release's definitions have not replicated to this node yet".to_owned()];
+        // The first release of a component is implied, and has no definitions of its own.
+        let text = "the release's definitions have not replicated to this node yet";
+        return release
+            .put
+            .is_empty()
+            .then(|| text.to_owned())
+            .into_iter()
+            .collect();
     };
-    if let Some((volume, _)) = release.next_snapshot() {
-        return vec![format!("the snapshot of volume {volume} has not finished")];
+    let is_pulling =
+        !target.plan.pulls.is_empty() && release.put.is_empty() && release.stopped.is_empty();
+    match release.next_snapshot() {
+        Some((_, SnapshotState::Pending)) | None if is_pulling && !release.is_locked => {
+            return vec!["the new images are being pulled".to_owned()];
+        }
+        Some((volume, _)) => {
+            return vec![format!("the snapshot of volume {volume} has not finished")];
+        }
+        None => {}
     }
-    let needs_lock = !target.jobs.is_empty() || !release.snapshots.is_empty();
-    if needs_lock && !release.is_locked {
+    if release.needs_lock(&target.plan) {
         return vec!["not all nodes have acknowledged the deploy lock".to_owned()];
     }
     let names = target.components.keys().chain(target.external_jobs());
     names
         .filter_map(|name| {
             let entry = catalog.read().component(name).cloned()?;
-            let is_due = target.jobs.contains(name) && !release.ran.contains(name);
+            let is_due = target.plan.jobs().any(|job| job == name) && !release.ran.contains(name);
             if entry.value.overrides.is_stopped || (entry.value.kind == Kind::Job && !is_due) {
                 return None;
             }

@@ -100,9 +100,8 @@ mod tests {
     use maelstrom_base::time::Mono;
 
     use super::*;
-    use crate::release::{
-        Health, ProjectResources, ReleaseAction, ReleaseComponent, ReleaseFailure,
-    };
+    use crate::plan::{Plan, Scope};
+    use crate::release::{DriverState, ProjectResources, ReleaseAction, ReleaseFailure};
 
     fn taken(at: u64, id: &str) -> SnapshotState {
         SnapshotState::Finished {
@@ -129,17 +128,10 @@ mod tests {
 
     #[test]
     fn changes_wait_for_a_replicated_snapshot_but_rollbacks_do_not() {
-        let db = ReleaseComponent {
-            after: [].into(),
-            differs: true,
-            runs: false,
-            health: Health::Ready,
-        };
-        let components = BTreeMap::from([("db".parse().expect("a name"), db)]);
         let next = |stage, state| {
-            project(None, stage, state)
-                .release
-                .next(&components, &mut None, Mono(0))
+            let release = project(None, stage, state).release;
+            let driver = &mut DriverState::default();
+            release.next(&Plan::default(), &BTreeMap::new(), driver, Mono(0))
         };
         assert_eq!(
             next(Stage::Rolling, SnapshotState::Pending),
@@ -148,7 +140,7 @@ mod tests {
         assert_eq!(next(Stage::Rolling, taken(1, "a")), [ReleaseAction::Lock]);
         assert_eq!(
             next(Stage::GoingBack(failure()), SnapshotState::Pending),
-            [ReleaseAction::Restore([].into(), failure())]
+            [ReleaseAction::Route]
         );
     }
 
@@ -157,7 +149,8 @@ mod tests {
         let first = project(None, Stage::Rolling, taken(1, "b"));
         for state in [SnapshotState::Pending, taken(2, "a")] {
             let second = project(None, Stage::GoingBack(failure()), state);
-            let merged = Project::merge([first.clone(), second]).expect("a project");
+            let merged =
+                Project::merge([first.clone(), second], Scope::Project).expect("a project");
             assert_eq!(merged.release.snapshots, first.release.snapshots);
         }
     }

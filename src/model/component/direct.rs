@@ -45,12 +45,6 @@ impl Component {
             self.update_order == UpdateOrder::StopFirst && !self.project_networks().is_empty();
         u8::try_from(self.host_number.filter(|_| is_fixed)?).ok()
     }
-
-    /// Whether failing health checks get an instance replaced. Docker only reports them, so Compose
-    /// files have checks that fail whenever a dependency does.
-    pub fn replaces_unhealthy(&self) -> bool {
-        !self.is_compose_service() || self.health.path.is_some()
-    }
 }
 
 /// Whether a component works without the proxy in front of it, which starts, thaws and balances

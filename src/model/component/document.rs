@@ -9,7 +9,9 @@ use maelstrom_base::id::ComponentName;
 use serde_json::{Map, Value, json};
 
 use crate::check_size;
-use crate::component::{Command, Component, Credentials, Image, Kind, Singleton, Volume, Workload};
+use crate::component::{
+    Command, Component, Credentials, HealthPolicy, Image, Kind, Singleton, Volume, Workload,
+};
 use crate::fields::{FieldSet, ToDocValue as _};
 use crate::reader::{self, Errors, MASK, Object};
 use crate::schema::{self, FieldSpec};
@@ -231,6 +233,10 @@ impl Component {
             // Hash workers like services, because a running service may be reclassified as a
             // worker.
             doc.remove("kind");
+        }
+        if self.health.policy == HealthPolicy::Report && self.health.has_command() {
+            // Such a check gates only the start of an instance, so a new one needs a new instance.
+            doc.insert("health".to_owned(), json!(self.health.command));
         }
         if self.singleton == Singleton::Strict {
             // Include strict singleton mode in the hash, because the fencing watchdog can only be

@@ -14,9 +14,9 @@ use serde_json::json;
 use crate::blob::Digest;
 use crate::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
-    HOST_NUMBERS, HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartPolicy,
-    RolloutOrder, RolloutStrategy, Singleton, StopConfig, UpdateOrder, Volume, VolumeKind,
-    Workload, container, direct, mesh, settings, values, volumes,
+    HOST_NUMBERS, HealthCheckConfig, HealthPolicy, Image, Kind, LogOptions, PullPolicy,
+    RestartPolicy, RolloutOrder, RolloutStrategy, Singleton, StopConfig, UpdateOrder, Volume,
+    VolumeKind, Workload, container, direct, mesh, settings, values, volumes,
 };
 use crate::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::{address, source};
@@ -415,12 +415,19 @@ fields! { HealthCheckConfig {
     // Defaults to 5 s, because the Kubernetes default of 1 s kills instances that are busy or in a
     // GC pause.
     timeout: live "health.timeout" duration(*TIMEOUT_RANGE.start()..=HOUR) = Duration::from_secs(5),
-    /// Number of consecutive failed health checks before an instance is replaced. A Compose service
-    /// without --health-path is only reported as unhealthy [default: 3]
+    /// Number of consecutive failed health checks before an instance is unhealthy [default: 3]
     #[flag(Health, 5, "N")]
     // Kubernetes' default. The earlier Maelstrom's default of 1 replaced an instance after a single
     // lost response. With the shortest interval, 1,000 failures still take 100 s.
     failures: live "health.failures" whole(1..=1_000) = at_least_one(3),
+    /// Time after the start during which failed health checks do not count [default: 0s]
+    #[flag(Health, 8, "DURATION")]
+    start_period: live "health.start_period" duration(Duration::ZERO..=Duration::from_hours(24 * 365))
+        = Duration::ZERO,
+    /// What happens to an unhealthy instance: `replace`, or only `report`, as under Docker [default:
+    /// replace; report for a Compose service without a health check path]
+    #[flag(Health, 9, "POLICY")]
+    policy: live "health.policy" choice() = HealthPolicy::Replace,
 }}
 
 fields! { RolloutStrategy {
@@ -449,6 +456,7 @@ impl NamedEnum for EventFormat {}
 impl NamedEnum for PullPolicy {}
 impl NamedEnum for UpdateOrder {}
 impl NamedEnum for RestartPolicy {}
+impl NamedEnum for HealthPolicy {}
 impl NamedEnum for RolloutOrder {}
 
 impl NamedEnum for Affinity {

@@ -338,6 +338,8 @@ impl Component {
                     interval: _,
                     timeout: _,
                     failures: _,
+                    start_period: _,
+                    policy: _,
                 },
             before: _,
             update_order: _,

@@ -130,7 +130,8 @@ fn an_image_alone_gets_every_default() {
             "concurrency": {"connections": 10000, "limit": null, "target": 56}, "instances": {"global": false, "min": 0, "max": 10, "per_node": 10},
             "idle": {"freeze": "never", "stop": "5m"}, "start_timeout": "5m", "request_timeout": "5m",
             "queue": 4096, "max_body": "64MiB", "access_log": null, "buffer": true,
-            "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3},
+            "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3,
+                "start_period": "0s", "policy": "replace"},
             "affinity": null, "singleton": null, "before": null, "update_order": "start-first",
             "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "bake_time": "15s"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
         })

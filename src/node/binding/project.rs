@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_model::Component;
 use maelstrom_model::component::{NodeBinding, PullPolicy, Workload};
@@ -50,6 +51,13 @@ impl Group<'_> {
         self.components
             .iter()
             .any(|component| component.direct_project().is_some())
+    }
+
+    /// The key by which new data is placed. It depends on the data alone, so that components that are
+    /// created concurrently choose the same node for a volume that they share.
+    fn data_key(&self) -> Option<ComponentName> {
+        let hash = hash64(self.sources.first()?.as_bytes());
+        format!("data-{hash:016x}").parse().ok()
     }
 
     /// Whether the components stay where they are placed, unlike those that the scheduler places.
@@ -119,7 +127,10 @@ impl NodeDirectory<'_> {
                     all.iter()
                         .all(|component| self.status.has_image(component)(node))
                 };
-                placement.first(&all.first()?.name, &combined_needs(all), &avoid, has_images)
+                let key = group
+                    .data_key()
+                    .or_else(|| Some(all.first()?.name.clone()))?;
+                placement.first(&key, &combined_needs(all), &avoid, has_images)
             };
             let remaining = groups[index..].iter().filter(|group| group.is_pinned());
             let remaining: Vec<_> = remaining

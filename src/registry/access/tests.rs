@@ -66,6 +66,25 @@ fn put(component: &str, doc: Value) -> Edit {
     })
 }
 
+/// Restores a component's first definition.
+fn undo(component: &str) -> Edit {
+    let name = name(component);
+    Edit::new(move |definitions, now| {
+        let all = definitions.revisions(&name).unwrap_or_default();
+        let doc = all.get(1).and_then(|first| first.doc.clone());
+        let put = components::PutComponent {
+            component: Component::parse(&name, &doc.ok_or(EditError::Conflict)?).unwrap(),
+            has_explicit_kind: true,
+            precondition: Any,
+            ends_instances: false,
+            node_binding: None,
+            is_serving: false,
+            reason: ChangeReason::Undo { to: 1 },
+        };
+        Edit::from(put).check(definitions, now)
+    })
+}
+
 fn key(text: &str) -> CfgKey {
     CfgKey::from_row_name(text).unwrap()
 }
@@ -469,12 +488,8 @@ fn automatic_rollback_does_not_restore_privileges_after_a_token_could_write() {
         components::record_outcome(name("shop"), number, Outcome::Failed { problem }, Some(1));
     model.allows("node", failed);
     assert_eq!(current(&model), number);
-    model.denies(
-        "shop",
-        components::undo(name("shop"), 1),
-        "a host path mount",
-    );
-    model.denies("admin", components::undo(name("shop"), 1), "token shop");
+    model.denies("shop", undo("shop"), "a host path mount");
+    model.denies("admin", undo("shop"), "token shop");
 }
 
 #[test]
@@ -558,7 +573,7 @@ fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
         // Denied and invalid edits are part of the test.
         _ = match rng.below(4) {
             0 if exists => model.edit(by, put(&component, doc)),
-            1 if exists => model.edit(by, components::undo(name(&component), 1)),
+            1 if exists => model.edit(by, undo(&component)),
             _ => model.release(by, project, &json!({&component: doc})),
         };
         for project in PROJECTS {

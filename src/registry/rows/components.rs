@@ -22,7 +22,7 @@ mod edits;
 #[cfg(test)]
 mod tests;
 
-pub use edits::{PutComponent, reclassify_as_worker, record_outcome, remove, undo};
+pub use edits::{PutComponent, reclassify_as_worker, record_outcome, remove};
 
 #[derive(Debug, Default)]
 pub struct ComponentRows(
@@ -230,6 +230,22 @@ impl Definitions {
         let found = self.component(name).map(|entry| &*entry.value);
         let names = self.names().map(ComponentName::as_str);
         found.ok_or_else(|| not_found("component", name.as_str(), names))
+    }
+
+    /// Fails if a component names `job` in `before`, unless `is_ignored` holds for that component.
+    pub fn require_unused_job(
+        &self,
+        job: &ComponentName,
+        is_ignored: impl Fn(&ComponentName) -> bool,
+    ) -> Result<(), EditError> {
+        let users = self.components().map(|entry| &entry.value);
+        let users =
+            users.filter(|user| user.before.as_ref() == Some(job) && !is_ignored(&user.name));
+        let users: Vec<_> = users.map(|user| user.name.clone()).collect();
+        if users.is_empty() {
+            return Ok(());
+        }
+        Err(EditError::RunsBefore { users })
     }
 
     /// The versions of a component's definition and of its revisions. `None` if there is no such

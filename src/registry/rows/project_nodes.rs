@@ -96,22 +96,6 @@ impl Definitions {
         });
         numbers.collect()
     }
-
-    /// The direct services that depend on `old` and would be left with its cached address, if
-    /// `new` gives that up.
-    pub fn stale_callers(&self, old: &Component, new: &Component) -> Vec<ComponentName> {
-        let loses_address = old.fixed_host_number().is_some() && new.fixed_host_number().is_none();
-        let project = old.direct_project().filter(|_| loses_address);
-        let members = project
-            .into_iter()
-            .flat_map(|project| self.direct_services(project));
-        members
-            .filter(|member| {
-                member.min_instances > 0 && self.depends_on(&member.name).contains(&old.name)
-            })
-            .map(|member| member.name.clone())
-            .collect()
-    }
 }
 
 /// Builds the write that puts a project's direct services on the node called `name`.

@@ -7,9 +7,11 @@ use std::ops::Deref;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use maelstrom_base::id::{ComponentName, NameError, ProjectName};
+use maelstrom_base::id::{ComponentName, NameError, NodeId, ProjectName};
+use maelstrom_base::time::Wall;
 use maelstrom_crdt::row::ROW_MAX;
 use maelstrom_crdt::{Kind, Register, Write, WritePrecondition};
+use maelstrom_deploy::plan::{Condition, Scope};
 use maelstrom_deploy::release::{
     Project, ProjectResources, Release, ReleaseFailure, RollbackSkipReason, Stage,
 };
@@ -23,8 +25,8 @@ use maelstrom_observe::events::Subject;
 
 use super::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
 use super::{
-    Definitions, ProjectNodeRows, ReleaseRows, Rows, SettingRows, components, json_row,
-    project_nodes, revisions, sources, values,
+    Definitions, ProjectNodeRows, ReleaseRows, Rows, SettingRows, components, json_row, overrides,
+    project_nodes, revisions, values,
 };
 use crate::access::Principal;
 use crate::audit::AuditEntry;
@@ -34,8 +36,25 @@ use crate::edit::{Edit, EditError, EditOutcome, not_found};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReleaseOwner {
     Project(ProjectName),
-    /// A single component whose update needs a `before` job or a snapshot.
+    /// A component that is changed on its own.
     Component(ComponentName),
+}
+
+impl ReleaseOwner {
+    pub fn scope(&self) -> Scope {
+        match self {
+            Self::Project(_) => Scope::Project,
+            Self::Component(_) => Scope::Component,
+        }
+    }
+
+    /// The name of the project or component.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Project(name) => name.as_str(),
+            Self::Component(name) => name.as_str(),
+        }
+    }
 }
 
 /// Formats the registry row name. Components are prefixed with `@`, which cannot occur in a project
@@ -65,6 +84,8 @@ impl FromStr for ReleaseOwner {
 pub struct ProjectRows {
     projects: BTreeMap<ProjectName, Arc<Project>>,
     components: BTreeMap<ComponentName, Arc<Project>>,
+    /// The rows with a release in progress, so that a change need not scan the others.
+    open: BTreeMap<ReleaseOwner, Arc<Project>>,
 }
 
 impl ProjectRows {
@@ -83,17 +104,7 @@ impl ProjectRows {
 
     /// The rows with a release in progress.
     pub fn open(&self) -> impl Iterator<Item = (ReleaseOwner, &Arc<Project>)> {
-        let projects = self
-            .projects
-            .iter()
-            .map(|(name, row)| (ReleaseOwner::Project(name.clone()), row));
-        let components = self
-            .components
-            .iter()
-            .map(|(name, row)| (ReleaseOwner::Component(name.clone()), row));
-        projects
-            .chain(components)
-            .filter(|(_, row)| row.release.is_open())
+        self.open.iter().map(|(owner, row)| (owner.clone(), row))
     }
 
     pub fn lock_holder(
@@ -117,13 +128,15 @@ impl Rows for ProjectRows {
     type Name = ReleaseOwner;
     type Value = Arc<Project>;
 
-    fn read(_: &ReleaseOwner, register: &Register) -> Option<Arc<Project>> {
+    fn read(owner: &ReleaseOwner, register: &Register) -> Option<Arc<Project>> {
         let siblings = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
-        Project::merge(siblings).map(Arc::new)
+        Project::merge(siblings, owner.scope()).map(Arc::new)
     }
 
     fn set(definitions: &mut Definitions, owner: ReleaseOwner, project: Option<Arc<Project>>) {
         let rows = &mut definitions.projects;
+        let open = project.clone().filter(|row| row.release.is_open());
+        super::set(&mut rows.open, owner.clone(), open);
         match owner {
             ReleaseOwner::Project(name) => super::set(&mut rows.projects, name, project),
             ReleaseOwner::Component(name) => super::set(&mut rows.components, name, project),
@@ -136,6 +149,22 @@ impl Definitions {
     pub fn require_project(&self, name: &ProjectName) -> Result<&Arc<Project>, EditError> {
         let names = self.projects.keys().map(ProjectName::as_str);
         (self.projects.get(name)).ok_or_else(|| not_found("project", name.as_str(), names))
+    }
+
+    /// The releases of a project or component. The creation of a component writes no row, because most
+    /// never change, and so is implied.
+    pub fn history(&self, owner: &ReleaseOwner) -> Option<Arc<Project>> {
+        let (None, ReleaseOwner::Component(name)) = (self.projects.of(owner), owner) else {
+            return self.projects.of(owner).cloned();
+        };
+        let created = self.revisions(name)?.iter().next()?.at();
+        let release = Release {
+            stage: Stage::Done,
+            put: [name.clone()].into(),
+            ..Release::new(None, 0, created, NodeId(0))
+        };
+        let project = Project::begin(None, release, ProjectResources::default());
+        Some(Arc::new(project))
     }
 
     /// Fails unless this version can read all components that the latest release may write.
@@ -154,20 +183,20 @@ impl Definitions {
         self.require_readable(&project.members.components)
     }
 
-    /// Returns the target state of the project's last successful release.
+    /// Returns the target state of the release that is in place.
     pub fn current_content(&self, name: &ProjectName) -> Option<&Arc<ProjectSnapshot>> {
-        let id = self.projects.get(name)?.current()?.id;
+        let id = self.projects.get(name)?.in_place()?.id;
         self.releases.get(name, id, SnapshotKind::Target)
     }
 
-    /// The `depends_on` of a component in the last successful release of its project.
+    /// The `depends_on` of a component in the release of its project that is in place.
     pub fn depends_on(&self, name: &ComponentName) -> Vec<ComponentName> {
         let project = self.projects.containing(name);
         let content = project.and_then(|(project, _)| self.current_content(project));
         let member = content.and_then(|content| content.components.get(name));
         member
             .into_iter()
-            .flat_map(|member| member.after.iter().cloned())
+            .flat_map(|member| member.depends_on.keys().cloned())
             .collect()
     }
 
@@ -201,18 +230,11 @@ impl Definitions {
         services
     }
 
-    /// Orders components for removal. Jobs come last, because a job cannot be removed while a
-    /// component references it in `before`.
-    pub fn removal_order<'a>(
-        &self,
-        names: impl IntoIterator<Item = &'a ComponentName>,
-    ) -> Vec<ComponentName> {
-        let mut names: Vec<_> = names.into_iter().cloned().collect();
-        names.sort_by_key(|name| {
-            self.component(name)
-                .is_some_and(|entry| entry.value.kind == component::Kind::Job)
-        });
-        names
+    /// Whether a service of a release in progress depends on this one being healthy.
+    pub fn is_health_awaited(&self, name: &ComponentName) -> bool {
+        let services = self.rolling().flat_map(|target| target.components.values());
+        let mut entries = services.filter_map(|service| service.depends_on.get(name));
+        entries.any(|entry| entry.condition == Condition::Ready)
     }
 
     /// Iterates over the target states of in-progress releases.
@@ -300,92 +322,169 @@ pub struct BeginRelease {
 
 impl From<BeginRelease> for Edit {
     fn from(begin: BeginRelease) -> Self {
-        let BeginRelease {
+        Self::new(move |definitions, _| {
+            let (project, before) = &begin.base;
+            let members = begin.members();
+            definitions.require_readable(&members.components)?;
+            if definitions.history(&begin.name) != *project
+                || definitions.snapshot(&members, &[before]) != *before
+            {
+                return Err(EditError::Conflict);
+            }
+            let release = &begin.release;
+            let what = match release.undo_to {
+                Some(_) => " (rollback)",
+                None if begin.target.is_removal() => " (removal)",
+                None => "",
+            };
+            let text = format!("release {}{what} started", release.number);
+            let owner = begin.name.clone();
+            Ok(logged(
+                begin.writes(definitions)?,
+                EventKind::Rollout,
+                &owner,
+                text,
+            ))
+        })
+    }
+}
+
+impl BeginRelease {
+    /// Applies `put`, which is the release's only step, and records the release as done in the same
+    /// edit. It follows whatever release is the latest by then.
+    pub fn with_only_step(mut self, put: Edit) -> Edit {
+        Edit::new(move |definitions, now| {
+            let mut outcome = put.check(definitions, now)?;
+            let members = self.members();
+            self.base = (
+                definitions.history(&self.name),
+                definitions.snapshot(&members, &[]),
+            );
+            let Release {
+                id, began, driver, ..
+            } = self.release;
+            self.release = Release {
+                stage: Stage::Done,
+                put: members.components,
+                undo_to: self.release.undo_to,
+                author: self.release.author,
+                ..Release::new(self.base.0.as_deref(), id, began, driver)
+            };
+            // The last write gives the edit its version.
+            outcome.writes.splice(..0, self.writes(definitions)?);
+            Ok(outcome)
+        })
+    }
+
+    /// The resources that the release may change.
+    fn members(&self) -> ProjectResources {
+        let mut members = self.target.members();
+        if let (ReleaseOwner::Project(_), Some(project)) = (&self.name, &self.base.0) {
+            members.extend(project.members.clone());
+        }
+        members
+    }
+
+    fn writes(self, definitions: &Definitions) -> Result<Vec<Write>, EditError> {
+        let mut members = self.members();
+        let Self {
             name,
             release,
             target,
-            base: (project, mut before),
-        } = begin;
-        Self::new(move |definitions, _| {
-            let mut members = project
-                .as_ref()
-                .map_or_else(ProjectResources::default, |project| project.members.clone());
-            members.extend(target.members());
-            if definitions.projects.of(&name) != project.as_ref()
-                || definitions.snapshot(&members, &[&before]) != before
+            base: (previous, mut before),
+        } = self;
+        if name.scope() == Scope::Component {
+            // Lock the jobs too, so that components sharing a migration job do not run it
+            // concurrently.
+            members.components.extend(target.plan.jobs().cloned());
+        }
+        if definitions
+            .projects
+            .lock_holder(&members.components)
+            .is_some()
+        {
+            return Err(EditError::Conflict);
+        }
+        let project = Project::begin(previous.as_deref(), release, members);
+        let rows = |release: &Release| {
+            [SnapshotKind::Target, SnapshotKind::Before]
+                .map(|side| side.row_name(&name, release.id))
+        };
+        let kept = project.succeeded().chain(project.in_place());
+        let kept: BTreeSet<_> = kept.flat_map(rows).collect();
+        let old = definitions
+            .releases
+            .of(&name)
+            .filter(|row| !kept.contains(*row));
+        let mut writes = old
+            .map(|row| ReleaseRows::write(row, None))
+            .collect::<Result<Vec<_>, _>>()?;
+        if let Some(preview) = &target.preview {
+            writes.push(preview.write(definitions)?);
+        }
+        if let (ReleaseOwner::Project(project), Some((node, node_name))) =
+            (&name, &target.direct_node)
+            && definitions.project_nodes.node(project).is_none()
+        {
+            writes.push(project_nodes::write(project, *node, node_name)?);
+        }
+        for (volume, update) in &target.policies {
+            let old = definitions.snapshot_policies.get(volume);
+            if let Some(write) = definitions.snapshot_policies.updated(volume, update)?
+                && let Ok(new) = old.updated(update)
             {
-                return Err(EditError::Conflict);
+                writes.push(write);
+                before.policies.insert(volume.clone(), new.diff(&old));
             }
-            if matches!(name, ReleaseOwner::Component(_)) {
-                // Lock the jobs too, so that components sharing a migration job do not run it
-                // concurrently.
-                members.components.extend(target.jobs.iter().cloned());
+        }
+        let mut contents: Vec<_> = rows(&project.release)
+            .into_iter()
+            .zip([&target, &before])
+            .collect();
+        if let Some(implied) = previous.filter(|_| definitions.projects.of(&name).is_none()) {
+            contents.push((
+                SnapshotKind::Target.row_name(&name, implied.release.id),
+                &before,
+            ));
+        }
+        for (row_name, content) in contents {
+            let row = json_row(content);
+            if row.bytes.len() > ROW_MAX {
+                return Err(EditError::Rejected(format!(
+                    "project {name} is too large: definitions and secrets total {} bytes, and \
+                     the limit is {ROW_MAX} bytes; split the project",
+                    row.bytes.len()
+                )));
             }
-            if definitions
-                .projects
-                .lock_holder(&members.components)
-                .is_some()
-            {
-                return Err(EditError::Conflict);
-            }
-            let project = Project::begin(project.as_deref(), release, members);
-            let release = &project.release;
-            let rows = |release: &Release| {
-                [SnapshotKind::Target, SnapshotKind::Before]
-                    .map(|side| side.row_name(&name, release.id))
-            };
-            let kept: BTreeSet<_> = project.succeeded().flat_map(rows).collect();
-            let old = definitions
-                .releases
-                .of(&name)
-                .filter(|row| !kept.contains(*row));
-            let mut writes = old
-                .map(|row| ReleaseRows::write(row, None))
-                .collect::<Result<Vec<_>, _>>()?;
-            if let Some(preview) = &target.preview {
-                writes.push(preview.write(definitions)?);
-            }
-            if let (ReleaseOwner::Project(project), Some((node, node_name))) =
-                (&name, &target.direct_node)
-            {
-                writes.push(project_nodes::write(project, *node, node_name)?);
-            }
-            for (volume, update) in &target.policies {
-                let old = definitions.snapshot_policies.get(volume);
-                if let Some(write) = definitions.snapshot_policies.updated(volume, update)?
-                    && let Ok(new) = old.updated(update)
-                {
-                    writes.push(write);
-                    before.policies.insert(volume.clone(), new.diff(&old));
-                }
-            }
-            for (side, content) in [
-                (SnapshotKind::Target, &target),
-                (SnapshotKind::Before, &before),
-            ] {
-                let row = json_row(content);
-                if row.bytes.len() > ROW_MAX {
-                    return Err(EditError::Rejected(format!(
-                        "project {name} is too large: definitions and secrets total {} bytes, and \
-                         the limit is {ROW_MAX} bytes; split the project",
-                        row.bytes.len()
-                    )));
-                }
-                writes.push(ReleaseRows::write(
-                    &side.row_name(&name, release.id),
-                    Some(row),
-                )?);
-            }
-            let what = if release.undo_to.is_some() {
-                " (rollback)"
-            } else {
-                ""
-            };
-            let text = format!("release {}{what} started", release.number);
-            writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
-            Ok(logged(writes, EventKind::Rollout, &name, text))
-        })
+            writes.push(ReleaseRows::write(&row_name, Some(row))?);
+        }
+        writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
+        Ok(writes)
     }
+}
+
+/// The write that marks a component's own releases after `since` as failed, when its rollout is rolled
+/// back to that time.
+pub(super) fn failed_since(
+    definitions: &Definitions,
+    name: &ComponentName,
+    since: Wall,
+    problem: &str,
+) -> Result<Option<Write>, EditError> {
+    let owner = ReleaseOwner::Component(name.clone());
+    let Some(mut row) = definitions
+        .projects
+        .of(&owner)
+        .map(|row| Project::clone(row))
+    else {
+        return Ok(None);
+    };
+    for release in std::iter::once(&mut row.release).chain(&mut row.history) {
+        if release.stage == Stage::Done && release.began > since {
+            release.stage = Stage::Failed(ReleaseFailure::of(name, problem));
+        }
+    }
+    ProjectRows::write(&owner, Some(json_row(&row))).map(Some)
 }
 
 /// A release as last observed by this node. Its edits fail with a conflict if the release has since
@@ -418,25 +517,47 @@ impl ObservedRelease {
             }
             change(definitions, &mut project);
             project.release.generation += u64::from(!edit_outcome.writes.is_empty());
-            if matches!(name, ReleaseOwner::Component(_)) && !project.release.is_open() {
-                // A finished single-component release keeps only its outcome; the component's
-                // revisions hold the history.
-                project.members = ProjectResources::default();
-                edit_outcome
-                    .writes
-                    .extend(remove_contents(definitions, &name)?);
-            }
             (edit_outcome.writes).push(ProjectRows::write(&name, Some(json_row(&project)))?);
             Ok(edit_outcome)
         })
     }
 
-    /// Writes a component and the project's settings for it in one step. `put` writes the definition.
+    /// Stops a component until a later step writes or removes it.
+    pub fn stop(&self, name: ComponentName) -> Edit {
+        let stop = overrides::stop(name.clone(), true);
+        self.with(Some(stop), |_, project| {
+            _ = project.release.stopped.insert(name)
+        })
+    }
+
+    /// Removes a component.
+    pub fn remove(&self, name: ComponentName) -> Edit {
+        self.written(
+            name.clone(),
+            components::remove(name, WritePrecondition::Any),
+        )
+    }
+
+    fn written(&self, name: ComponentName, edit: Edit) -> Edit {
+        self.with(Some(edit), |_, project| {
+            project.release.stopped.remove(&name);
+            project.release.put.insert(name);
+        })
+    }
+
+    /// Writes a component and the project's settings for it in one step, and starts it again if the
+    /// release has stopped it. `put` writes the definition.
     pub fn put(&self, component: ComponentName, wanted: DesiredComponent, put: Edit) -> Edit {
         let name = component.clone();
+        let is_stopped = self.project.release.stopped.contains(&name);
         let members = self.project.members.clone();
         let both = Edit::new(move |definitions, now| {
             let mut edit_outcome = put.check(definitions, now)?;
+            if is_stopped {
+                let start = overrides::write(&name, definitions.overrides.of(&name).stop(false))?;
+                edit_outcome.writes.retain(|other| other.key != start.key);
+                edit_outcome.writes.push(start);
+            }
             let present = definitions.member_settings(&name, &members);
             if present != wanted.settings
                 && let Some(write) = revisions::recorded(definitions, &name)?
@@ -454,9 +575,7 @@ impl ObservedRelease {
             }
             Ok(edit_outcome)
         });
-        self.with(Some(both), |_, project| {
-            project.release.put.insert(component);
-        })
+        self.written(component, both)
     }
 
     /// Transitions to `stage`. Terminal stages prune members that no longer exist.
@@ -465,7 +584,7 @@ impl ObservedRelease {
         let (what, text) = match &stage {
             Stage::Rolling => (EventKind::Rollout, format!("release {number} in progress")),
             Stage::Done => (EventKind::RolledOut, format!("release {number} succeeded")),
-            Stage::GoingBack(problem) => (
+            Stage::GoingBack(problem) | Stage::Halted(problem) => (
                 EventKind::RolloutFailed,
                 format!("release {number} failed: {problem}"),
             ),
@@ -479,7 +598,9 @@ impl ObservedRelease {
         if let (Stage::Failed(problem), [entry]) = (&stage, &mut edit_outcome.audit[..]) {
             entry.component.clone_from(&problem.component);
         }
-        let done = (stage == Stage::Done).then(|| Arc::clone(&self.project));
+        let scope = self.name.scope();
+        let done =
+            (stage == Stage::Done && scope == Scope::Project).then(|| Arc::clone(&self.project));
         let note = Edit::new(move |definitions, _| {
             // Conclude the rollouts that no instance has tried, so that none rolls back afterwards.
             for name in done.iter().flat_map(|project| &project.release.put) {
@@ -491,9 +612,12 @@ impl ObservedRelease {
             }
             Ok(edit_outcome)
         });
-        self.with(Some(note), |definitions, project| {
+        self.with(Some(note), move |definitions, project| {
             let release = &mut project.release;
-            if stage != Stage::Done {
+            if stage == Stage::Done {
+                // The release of a single component ends before its instances start.
+                release.started.extend(release.put.iter().cloned());
+            } else if !matches!(stage, Stage::Halted(_)) {
                 release.kept.extend(
                     release
                         .ran
@@ -519,37 +643,8 @@ impl ObservedRelease {
     }
 }
 
-/// The edits that remove a project and its members, in order. Some members may not exist.
-pub fn removal(definitions: &Definitions, name: &ProjectName, project: &Arc<Project>) -> Vec<Edit> {
-    let mut edits = Vec::new();
-    let members = &project.members;
-    if let Err(error) = definitions.require_readable(&members.components) {
-        return vec![Edit::new(move |_, _| Err(error))];
-    }
-    if project.release.is_open() {
-        // Mark the release as failed first, so that the release controller does not recreate the
-        // deleted resources.
-        let observed = ObservedRelease {
-            name: ReleaseOwner::Project(name.clone()),
-            project: Arc::clone(project),
-        };
-        edits.push(observed.enter(Stage::Failed(ReleaseFailure {
-            component: None,
-            text: "the project was removed".to_owned(),
-        })));
-    }
-    for name in &members.sources {
-        edits.push(sources::remove(name.clone(), WritePrecondition::Any));
-    }
-    for name in definitions.removal_order(&members.components) {
-        edits.push(components::remove(name, WritePrecondition::Any));
-    }
-    edits.push(remove(name.clone()));
-    edits
-}
-
 /// Removes a project's rows but not its members.
-pub(crate) fn remove(name: ProjectName) -> Edit {
+pub fn remove(name: ProjectName) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_project(&name)?;
         let owner = ReleaseOwner::Project(name);
@@ -566,20 +661,15 @@ pub(super) fn remove_rows(
     definitions: &Definitions,
     owner: &ReleaseOwner,
 ) -> Result<Vec<Write>, EditError> {
-    let mut writes = remove_contents(definitions, owner)?;
+    let contents = definitions.releases.of(owner);
+    let mut writes = contents
+        .map(|row| ReleaseRows::write(row, None))
+        .collect::<Result<Vec<_>, _>>()?;
     writes.push(ProjectRows::write(owner, None)?);
     if let ReleaseOwner::Project(project) = owner {
         writes.push(ProjectNodeRows::write(project, None)?);
     }
     Ok(writes)
-}
-
-fn remove_contents(
-    definitions: &Definitions,
-    owner: &ReleaseOwner,
-) -> Result<Vec<Write>, EditError> {
-    let rows = definitions.releases.of(owner);
-    rows.map(|row| ReleaseRows::write(row, None)).collect()
 }
 
 /// Builds the edit outcome, with an audit entry for project releases only. A single-component
@@ -599,8 +689,6 @@ fn logged(writes: Vec<Write>, what: EventKind, owner: &ReleaseOwner, text: Strin
 
 #[cfg(test)]
 mod tests {
-    use maelstrom_base::id::NodeId;
-    use maelstrom_base::time::Wall;
     use maelstrom_crdt::{Hlc, Registry};
     use serde_json::json;
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use maelstrom_base::id::{CallId, ComponentName, NodeId, SourceName};
 use maelstrom_crdt::{Kind, Register, Row, Write};
+use maelstrom_deploy::plan::{Dependency, Plan};
 use maelstrom_deploy::release::ProjectResources;
 use maelstrom_model::Source;
 use maelstrom_model::blob::Artifact;
@@ -52,10 +53,8 @@ impl SnapshotKind {
 pub struct ProjectSnapshot {
     pub components: BTreeMap<ComponentName, DesiredComponent>,
     pub sources: BTreeMap<SourceName, Value>,
-    /// Jobs to run while applying this snapshot.
-    pub jobs: BTreeSet<ComponentName>,
-    /// The `before` job of each component that gets a new version. It need not belong to the project.
-    pub migrations: BTreeMap<ComponentName, ComponentName>,
+    /// The steps that lead to this snapshot, if it is the target of a release.
+    pub plan: Plan,
     /// The seeds of the components' mounts, by volume name.
     pub seeds: BTreeMap<String, Seed>,
     /// The answers to conflicts between seeds and existing volumes, by volume name.
@@ -64,9 +63,8 @@ pub struct ProjectSnapshot {
     pub external_volumes: BTreeSet<String>,
     /// The node bindings that the plan chose.
     pub bindings: BTreeMap<ComponentName, NodeBinding>,
-    /// The node that the plan chose for the direct services, and its name. It is written when the
-    /// release begins.
-    #[serde(skip)]
+    /// The node that the plan chose for the direct services, and its name. It is written before the
+    /// first of them changes.
     pub direct_node: Option<(NodeId, String)>,
     /// Snapshot settings by volume name. They are written when the release begins.
     pub policies: BTreeMap<String, PolicyUpdate>,
@@ -86,7 +84,7 @@ pub struct ProjectSnapshot {
     /// Call ID with which the client can interrupt the `before` job. Single-component releases
     /// only.
     pub call: Option<CallId>,
-    /// Whether to terminate the running instances. Single-component releases only.
+    /// Whether to terminate the running instances of the requested component when it is written.
     pub ends_instances: bool,
 }
 
@@ -97,7 +95,7 @@ pub struct DesiredComponent {
     pub service: String,
     /// The canonical document; includes `kind` if set explicitly.
     pub doc: Value,
-    pub after: BTreeSet<ComponentName>,
+    pub depends_on: BTreeMap<ComponentName, Dependency>,
     pub runs: bool,
     /// Component-scoped setting rows by name.
     pub settings: BTreeMap<String, SettingRow>,
@@ -170,9 +168,14 @@ impl ProjectSnapshot {
 
     /// Iterates over the jobs that this snapshot runs but does not define.
     pub fn external_jobs(&self) -> impl Iterator<Item = &ComponentName> {
-        self.jobs
-            .iter()
+        self.plan
+            .jobs()
             .filter(|job| !self.components.contains_key(*job))
+    }
+
+    /// Whether a release of this snapshot removes its project or component.
+    pub fn is_removal(&self) -> bool {
+        self.prune && self.components.is_empty()
     }
 
     pub fn mounts(&self) -> impl Iterator<Item = Volume> {
@@ -218,7 +221,8 @@ impl ReleaseRows {
     /// Iterates over the names of `owner`'s snapshot rows.
     pub(super) fn of(&self, owner: &impl Display) -> impl Iterator<Item = &String> {
         let start = format!("{owner}/");
-        self.0.keys().filter(move |name| name.starts_with(&start))
+        let names = self.0.range(start.clone()..).map(|(name, _)| name);
+        names.take_while(move |name| name.starts_with(&start))
     }
 
     pub(super) fn snapshots_of(
@@ -267,15 +271,23 @@ impl Definitions {
         self.settings.own(component).filter_map(row).collect()
     }
 
-    /// Whether a component's definition or settings differ from `wanted`.
+    /// Whether a component's definition or settings differ from `wanted`. An undo keeps the current
+    /// registry credentials.
     pub fn differs(
         &self,
         name: &ComponentName,
         wanted: &DesiredComponent,
         members: &ProjectResources,
+        is_undo: bool,
     ) -> bool {
-        let doc = self.wanted(name, wanted).map(|new| new.to_doc());
-        self.component(name).map(|entry| entry.value.to_doc()) != doc.ok()
+        let Some((current, mut new)) = self.component(name).zip(self.wanted(name, wanted).ok())
+        else {
+            return true;
+        };
+        if is_undo {
+            new.inherit_credentials(&current.value);
+        }
+        current.value.to_doc() != new.to_doc()
             || self.member_settings(name, members) != wanted.settings
     }
 

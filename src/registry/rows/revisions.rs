@@ -12,6 +12,7 @@ use maelstrom_deploy::{ChangeReason, Outcome, Revision, Revisions};
 use maelstrom_model::Component;
 use serde_json::Value;
 
+use super::projects::ReleaseOwner;
 use super::{Definitions, Rows, row, values};
 use crate::edit::EditError;
 
@@ -143,40 +144,23 @@ pub fn current_revision(definitions: &Definitions, name: &ComponentName) -> Opti
         .cloned()
 }
 
-/// The release number under which users know the latest revision, `number`. The revisions of a
-/// project's component have the number of the project's release, which is known only while that
-/// release rolls them out.
-pub(crate) fn release_number(
-    definitions: &Definitions,
-    name: &ComponentName,
-    number: u32,
-) -> Option<u32> {
+/// The number of the release that wrote a component's latest definition. For a project's component,
+/// that is known only while the release rolls it out.
+pub(crate) fn release_number(definitions: &Definitions, name: &ComponentName) -> Option<u32> {
     let Some((_, project)) = definitions.projects.containing(name) else {
-        return Some(number);
+        let history = definitions.history(&ReleaseOwner::Component(name.clone()))?;
+        let mut releases = history.releases();
+        return Some(releases.find(|release| release.put.contains(name))?.number);
     };
     let release = &project.release;
     (release.stage == Stage::Rolling && release.put.contains(name)).then_some(release.number)
 }
 
-/// Names the latest revision, `number`, in a message.
-pub fn label(definitions: &Definitions, name: &ComponentName, number: u32) -> String {
-    match release_number(definitions, name, number) {
+/// Names a component's latest definition in a message.
+pub fn label(definitions: &Definitions, name: &ComponentName) -> String {
+    match release_number(definitions, name) {
         Some(number) => format!("release {number}"),
         None => "the latest definition".to_owned(),
-    }
-}
-
-/// Describes the automatic rollback of revision `of` to revision `to`.
-pub(crate) fn describe_rollback(
-    definitions: &Definitions,
-    name: &ComponentName,
-    (of, to): (u32, u32),
-    problem: &str,
-) -> String {
-    let failed = label(definitions, name, of);
-    match definitions.projects.containing(name) {
-        Some(_) => format!("{failed} failed and was rolled back: {problem}"),
-        None => format!("{failed} failed and was rolled back to release {to}: {problem}"),
     }
 }
 
@@ -202,61 +186,4 @@ pub fn matching(definitions: &Definitions, component: &Component) -> Option<u32>
         .iter()
         .rfind(|revision| !has_different_definition(definitions, name, revision, &fingerprint))?;
     Some(found.number)
-}
-
-/// Returns the rollback target and its document: revision `to`, or else the latest earlier one that
-/// did not fail.
-pub fn rollback_target(
-    definitions: &Definitions,
-    name: &ComponentName,
-    to: Option<u32>,
-) -> Result<(u32, Value), EditError> {
-    let nothing = |problem: String| EditError::NoRevision {
-        name: name.clone(),
-        problem,
-    };
-    let (revisions, now) = match (
-        definitions.revisions(name),
-        current_revision(definitions, name),
-    ) {
-        (Some(revisions), Some(now)) => (revisions, now),
-        _ => {
-            return Err(nothing("has no release that this node can read".to_owned()));
-        }
-    };
-    if let (None, ChangeReason::Rollback { of, to, .. }) = (to, &now.why) {
-        return Err(nothing(format!(
-            "was already rolled back to release {to} because release {of} failed; choose an \
-             earlier release with --to N"
-        )));
-    }
-    let is_other = |revision: &Revision| {
-        has_different_definition(definitions, name, revision, &now.fingerprint)
-    };
-    let found = match to {
-        None => revisions.before(now.number, is_other),
-        Some(number) => revisions.get(number),
-    };
-    let Some(found) = found else {
-        let kept: Vec<String> = revisions
-            .iter()
-            .map(|revision| revision.number.to_string())
-            .collect();
-        return Err(nothing(match to {
-            None => format!(
-                "has no earlier successful release that differs from release {}; choose a release with --to N",
-                now.number
-            ),
-            Some(number) => format!(
-                "has no release {number}; available releases: {}",
-                kept.join(", ")
-            ),
-        }));
-    };
-    let doc = found
-        .doc
-        .clone()
-        .or_else(|| Some(definitions.component(name)?.value.to_doc()));
-    doc.map(|doc| (found.number, doc))
-        .ok_or_else(|| nothing(format!("no longer has release {}", found.number)))
 }

@@ -14,16 +14,27 @@ use super::client::{CallError, Client, LONG_TIMEOUT};
 /// cached.
 const CACHE_MAX: usize = 1024;
 
-/// Docker's default timeout of a health check.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// Docker's default timeout and interval of a health check.
+const CHECK_TIME: Duration = Duration::from_secs(30);
+
+/// Docker's default number of failed checks after which a container is unhealthy.
+const CHECK_RETRIES: u32 = 3;
+
+/// The `HEALTHCHECK` of an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ImageCheck {
+    pub(super) command: Vec<String>,
+    pub(super) timeout: Duration,
+    /// The start period, and the intervals of all retries.
+    pub(super) patience: Duration,
+}
 
 /// Runtime configuration declared by an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ImageMetadata {
     /// The TCP ports of `EXPOSE`.
     pub(super) ports: Vec<u16>,
-    /// The command of `HEALTHCHECK` and its timeout.
-    pub(super) check: Option<(Vec<String>, Duration)>,
+    pub(super) check: Option<ImageCheck>,
     /// The paths declared by the image's `VOLUME` instructions.
     pub(super) volumes: Vec<String>,
     pub(super) entrypoint: Vec<String>,
@@ -107,15 +118,21 @@ fn read(found: &ImageInspect) -> ImageMetadata {
                 .collect(),
             _ => return None,
         };
-        let timeout = check
-            .timeout
-            .and_then(|nanos| u64::try_from(nanos).ok())
-            .filter(|nanos| *nanos > 0);
-        Some((command, timeout.map_or(TIMEOUT, Duration::from_nanos)))
+        // Zero selects the default.
+        let positive = |value: Option<i64>| u64::try_from(value?).ok().filter(|value| *value > 0);
+        let time = |nanos| positive(nanos).map(Duration::from_nanos);
+        let retries = positive(check.retries).and_then(|count| u32::try_from(count).ok());
+        let interval = time(check.interval).unwrap_or(CHECK_TIME);
+        let tries = interval.saturating_mul(retries.unwrap_or(CHECK_RETRIES));
+        Some(ImageCheck {
+            command,
+            timeout: time(check.timeout).unwrap_or(CHECK_TIME),
+            patience: tries.saturating_add(time(check.start_period).unwrap_or_default()),
+        })
     });
     ImageMetadata {
         ports: ports.collect(),
-        check: check.filter(|(command, _)| !command.is_empty()),
+        check: check.filter(|check| !check.command.is_empty()),
         volumes: config.volumes.clone().unwrap_or_default(),
         entrypoint: config.entrypoint.clone().unwrap_or_default(),
         command: config.cmd.clone().unwrap_or_default(),
@@ -167,7 +184,7 @@ mod tests {
         let command = |test: &[&str]| {
             image_metadata(&[], test)
                 .check
-                .map(|(command, _)| command.join(" "))
+                .map(|check| check.command.join(" "))
         };
         assert_eq!(
             command(&["CMD", "pg_isready", "-q"]).as_deref(),

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use maelstrom_base::id::InstanceId;
 use parking_lot::Mutex;
@@ -38,8 +37,8 @@ pub(super) struct Instance {
     pub(super) has_tty: OnceLock<bool>,
     /// The port that the container listens on. Set only with host networking.
     host_port: OnceLock<u16>,
-    /// The command and timeout of the image's health check.
-    pub(super) check: OnceLock<(Vec<String>, Duration)>,
+    /// The image's health check.
+    pub(super) check: OnceLock<super::image::ImageCheck>,
     /// Image and host CPU architectures, if they differ.
     pub(super) architectures: OnceLock<(String, String)>,
     /// In-container path of the exec supervisor, set by the first session.

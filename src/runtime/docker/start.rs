@@ -157,16 +157,40 @@ fn cancelled(spec: &InstanceSpec) -> RuntimeError {
     RuntimeError::new(Phase::Start, reason)
 }
 
-async fn fetch(
-    shared: &Arc<Shared>,
+/// Runs a step of a start that may take long, unless nobody waits for the result any more.
+async fn unless_cancelled<T>(
     spec: &InstanceSpec,
+    reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
+    step: impl Future<Output = Result<T, RuntimeError>>,
+) -> Result<T, RuntimeError> {
+    tokio::select! {
+        biased;
+        result = step => result,
+        () = reply.closed() => Err(cancelled(spec)),
+    }
+}
+
+/// Makes an image available according to its pull policy. Returns it as this node knows it, its
+/// metadata, and whether it was fetched.
+pub(super) async fn provide(
+    shared: &Arc<Shared>,
     image: &Image,
     progress: &ProgressCallback,
-    reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
-) -> Result<(), RuntimeError> {
-    tokio::select! {
-        result = shared.pulls.pull(&shared.client, image, progress) => result,
-        () = reply.closed() => Err(cancelled(spec)),
+) -> Result<(Image, ImageMetadata, bool), RuntimeError> {
+    let mut image = image.clone();
+    let mut fetched = image.pull == PullPolicy::Always;
+    if fetched {
+        shared.pulls.pull(&shared.client, &image, progress).await?;
+    }
+    loop {
+        match shared.images.metadata(&shared.client, &image).await {
+            Ok(metadata) => return Ok((image, metadata, fetched)),
+            Err(error) if error.is_missing() && !fetched => {
+                image = find_or_fetch(shared, &image, progress).await?;
+                fetched = true;
+            }
+            Err(error) => return Err(to_runtime_error(&image, error)),
+        }
     }
 }
 
@@ -174,15 +198,16 @@ async fn fetch(
 /// there is one, and otherwise pulls it.
 async fn find_or_fetch(
     shared: &Arc<Shared>,
-    spec: &InstanceSpec,
     image: &Image,
     progress: &ProgressCallback,
-    reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) -> Result<Image, RuntimeError> {
+    if image.pull == PullPolicy::Never {
+        return Err(pull::missing_image_error(image));
+    }
     if let Some(own) = local_image::find(&shared.client, image).await {
         return Ok(own);
     }
-    fetch(shared, spec, image, progress, reply).await?;
+    shared.pulls.pull(&shared.client, image, progress).await?;
     let own = match image.pull {
         PullPolicy::Cluster => local_image::find(&shared.client, image).await,
         PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never | PullPolicy::Local => None,
@@ -269,24 +294,8 @@ pub(super) async fn prepare(
         );
         return Err(RuntimeError::new(Phase::Start, reason));
     };
-    let mut image = image.clone();
-    let mut fetched = image.pull == PullPolicy::Always;
-    if fetched {
-        fetch(shared, spec, &image, progress, reply).await?;
-    }
-    let metadata = loop {
-        match shared.images.metadata(&shared.client, &image).await {
-            Ok(metadata) => break metadata,
-            Err(error) if error.is_missing() && image.pull == PullPolicy::Never => {
-                return Err(pull::missing_image_error(&image));
-            }
-            Err(error) if error.is_missing() && !fetched => {
-                image = find_or_fetch(shared, spec, &image, progress, reply).await?;
-                fetched = true;
-            }
-            Err(error) => return Err(to_runtime_error(&image, error)),
-        }
-    };
+    let (image, metadata, fetched) =
+        unless_cancelled(spec, reply, provide(shared, image, progress)).await?;
     let undeclared = volumes::undeclared(shared.owner.cluster, &spec.component, &metadata.volumes);
     if !undeclared.is_empty() {
         let reason = format!(
@@ -405,10 +414,8 @@ pub(super) async fn launch(
         match create_container(shared, spec, &body).await {
             Ok(container) => break container,
             Err(error) if is_no_image(&error) && !fetched => {
-                if image.pull == PullPolicy::Never {
-                    return Err(pull::missing_image_error(&image));
-                }
-                image = find_or_fetch(shared, spec, &image, progress, reply).await?;
+                let fetch = find_or_fetch(shared, &image, progress);
+                image = unless_cancelled(spec, reply, fetch).await?;
                 body.image = Some(image.resolved_reference());
                 fetched = true;
                 progress(Progress::Creating);

@@ -396,14 +396,17 @@ fn a_job_runs_before_a_change_and_if_it_fails_nothing_changes() {
     std::thread::scope(|scope| {
         let late = scope.spawn(|| put("2", 2));
         daemon.until("the job runs", || runs() == 3);
-        let (status, _) = daemon.api(
+        let (status, response) = daemon.api(
             "PATCH",
             "/v1/components/shop",
             r#"{"before": null, "env": {"VERSION": "3"}}"#,
         );
-        assert_eq!(status, 200);
+        assert_eq!(
+            status, 409,
+            "no change is accepted and then overwritten: {response}"
+        );
         let (status, response) = late.join().expect("an answer");
-        assert_eq!(status, 409, "a newer change is not overwritten: {response}");
+        assert_eq!(status, 200, "{response}");
     });
     let again = daemon.api("PATCH", "/v1/components/shop", r#"{"before": "migrate"}"#);
     assert_eq!(again.0, 200, "{}", again.1);

@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::dir;
 use crate::support::daemon::Daemon;
-use crate::support::maelctl::{address, command, expect, maelctl_at};
-use crate::support::sample::testapp;
+use crate::support::maelctl::{address, command, expect, maelctl_at, spawn};
 use crate::support::tokens::{call, token};
 use crate::support::workstation::{assert_has, outcome};
 
@@ -205,20 +204,23 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
 #[test]
 fn deploy_token_cannot_exec_into_an_earlier_revision() {
     let node = Daemon::start("process");
-    let privileged = json!({"command": [testapp()], "min": 1, "max": 1});
+    let privileged = json!({"kind": "job", "command": ["sleep", "600"]});
     node.put("components", "shop", &privileged);
-    node.until("it is ready", || node.states() == ["ready"]);
+    let mut run = spawn(&node, &["run", "shop"]);
+    node.until("it runs", || node.states() == ["ready"]);
     let old = node.instances()[0]["id"]
         .as_str()
         .expect("an ID")
         .to_owned();
-    // The new revision cannot start, so the old instance keeps running.
-    let plain = json!({"image": "shop:1", "pull": "never", "min": 1, "max": 1});
+    // A job that has started finishes under its own definition.
+    let plain = json!({"kind": "job", "image": "shop:1", "pull": "never"});
     node.put("components", "shop", &plain);
 
     let mut exec = command(&address(&node), &["exec", &old, "--", "id"]);
     exec.env("MAEL_TOKEN", token(&node, "ci", "deploy", &["shop"]));
     let refused = exec.output().expect("it runs");
+    run.kill().expect("a process");
+    run.wait().expect("a status");
 
     assert_has(
         &String::from_utf8_lossy(&refused.stderr),

@@ -56,7 +56,8 @@ fn one_service(sample: &SampleProject<'_>) {
     sample.laptop.write("data/notes/old", "a first try");
     let broken = "services: {notes: {entrypoint: [sh, -c, exit 1]}}";
     sample.laptop.write("broken.yaml", broken);
-    sample.apply(1, "-f broken.yaml");
+    assert_has(&sample.apply(1, "-f broken.yaml"), &["left in place"]);
+    sample.run(0, "project rm notes --yes");
     sample.node().until("the volume is removed", || {
         sample
             .laptop

@@ -79,7 +79,7 @@ fn concurrent_deploys_serialize_their_jobs() {
 }
 
 #[test]
-fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_job_runs() {
+fn a_restart_and_an_upgrade_wait_for_a_deploy_whose_job_runs() {
     let daemon = Daemon::start("process");
     let dir = daemon.dir.clone();
     let app = testapp().display().to_string();
@@ -91,7 +91,8 @@ fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_j
     let deploy = spawn(&daemon, &args);
     daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
     let restart = json!({"labels": {"restarted": "now"}}).to_string();
-    assert_eq!(daemon.api("PATCH", "/v1/components/shop", &restart).0, 200);
+    let restart = || daemon.api("PATCH", "/v1/components/shop", &restart).0;
+    assert_eq!(restart(), 409);
     daemon.signal("USR2");
     daemon.until("the upgrade waits", || {
         daemon.log().contains("until a pre-deploy job finishes")
@@ -101,6 +102,7 @@ fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_j
     let _successor = SuccessorProcess::of(&daemon);
     assert_eq!(ended.0, 0, "{ended:?}\n{}", daemon.log());
     daemon.until("it answers", || daemon.is_responsive());
+    daemon.until("the restart is accepted", || restart() == 200);
     let shop = daemon.get_json("/v1/components/shop");
     assert_eq!(shop["definition"]["env"]["MARK"], "2", "{shop}");
     assert_eq!(shop["definition"]["labels"]["restarted"], "now", "{shop}");

@@ -130,6 +130,7 @@ fn everyday_commands_take_a_project_and_follow_its_dependencies() {
         &["shop-web\nshop-migrate\nshop-zone\n"],
     );
     assert_eq!(node.get("shop.example"), 503);
+    assert_has(&laptop.expect(0, node, "deploy"), &["shop-zone is stopped"]);
     for line in ["start shop --wait", "restart shop --wait"] {
         let text = run(line);
         let positions = ["shop-zone", "shop-web"].map(|name| text.find(name).expect(name));
@@ -340,6 +341,40 @@ fn one_failing_component_rolls_back_all_and_prints_its_log_tail() {
         let problems = node.get_json("/v1/overview")["problems"].to_string();
         problems.contains("rollback/shop-late@")
     });
+}
+
+#[test]
+fn a_failed_first_release_stays_in_place_and_the_next_one_completes_it() {
+    let node = &Daemon::start("process");
+    let laptop = shop();
+    let setup = laptop.path("setup");
+    let needs_setup = format!("'test -e {} || exit 3; echo run", setup.display());
+    laptop.edit("compose.yaml", "'echo run", &needs_setup);
+    assert_has(
+        &laptop.expect(1, node, "deploy"),
+        &["failed and was left in place", "shop-migrate"],
+    );
+    assert_has(&maelctl::expect(0, node, "ps shop"), &["shop-api-"]);
+    assert_eq!(node.get("shop.example"), 404, "web waits for the job");
+
+    laptop.write("setup", "");
+    laptop.expect(0, node, "deploy");
+    assert_eq!((node.get("shop.example"), runs(&laptop)), (200, 1));
+}
+
+#[test]
+fn more_services_than_fit_in_memory_are_verified_in_turn() {
+    let cluster = Cluster::start_with("in-turn", 1, &["--memory", "2GiB"]);
+    let laptop = Workstation::new();
+    let service = serde_json::json!({
+        "command": [sample::testapp()], "expose": [8080], "environment": {"START_DELAY_MS": "500"},
+        "x-maelstrom": {"instances": {"min": 0}, "memory": {"reserve": "1GiB"}},
+    });
+    let services = serde_json::json!({"a": service, "b": service, "c": service});
+    laptop.write("compose.yaml", &format!("services: {services}"));
+    laptop.expect(0, &cluster.nodes[0], "deploy -p shop");
+    let log = cluster.nodes[0].log();
+    assert_eq!(log.matches("ready after").count(), 3, "{log}");
 }
 
 #[test]

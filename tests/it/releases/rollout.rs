@@ -65,10 +65,10 @@ fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_reque
         });
         let history = history(&cluster.nodes[1]);
         assert_eq!(history[0]["number"], number, "{history:?}");
-        assert_eq!(history[0]["undo_to"], number - 2, "{history:?}");
-        assert_eq!(history[1]["number"], number - 1, "{history:?}");
-        assert_eq!(history[1]["state"], "failed", "{history:?}");
-        let problem = history[1]["problem"].to_string();
+        assert_eq!(history[0]["state"], "failed", "{history:?}");
+        let current = history.iter().find(|release| release["current"] == true);
+        assert_eq!(current.expect("a release")["number"], 1, "{history:?}");
+        let problem = history[0]["problem"].to_string();
         assert!(problem.contains(reason), "{problem}");
         let env = cluster.nodes[2].ask("api.localhost", "/env").1;
         assert!(env.contains("MARK=1"), "{env}");
@@ -78,23 +78,23 @@ fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_reque
             &cluster.nodes[0],
             json!({"env": {"MARK": "2", "EXIT_AT_ONCE": "7"}}),
         );
-        rolled_back(3, "api: ");
+        rolled_back(2, "api: ");
         // Deploy a revision that runs but never passes its health check.
         put(
             &cluster.nodes[1],
             json!({"env": {"MARK": "3"}, "health": "/status/500", "start_timeout": "300ms"}),
         );
-        rolled_back(5, "api: ");
+        rolled_back(3, "api: ");
         // Deploy a revision that is still starting when the rollout deadline expires.
         put(
             &cluster.nodes[2],
             json!({"env": {"MARK": "4", "NEVER_LISTEN": "1"}, "rollout": {"deadline": "1s"}}),
         );
-        rolled_back(7, "not ready within 1s");
+        rolled_back(4, "not ready within 1s");
         // Deploy a revision that opens its port and then fails to load.
         let broken = json!({"env": {"MARK": "5", "FAILS_TO_LOAD": "400"}});
         put(&cluster.nodes[0], broken);
-        rolled_back(9, "api: ");
+        rolled_back(5, "api: ");
     });
     all_served(&cluster, &responses);
 }
@@ -212,7 +212,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
         &["rollback", "api", "--yes", "--to", "9"],
     );
     assert!(
-        code == 5 && text.contains("has no release 9; available releases: 1, 2, 3, 4, 5"),
+        code == 5 && text.contains("release 9 of api was not found"),
         "{code} {text}"
     );
     assert_eq!(maelctl(&cluster.nodes[2], &["comp", "rm", "api"]).0, 0);
@@ -229,7 +229,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     );
     let (code, text) = maelctl(&cluster.nodes[2], &["rollback", "api", "--yes"]);
     assert!(
-        code == 5 && text.contains("that differs from release 1"),
+        code == 5 && text.contains("has no earlier release"),
         "{code} {text}"
     );
 }
@@ -272,7 +272,7 @@ fn put_with_wait_ends_with_the_exit_code_that_scripts_expect() {
     );
     let (code, text) = put(&["--env", "EXIT_AT_ONCE=4"]);
     assert!(
-        code == 1 && text.contains("release 4 failed and was rolled back to release 1"),
+        code == 1 && text.contains("release 4 failed and was rolled back"),
         "{code} {text}"
     );
     let (code, text) = maelctl(&daemon, &["project", "show", "api", "--wait"]);
@@ -341,10 +341,9 @@ fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_inst
     });
     assert!(daemon.ask("api.localhost", "/env").1.contains("MARK=1"));
     let history = history(&daemon);
-    assert_eq!(history[0]["undo_to"], 1, "{history:?}");
-    let problem = history[1]["problem"].to_string();
+    let problem = history[0]["problem"].to_string();
     assert!(problem.contains("3 start attempts failed"), "{problem}");
-    assert_eq!(history[2]["state"], "done", "{history:?}");
+    assert_eq!(history[1]["current"], true, "{history:?}");
 }
 
 #[test]
@@ -391,7 +390,7 @@ fn undo_after_an_automatic_rollback_says_that_nothing_is_left_to_undo() {
     put(&daemon, json!({"env": {"EXIT_AT_ONCE": "7"}}));
     daemon.until("it is rolled back", || state(&daemon) == "rolled-back");
     let (code, text) = maelctl(&daemon, &["rollback", "api", "--yes"]);
-    let expected = "was already rolled back to release 1 because release 2 failed";
+    let expected = "release 2 failed and was already rolled back";
     assert!(code != 0 && text.contains(expected), "{code}: {text}");
 }
 
@@ -440,7 +439,8 @@ fn check_owner_failover(test: &str, fault: impl FnOnce(&Cluster, usize)) {
         json!({"constraints": pinned, "env": {"EXIT_AT_ONCE": "7"}}),
     );
     cluster.until("it is rolled back", || state(node) == "rolled-back");
-    // No node is named `late` yet, so the put cannot bind the component.
+    // No node is named `late` yet, so the put cannot bind the component, and must not end it.
+    assert_eq!(maelctl(node, &["stop", "api"]).0, 0);
     put(node, json!({"constraints": ["node=late"]}));
     let third = format!("/v1/nodes/n{}", (other + 1) % 3);
     let id = node.get_json(&third)["id"].clone();

@@ -82,7 +82,7 @@ fn scoped_token_must_upload_a_blob_to_use_it() {
     assert_denied(put(&files), &secret);
     let mount = json!({"source": "shop", "target": "/x", "seed": format!("{secret},{secret}")});
     let seeded = json!({
-        "components": {"shop": {"service": "web", "definition": {"image": "app:1", "volumes": [mount]}}},
+        "components": {"shop": {"service": "web", "definition": {"image": "app:1", "kind": "job", "volumes": [mount]}}},
     });
     assert_denied(call(node, &shop, "PUT projects/shop", &seeded), &secret);
     // An image must not name another project's archive as a layer.

@@ -205,7 +205,7 @@ async fn with_slow_notice<T>(response: impl Future<Output = T>, context: &Contex
         () = tokio::time::sleep(SLOW_THRESHOLD) => {}
     }
     context.print_status(
-        "still waiting: the node is resolving the image, taking a volume snapshot, or running the pre-deploy (`before`) job",
+        "still waiting for an image, a volume snapshot, the `before` job or a service that must start first",
     );
     response.await
 }
@@ -283,7 +283,7 @@ mod tests {
         let line = "put api --image nginx:1 --kind service --command x --port 80 --env A=1 --cfg B --min 1 --max 1 --per-node 1 \
                     --singleton strict --concurrency 10 --concurrency-target 8 --connections 9 --affinity cookie --memory 64MiB --memory-limit 128MiB --cpu 0.5 --queue 5 --queue-timeout 9s \
                     --max-body 1MiB --access-log json --buffer off --idle 5m --freeze-after never --start-timeout 10s --request-timeout 20s \
-                    --health-path /h --health-host a.example --health-header x-token=1 --health-interval 5s --health-timeout 1s --health-failures 3 --before m \
+                    --health-path /h --health-host a.example --health-header x-token=1 --health-interval 5s --health-timeout 1s --health-failures 3 --health-start-period 1s --health-policy report --before m \
                     --update-order stop-first --rollout-order series --rollback false --rollout-deadline 2m --bake-time 1m \
                     --restart-policy on-failure --stop-signal SIGINT --stop-grace 3s --entrypoint /bin/x --init --pull always \
                     --volume /a:/b:ro --network n --log-driver local --log-opt max-size=1m --label a=b --constraint zone=a \

@@ -1,7 +1,8 @@
 //! Follows the rollout of a component, for the commands that take `--wait`.
 
-use maelstrom_admin::api::{RolloutState, RolloutView, restore_advice};
+use maelstrom_admin::api::{RolloutState, RolloutView};
 
+use crate::commands::release::with_restore_advice;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::interrupt;
@@ -62,9 +63,6 @@ pub(in crate::commands) async fn wait(
 
 /// Prints the outcome of a rollout, and returns an error if it failed or was rolled back.
 fn report_outcome(view: &RolloutView, context: &Context) -> Result<(), Failure> {
-    for command in &view.restore_commands {
-        context.print_status(&format!("note: {}", restore_advice(command)));
-    }
     let name = &view.name;
     let message = &view.message;
     let has_failed = matches!(view.state, RolloutState::Failed | RolloutState::RolledBack);
@@ -72,8 +70,9 @@ fn report_outcome(view: &RolloutView, context: &Context) -> Result<(), Failure> 
         context.show(view, name, format!("rollout {}: {message}", view.state))?;
     }
     if has_failed {
+        let hint = format!("check the logs with `maelctl logs {name}`");
         return Err(Failure::other(format!("component {name}: {message}"))
-            .hint(format!("check the logs with `maelctl logs {name}`")));
+            .hint(with_restore_advice(hint, &view.restore_commands)));
     }
     Ok(())
 }

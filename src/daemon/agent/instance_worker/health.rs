@@ -8,6 +8,7 @@ use std::time::Duration;
 use maelstrom_activation::{ActivationInput, EffectError};
 use maelstrom_base::id::InstanceId;
 use maelstrom_deploy::ChangeReason;
+use maelstrom_deploy::release::Stage;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
@@ -267,9 +268,9 @@ impl DeclaredPorts<'_> {
         ports.map(u16::from).collect()
     }
 
-    /// The declared ports that are reachable. `None` if unknown, or not a Compose service.
+    /// The declared ports that are reachable. `None` if unknown, or if the service is told its port.
     async fn open(&self) -> Option<BTreeSet<u16>> {
-        if self.component.kind != Kind::Service || !self.component.is_compose_service() {
+        if self.component.kind != Kind::Service || self.component.port_variable {
             return None;
         }
         let sockets = self.context.runtime.listening(self.id).await?;
@@ -287,10 +288,14 @@ impl DeclaredPorts<'_> {
             .listening(&self.component.name)
     }
 
-    /// Whether the revision has yet to become healthy. A rollback does not count, because nothing
-    /// would replace it if it failed.
+    /// Whether the revision has yet to become healthy. A rollback or a failed first release does not
+    /// count, because nothing would replace it if it failed.
     pub(super) fn is_new_revision(&self) -> bool {
-        revisions::current_revision(&self.context.catalog.read(), &self.component.name)
-            .is_some_and(|revision| revision.why == ChangeReason::Put && !revision.is_healthy())
+        let definitions = self.context.catalog.read();
+        let name = &self.component.name;
+        let project = definitions.projects.containing(name);
+        !project.is_some_and(|(_, project)| matches!(project.release.stage, Stage::Halted(_)))
+            && revisions::current_revision(&definitions, name)
+                .is_some_and(|revision| revision.why == ChangeReason::Put && !revision.is_healthy())
     }
 }

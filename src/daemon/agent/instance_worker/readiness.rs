@@ -1,5 +1,6 @@
 //! Decides when a started instance is ready, and explains why it is not.
 
+use std::convert::Infallible;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use maelstrom_base::time::{Backoff, Mono};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
-use maelstrom_model::component::{Kind, PORT_VARIABLE, Workload};
+use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, Workload};
 use maelstrom_model::failure::Phase;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::components;
@@ -70,7 +71,13 @@ impl InstanceTask {
     /// Waits until the instance is ready, and reports that or the failure. Stops the instance if it
     /// is abandoned.
     pub(super) async fn watch(&self, component: &Arc<Component>, address: SocketAddr) {
-        let ready = self.until_ready(component, address, component.start_timeout);
+        let ready = async {
+            tokio::select! {
+                biased;
+                ready = self.until_ready(component, address, component.start_timeout) => ready,
+                never = self.report_unhealthy(component, address) => match never {},
+            }
+        };
         match self.abandoned.run_until_cancelled(ready).await {
             Some(Ok(())) => {
                 self.agent
@@ -95,6 +102,51 @@ impl InstanceTask {
                 self.clear(grace.unwrap_or(SHORT_GRACE), may_work).await;
             }
         }
+    }
+
+    /// Fails the release of a new revision from the time at which Docker would call the instance
+    /// unhealthy, if its check cannot run or a dependent waits for it. Any other check may belong to a
+    /// slow start, and has until the start timeout.
+    async fn report_unhealthy(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+    ) -> Infallible {
+        let agent = &self.agent;
+        let patience = self.runtime().check_patience(&self.id);
+        tokio::time::sleep(patience.max(component.health.patience())).await;
+        while agent.ports(&self.id, component).is_new_revision() {
+            if let Err(HealthError::Check(problem)) = self.check_command(component, address).await
+                && (problem.cannot_run()
+                    || agent
+                        .context
+                        .catalog
+                        .read()
+                        .is_health_awaited(&component.name))
+            {
+                let input = ActivationInput::Unhealthy(self.id.clone(), problem.to_string());
+                self.report(input).await;
+            }
+            tokio::time::sleep(component.health.interval.max(PORT_POLL_INTERVAL)).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Runs the definition's health check command, or else that of the image where it applies.
+    async fn check_command(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+    ) -> Result<(), HealthError> {
+        let health = &component.health;
+        // A worker often shares the image of a server, whose check it would fail.
+        let has_image_check = health.path.is_none()
+            && (component.kind != Kind::Worker || health.policy == HealthPolicy::Report);
+        if health.command.is_empty() && has_image_check {
+            return Ok(self.runtime().check(&self.id).await.unwrap_or(Ok(()))?);
+        }
+        let target = self.agent.subject(component, address);
+        self.agent.run_check(&self.id, component, &target).await
     }
 
     /// Waits for readiness, for up to `limit` plus one final probe. The error gives the cause and a
@@ -190,7 +242,7 @@ impl InstanceTask {
 
     /// Repeats a check for up to `limit`, and meanwhile reports why it fails.
     ///
-    /// The check of a Compose service gates only its release. A later start, such as after a reboot,
+    /// A check that is only reported gates only its release. A later start, such as after a reboot,
     /// waits as long as Docker takes to report it unhealthy, unless another instance serves.
     async fn until_passing<F>(
         &self,
@@ -208,9 +260,9 @@ impl InstanceTask {
             let elapsed = clock.mono().since(Mono(0));
             let agent = &self.agent;
             let health = &component.health;
-            let is_overdue = elapsed >= health.interval * health.failures.get()
-                && !agent.has_ready_instance(&component.name);
-            if !component.replaces_unhealthy()
+            let is_overdue =
+                elapsed >= health.patience() && !agent.has_ready_instance(&component.name);
+            if health.policy == HealthPolicy::Report
                 && (self.is_adopted || is_overdue || elapsed >= limit)
                 && !agent.ports(&self.id, component).is_new_revision()
             {
@@ -245,17 +297,14 @@ impl InstanceTask {
         if let Some(port) = agent.ports(&self.id, component).missing().await {
             return Err(HealthError::PortClosed(port));
         }
-        if !component.health.command.is_empty() {
-            let target = agent.subject(component, address);
-            return agent.run_check(&self.id, component, &target).await;
-        }
-        if component.health.path.is_some() {
-            return Ok(());
-        }
-        if probe::is_postgres(component, address) {
+        let health = &component.health;
+        if health.command.is_empty()
+            && health.path.is_none()
+            && probe::is_postgres(component, address)
+        {
             probe::postgres(address).await?;
         }
-        self.check_image().await
+        self.check_command(component, address).await
     }
 
     /// Waits for a worker's health command to succeed or, without one, for a minimum uptime.
@@ -268,15 +317,7 @@ impl InstanceTask {
         if !component.health.has_command() {
             tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
         }
-        let agent = &self.agent;
-        let check = || async move {
-            if component.health.command.is_empty() && component.is_compose_service() {
-                // `condition: service_healthy` can refer to the check of the image.
-                return self.check_image().await;
-            }
-            let target = agent.subject(component, address);
-            agent.run_check(&self.id, component, &target).await
-        };
+        let check = || self.check_command(component, address);
         self.until_passing(component, limit, check).await
     }
 
@@ -437,17 +478,12 @@ impl InstanceTask {
             &listening,
             is_chosen,
             is_container,
-            component.is_compose_service(),
+            !component.port_variable,
         )
     }
 
     async fn listening(&self) -> Option<Vec<SocketAddr>> {
         self.runtime().listening(&self.id).await
-    }
-
-    /// Runs the health check that the image defines, if any.
-    async fn check_image(&self) -> Result<(), HealthError> {
-        Ok(self.runtime().check(&self.id).await.unwrap_or(Ok(()))?)
     }
 }
 
@@ -455,6 +491,6 @@ impl InstanceTask {
 fn other_port(component: &Component, found: SocketAddr, expected: SocketAddr) -> String {
     let found = found.port();
     let expected = expected.port();
-    let hint = port_hint(found, component.is_compose_service());
+    let hint = port_hint(found, !component.port_variable);
     format!("the process is listening on port {found}, not on {expected}: {hint}")
 }

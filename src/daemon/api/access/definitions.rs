@@ -136,17 +136,6 @@ impl ApiContext {
         Ok(change.check(&principal, Clock::wall())?)
     }
 
-    /// Checks that the caller may write this definition outside a release.
-    pub(in crate::api) async fn may_put(&self, new: &Component) -> Result<(), ApiError> {
-        self.preflight(|change| {
-            _ = change
-                .components
-                .insert(new.name.clone(), Some(new.clone()))
-        })?;
-        self.check_uploads(new.artifacts().into_iter().collect())
-            .await
-    }
-
     /// Checks that the registry writer would let this release begin.
     pub(in crate::api) fn may_release(
         &self,

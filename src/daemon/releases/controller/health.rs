@@ -6,44 +6,51 @@ use std::time::Duration;
 
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Mono;
-use maelstrom_deploy::release::{Health, Release};
-use maelstrom_deploy::{ChangeReason, Outcome, Revision, progress};
+use maelstrom_deploy::release::{Health, Presence, Release};
+use maelstrom_deploy::{Outcome, Revision, progress};
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
+use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::units::format_duration;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::revisions;
+use tokio::task::JoinHandle;
 
 use crate::agent::Agent;
+use crate::agent::rpc::ListInstances;
 use crate::agent::warm_up::PREWARM_TIMEOUT;
+use crate::context::Context;
+use crate::releases::rpc::{HasStopped, is_enabled};
 
 /// Timeout for a component that no node can run. Long enough to ride out a node restart.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Pause before a start that a node has refused is requested again.
+const START_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Health tracking state for one release.
 #[derive(Debug, Default)]
 pub(super) struct HealthTracker {
     /// Start of the wait for each component. Reset while its image is being pulled, and when the
-    /// rollout makes progress.
+    /// release makes progress, because components may have to take turns at a node's memory.
     pending: BTreeMap<ComponentName, Mono>,
-    /// Scale-to-zero components for which a start has been requested, with their bound node. A
-    /// start is abandoned if it discovers image volumes that belong on another node.
-    start_requested: BTreeSet<(ComponentName, Option<NodeId>)>,
+    /// The latest request to start each component that scales to zero.
+    starts: BTreeMap<ComponentName, JoinHandle<()>>,
+    /// The fingerprint with which each component has been seen to start.
+    started: BTreeMap<ComponentName, String>,
     /// The highest number of ready instances seen for each component, if above zero.
     peak_ready: BTreeMap<ComponentName, u32>,
 }
 
 impl HealthTracker {
-    /// The health of a component deployed by the release. `differs` means its definition has
-    /// changed since.
+    /// The health of a component deployed by the release.
     pub(super) fn health(
         &mut self,
         agent: &Arc<Agent>,
         release: &Release,
         name: &ComponentName,
-        differs: bool,
     ) -> Health {
         let definitions = agent.context.catalog.read();
         let component = definitions
@@ -55,9 +62,6 @@ impl HealthTracker {
             return Health::Pending;
         };
         drop(definitions);
-        if let (true, ChangeReason::Rollback { problem, .. }) = (differs, &revision.why) {
-            return Health::Failed(problem.clone());
-        }
         let is_judged = release.undo_to.is_none() && release.introduced(name, &revision);
         if is_judged && let Some(Outcome::Errors { problem }) = &revision.outcome {
             return Health::Failed(problem.clone());
@@ -75,6 +79,42 @@ impl HealthTracker {
                 self.instances(agent, &component, &revision)
             }
         }
+    }
+
+    /// Whether an instance of a component's current definition has been started.
+    pub(super) async fn has_started(&mut self, context: &Context, name: &ComponentName) -> bool {
+        let Some(revision) = revisions::current_revision(&context.catalog.read(), name) else {
+            return false;
+        };
+        let current = revision.fingerprint;
+        if self.started.get(name) == Some(&current) {
+            return true;
+        }
+        let mut has_started = (context.catalog.read().component(name))
+            .is_some_and(|entry| entry.value.overrides.completed > 0);
+        let mut starting = BTreeSet::new();
+        {
+            let status = context.view.status();
+            has_started |= (status.start_failures(name))
+                .any(|failure| failure.fingerprint == current && failure.phase >= Phase::Ready);
+            for report in status.instance_reports(name) {
+                if report.fingerprint == current {
+                    has_started |= report.serves();
+                    starting.insert(report.node);
+                }
+            }
+        }
+        // The status does not tell an instance that is being created from one that runs.
+        if !has_started {
+            let request = ListInstances(Some(name.clone()));
+            let found = context.cluster.gather(starting, &request).await.responses;
+            let mut instances = found.values().flatten();
+            has_started = instances.any(|it| it.version == current && it.address.is_some());
+        }
+        if has_started {
+            self.started.insert(name.clone(), current);
+        }
+        has_started
     }
 
     fn instances(
@@ -107,7 +147,7 @@ impl HealthTracker {
         let problem = nodes.values().find_map(|node| node.problem.as_ref());
         if ready > self.peak_ready.get(name).copied().unwrap_or(0) {
             self.peak_ready.insert(name.clone(), ready);
-            self.pending.remove(name);
+            self.pending.clear();
         }
         let has_enough = match component.remaining_min() {
             _ if component.is_global => ready >= fitting.max(1),
@@ -126,25 +166,18 @@ impl HealthTracker {
                 Health::Ready
             };
         }
-        let node = component.home.as_ref().map(|binding| binding.node);
         if component.min_instances == 0
             && !has_enough
-            && self.start_requested.insert((name.clone(), node))
+            && self.starts.get(name).is_none_or(JoinHandle::is_finished)
         {
-            let agent = Arc::clone(agent);
-            let name = name.clone();
-            // Start an instance in the background. The result is ignored, because start failures
-            // are reported through node status.
-            telemetry::spawn("release start", async move {
-                agent.warm(&name, PREWARM_TIMEOUT).await
-            });
+            self.starts.insert(name.clone(), request_start(agent, name));
         }
         let since = self.pending.entry(name.clone()).or_insert(now);
         if is_pulling {
             *since = now;
         }
         let waited = now.since(*since);
-        if waited >= UNSCHEDULABLE_TIMEOUT && ready == 0 && fitting == 0 {
+        if waited >= UNSCHEDULABLE_TIMEOUT && ready == 0 && !placement.fits_anywhere(&needs) {
             return Health::Failed(format!(
                 "no node can run the component: {}",
                 placement.explain_no_fit(&needs)
@@ -160,5 +193,43 @@ impl HealthTracker {
         Health::Failed(format!(
             "timed out after {time} with only {ready} instance(s) ready: {reason}"
         ))
+    }
+}
+
+/// Starts an instance in the background. A failed start is reported through the node status, and a
+/// node refuses one while the others that it is starting fill its memory.
+fn request_start(agent: &Arc<Agent>, name: &ComponentName) -> JoinHandle<()> {
+    let agent = Arc::clone(agent);
+    let name = name.clone();
+    telemetry::spawn("release start", async move {
+        _ = agent.warm(&name, PREWARM_TIMEOUT).await;
+        tokio::time::sleep(START_RETRY_DELAY).await;
+    })
+}
+
+/// Asks the nodes whether a stopped or removed component is gone. The node that a stopped one is bound
+/// to must answer even if it is down, because its containers may be running without their daemon.
+pub(crate) async fn presence(context: &Context, name: &ComponentName) -> Presence {
+    if is_enabled(&context.catalog, name) {
+        return Presence::Enabled;
+    }
+    let mut nodes = BTreeSet::from([context.me.node]);
+    {
+        let status = context.view.status();
+        // A node with a full disk cannot learn of the change.
+        let can_learn = |node: &NodeId| status.nodes.get(node).is_some_and(|it| !it.lacks_disk);
+        nodes.extend(status.hosts(name).filter(can_learn));
+    }
+    let home = (context.catalog.read().component(name)).and_then(|it| it.value.home.clone());
+    let home = home.map(|binding| binding.node);
+    nodes.extend(home.filter(|node| !context.catalog.removed.borrow().contains(node)));
+    let answers = context
+        .cluster
+        .broadcast(nodes, &HasStopped(name.clone()))
+        .await;
+    if answers.values().all(|answer| *answer == Ok(true)) {
+        Presence::Gone
+    } else {
+        Presence::Stopping
     }
 }

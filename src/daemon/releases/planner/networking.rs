@@ -3,13 +3,11 @@
 //! other programs when the instance starts.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan, rfc3339};
+use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan};
 use maelstrom_base::id::{NodeId, ProjectName};
-use maelstrom_model::component::{
-    HOST_NUMBERS, Kind, PortMapping, RESTART_LABEL, UpdateOrder, merge,
-};
+use maelstrom_deploy::plan::Operation;
+use maelstrom_model::component::{HOST_NUMBERS, Kind, PortMapping, UpdateOrder, merge};
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
 use maelstrom_placement::scheduler::needs;
@@ -54,38 +52,13 @@ impl ReleasePlanner<'_> {
         Ok(())
     }
 
-    /// Makes a release restart the services whose dependency gives up its fixed address.
-    pub(super) fn restart_stale_callers(&self, target: &mut ProjectSnapshot) {
-        let definitions = self.catalog.read();
-        let mut stale = Vec::new();
-        for (name, wanted) in &target.components {
-            if let (Some(old), Ok(new)) = (
-                definitions.component(name),
-                definitions.wanted(name, wanted),
-            ) {
-                // Not the current time, because a plan must equal the one that was confirmed.
-                let restart = json!({"labels": {RESTART_LABEL: rfc3339(old.updated)}});
-                let callers = definitions.stale_callers(&old.value, &new).into_iter();
-                stale.extend(callers.map(|caller| (caller, restart.clone())));
-            }
-        }
-        for (caller, restart) in stale {
-            if let Some(wanted) = target.components.get_mut(&caller) {
-                merge(&mut wanted.doc, &restart);
-            }
-        }
-    }
-
-    /// Checks a release's ports and adds new ones to its plan. The bindings must be planned already.
+    /// Checks the ports of a release's bound `components`, and adds new ones to its plan.
     pub(crate) fn plan_ports(
         &self,
         plan: &mut ProjectPlan,
         target: &ProjectSnapshot,
+        components: &[Component],
     ) -> Result<(), ApiError> {
-        let mut components = self.target_components(target);
-        for component in &mut components {
-            component.home = target.bindings.get(&component.name).cloned().map(Arc::new);
-        }
         for change in plan
             .changes
             .iter_mut()
@@ -96,12 +69,13 @@ impl ReleasePlanner<'_> {
                     .fields
                     .iter()
                     .any(|field| field.starts_with("publish"));
-            if let Some(component) = components
-                .iter()
-                .find(|component| component.name.as_str() == change.name)
-                && let Some(text) = self.check_published_ports(component, &components)?
-                && has_new_ports
-            {
+            let mut all = components.iter();
+            let Some(component) = all.find(|component| component.name.as_str() == change.name)
+            else {
+                continue;
+            };
+            self.check_published_ports(component, components, target)?;
+            if let Some(text) = describe_ports(component).filter(|_| has_new_ports) {
                 change.effect = format!("{}; {text}", change.effect);
             }
         }
@@ -115,7 +89,7 @@ impl ReleasePlanner<'_> {
                 let kept = definitions
                     .publishers()
                     .filter(|other| !target.components.contains_key(&other.name));
-                let publisher = kept.chain(&components).find(|other| {
+                let publisher = kept.chain(components).find(|other| {
                     other
                         .workload
                         .published_ports()
@@ -143,18 +117,19 @@ impl ReleasePlanner<'_> {
         Ok(())
     }
 
-    /// Describes the published ports of a bound component, or fails if one is taken. `coming` are
-    /// the components that are deployed along with it.
-    pub(crate) fn check_published_ports(
+    /// Fails if a published port of a bound component is taken. `coming` are the components of `target`.
+    fn check_published_ports(
         &self,
         component: &Component,
         coming: &[Component],
-    ) -> Result<Option<String>, ApiError> {
-        let mappings = component.workload.published_ports();
-        for mapping in mappings {
+        target: &ProjectSnapshot,
+    ) -> Result<(), ApiError> {
+        for mapping in component.workload.published_ports() {
             let listener = self.listener_on(component, mapping);
             let is_ingress = listener.is_some();
-            if let Some(owner) = listener.or_else(|| self.port_owner(component, mapping, coming)) {
+            if let Some(owner) =
+                listener.or_else(|| self.port_owner(component, mapping, coming, target))
+            {
                 let name = &component.name;
                 let port = mapping.host_port;
                 let message =
@@ -171,24 +146,7 @@ impl ReleasePlanner<'_> {
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
         }
-        let place = match &component.home {
-            Some(binding) if component.direct_project().is_some() => {
-                format!(
-                    "is open to other machines and projects on node {}",
-                    binding.name
-                )
-            }
-            Some(binding) => format!("is pinned to node {}", binding.name),
-            None => "is limited to one instance per node".to_owned(),
-        };
-        let ports = mappings
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(", ");
-        Ok((!mappings.is_empty()).then(|| {
-            format!("publishes {ports}, so the component {place} and uses stop-first updates")
-        }))
+        Ok(())
     }
 
     /// Names a listener of the daemon that has this port on a node where the component may run.
@@ -208,6 +166,7 @@ impl ReleasePlanner<'_> {
         component: &Component,
         mapping: &PortMapping,
         coming: &[Component],
+        target: &ProjectSnapshot,
     ) -> Option<String> {
         let placement = self.view.placement();
         let may_run = |candidate: &Component, node: NodeId| {
@@ -221,13 +180,43 @@ impl ReleasePlanner<'_> {
         {
             return Some(format!("event source {}", source.name));
         }
-        // Current definitions count even if the release changes them, which it may do later.
-        let other = definitions.publishers().chain(coming).find(|other| {
-            let mut theirs = other.workload.published_ports().iter();
-            other.name != component.name
-                && theirs.any(|published| published.conflicts_with(mapping))
-                && nodes.iter().any(|node| may_run(other, *node))
-        })?;
+        // The plan stops a service before another takes its port.
+        let stays = |other: &&Component| {
+            let mut stopped = target.plan.forward.components(Operation::Stop);
+            !stopped.any(|name| *name == other.name)
+        };
+        let other = definitions
+            .publishers()
+            .filter(stays)
+            .chain(coming)
+            .find(|other| {
+                let mut theirs = other.workload.published_ports().iter();
+                other.name != component.name
+                    && theirs.any(|published| published.conflicts_with(mapping))
+                    && nodes.iter().any(|node| may_run(other, *node))
+            })?;
         Some(format!("component {}", other.name))
     }
+}
+
+/// Describes the published ports of a bound component, if it has any.
+pub(crate) fn describe_ports(component: &Component) -> Option<String> {
+    let mappings = component.workload.published_ports();
+    let place = match &component.home {
+        Some(binding) if component.direct_project().is_some() => {
+            format!(
+                "is open to other machines and projects on node {}",
+                binding.name
+            )
+        }
+        Some(binding) => format!("is pinned to node {}", binding.name),
+        None => "is limited to one instance per node".to_owned(),
+    };
+    let ports = mappings
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ");
+    (!mappings.is_empty())
+        .then(|| format!("publishes {ports}, so the component {place} and uses stop-first updates"))
 }

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_admin::api::{ApiError, PlannedVolume, ProjectPlan};
-use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_base::id::NodeId;
+use maelstrom_deploy::plan::Scope;
 use maelstrom_model::Component;
 use maelstrom_model::units::format_bytes;
-use maelstrom_node::binding::{
-    DataLocations, ProjectPlacement, VolumeNodeConflict, combined_needs,
-};
+use maelstrom_node::binding::{DataLocations, VolumeNodeConflict, combined_needs};
 use maelstrom_placement::scheduler::needs;
+use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
 
 use super::{ReleasePlanner, is_affected, json_hash};
@@ -30,33 +30,83 @@ pub(crate) struct DataSearch {
 }
 
 impl ReleasePlanner<'_> {
-    /// Records the project's nodes in `plan` and `target`. `confirmed` is the base of
-    /// the plan that the user saw. `origin` is the node on which Docker Compose ran the project.
-    pub(crate) fn place_project(
+    /// The components of `target` whose node is chosen now, before their first start. That of a single
+    /// component matters only for new data, unless its project or a constraint has chosen it.
+    pub(crate) fn components_to_place(
         &self,
-        name: &ProjectName,
-        plan: &mut ProjectPlan,
+        owner: &ReleaseOwner,
+        target: &ProjectSnapshot,
+    ) -> Vec<Component> {
+        let mut components = self.target_components(target);
+        let definitions = self.catalog.read();
+        components.retain(|component| {
+            let old = definitions.component(&component.name);
+            let is_new = |source: &str| {
+                old.is_none_or(|old| old.value.data_sources().all(|it| it != source))
+            };
+            let is_free = component.named_node().is_none() && component.direct_project().is_none();
+            owner.scope() == Scope::Project || (is_free && component.data_sources().any(is_new))
+        });
+        components
+    }
+
+    /// Records the nodes of the searched components in `target`, and returns the first choice for new
+    /// volumes. `confirmed` is the base of the plan that the user saw. `origin` is the node on which
+    /// Docker Compose ran the project.
+    pub(crate) fn place(
+        &self,
+        owner: &ReleaseOwner,
         target: &mut ProjectSnapshot,
-        search: &DataSearch,
+        DataSearch {
+            components, data, ..
+        }: &DataSearch,
         confirmed: Option<&str>,
         origin: Option<NodeId>,
+    ) -> Result<Option<NodeId>, ApiError> {
+        let preferred = confirmed.and_then(|base| base.split_once(BASE_SEPARATOR)?.1.parse().ok());
+        let current = match owner {
+            ReleaseOwner::Project(name) => self.catalog.read().project_nodes.node(name),
+            ReleaseOwner::Component(_) => None,
+        };
+        let placement = self.view.placement();
+        let placed = self.node_bindings.with(|directory| {
+            directory.place_project(components, data, preferred.or(origin), current, &placement)
+        });
+        let placed = placed.map_err(|VolumeNodeConflict(nodes)| {
+            let names: Vec<_> = nodes.into_iter().map(|node| self.node_bindings.name(node)).collect();
+            let names = names.join(" and ");
+            ApiError::invalid(format!(
+                "volumes that one service or the direct services of one project use must be on the same node, but are on different nodes: {names}"
+            ))
+            .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
+        })?;
+        let direct = components.iter().filter(|it| it.direct_project().is_some());
+        self.check_room(
+            owner.as_str(),
+            &direct.collect::<Vec<_>>(),
+            placed.direct_node,
+        )?;
+        target.bindings = placed.bindings;
+        target.direct_node = placed
+            .direct_node
+            .map(|node| (node, self.node_bindings.name(node)));
+        Ok(placed.default_node)
+    }
+
+    /// Adds the nodes of a placed `target` to its plan.
+    pub(crate) fn describe_placement(
+        &self,
+        plan: &mut ProjectPlan,
+        target: &ProjectSnapshot,
+        search: &DataSearch,
+        default_node: Option<NodeId>,
     ) -> Result<(), ApiError> {
         let components = &search.components;
         let unreachable = &search.unreachable;
-        let preferred = confirmed.and_then(|base| base.split_once(BASE_SEPARATOR)?.1.parse().ok());
-        let current = self.catalog.read().project_nodes.node(name);
-        let ProjectPlacement {
-            bindings,
-            default_node,
-            direct_node,
-        } = self.place(search, preferred.or(origin), current)?;
-        target.bindings = bindings;
-        target.direct_node = direct_node.map(|node| (node, self.node_bindings.name(node)));
         plan.node = target.direct_node.as_ref().map(|(_, name)| name.clone());
         let (direct, mesh): (Vec<_>, Vec<_>) = components
             .iter()
             .partition(|component| component.direct_project().is_some());
-        self.check_room(name, &direct, direct_node)?;
         [plan.direct, plan.mesh] = [direct, mesh].map(|all| {
             all.iter()
                 .map(|component| component.name.to_string())
@@ -114,7 +164,7 @@ impl ReleasePlanner<'_> {
     /// was chosen for them, or else on any.
     fn check_room(
         &self,
-        project: &ProjectName,
+        project: &str,
         direct: &[&Component],
         chosen: Option<NodeId>,
     ) -> Result<(), ApiError> {
@@ -138,28 +188,6 @@ impl ReleasePlanner<'_> {
             }
             Some(_) | None => Ok(()),
         }
-    }
-
-    pub(crate) fn place(
-        &self,
-        DataSearch {
-            components, data, ..
-        }: &DataSearch,
-        preferred: Option<NodeId>,
-        direct_node: Option<NodeId>,
-    ) -> Result<ProjectPlacement, ApiError> {
-        let placement = self.view.placement();
-        let placed = self.node_bindings.with(|directory| {
-            directory.place_project(components, data, preferred, direct_node, &placement)
-        });
-        placed.map_err(|VolumeNodeConflict(nodes)| {
-            let names = nodes.into_iter().map(|node| self.node_bindings.name(node)).collect::<Vec<_>>()
-                .join(" and ");
-            ApiError::invalid(format!(
-                "volumes that one service or the direct services of one project use must be on the same node, but are on different nodes: {names}"
-            ))
-            .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
-        })
     }
 
     /// Fails if an external volume is missing on a node that would run `component`.

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_admin::api::{ApiError, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
 use maelstrom_base::id::NodeId;
+use maelstrom_deploy::plan::Scope;
 use maelstrom_deploy::release::SnapshotState;
 use maelstrom_model::Component;
 use maelstrom_model::snapshot::SnapshotPolicy;
-use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
 use maelstrom_runtime::VolumeState;
 
@@ -54,12 +54,11 @@ impl ReleasePlanner<'_> {
     /// Adds the protection of each volume to the plan, and returns the snapshots to take.
     pub(crate) fn plan_snapshots(
         &self,
-        owner: &ReleaseOwner,
         plan: &mut ProjectPlan,
         target: &mut ProjectSnapshot,
         no_snapshot: bool,
     ) -> BTreeMap<String, SnapshotState> {
-        let at_risk = self.existing_volumes_at_risk(owner, target);
+        let at_risk = self.existing_volumes_at_risk(target);
         for (volume, node) in &at_risk {
             let node_id = node.to_string();
             if !plan
@@ -89,7 +88,7 @@ impl ReleasePlanner<'_> {
                 ));
             }
         }
-        let wanted = self.catalog.read().volumes_at_risk(owner, target);
+        let wanted = self.catalog.read().volumes_at_risk(target);
         for volume in &mut plan.volumes {
             let Some(node) = volume.node_id.parse().ok().filter(|_| !volume.host_path) else {
                 volume.unprotected = Some("snapshots do not cover bind mounts".to_owned());
@@ -119,9 +118,11 @@ impl ReleasePlanner<'_> {
                     Some("snapshots begin after the volume is first mounted".to_owned());
             } else if let Some(cause) = failure {
                 volume.unprotected = Some(format!("the last snapshot failed: {cause}"));
+                // Only a project's plan is shown before it is applied.
+                let is_optional = volume.snapshot && target.plan.scope == Scope::Project;
                 target
                     .optional_snapshots
-                    .extend(volume.snapshot.then(|| volume.name.clone()));
+                    .extend(is_optional.then(|| volume.name.clone()));
             }
         }
         // A snapshot is optional only if the confirmed plan said so.
@@ -133,13 +134,9 @@ impl ReleasePlanner<'_> {
             .collect()
     }
 
-    pub(super) fn existing_volumes_at_risk(
-        &self,
-        owner: &ReleaseOwner,
-        target: &ProjectSnapshot,
-    ) -> BTreeMap<String, NodeId> {
+    fn existing_volumes_at_risk(&self, target: &ProjectSnapshot) -> BTreeMap<String, NodeId> {
         let definitions = self.catalog.read();
-        let at_risk = definitions.volumes_at_risk(owner, target);
+        let at_risk = definitions.volumes_at_risk(target);
         if at_risk.is_empty() {
             return BTreeMap::new();
         }
@@ -153,7 +150,7 @@ impl ReleasePlanner<'_> {
     }
 
     /// The reason why no snapshot can be attempted, if there is one.
-    pub(super) fn impossible(&self, policy: &SnapshotPolicy, node: NodeId) -> Option<String> {
+    fn impossible(&self, policy: &SnapshotPolicy, node: NodeId) -> Option<String> {
         if policy.every.is_none() {
             return Some("snapshots are disabled".to_owned());
         }

@@ -1,17 +1,20 @@
+use std::collections::BTreeMap;
+
 use arc_swap::ArcSwap;
-use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_base::id::{ClusterId, ProjectName};
 use maelstrom_crdt::{Hlc, Registry, Write};
+use maelstrom_deploy::plan::Dependency;
 use maelstrom_deploy::release::{Release, Stage};
 use maelstrom_node::binding::DataLocations;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_registry::rows::components::ComponentRows;
-use maelstrom_registry::rows::projects::{ProjectRows, ReleaseOwner};
+use maelstrom_registry::rows::projects::ProjectRows;
 use maelstrom_registry::rows::{Rows as _, json_row};
 use maelstrom_registry::secrets::ClusterKey;
 use maelstrom_transport::token::Secret;
-use serde_json::json;
 
 use super::*;
+use crate::releases::locks::check_unlocked;
 
 fn shop() -> ProjectName {
     "shop".parse().unwrap()
@@ -80,23 +83,28 @@ fn plan_with_data(
             members,
             catalog,
         },
+        restarting: BTreeSet::new(),
     };
-    let name = shop();
-    let no_events = |_: &ComponentName| Vec::new();
-    let project = catalog.read().projects.get(&name).cloned();
-    let project = project.as_deref();
-    let (mut plan, _) = planner.plan(&name, project, &mut target, false, None, &no_events)?;
+    let owner = ReleaseOwner::Project(shop());
+    check_unlocked(&catalog.read(), &owner, &target)?;
+    planner.check_names(&owner, &target)?;
     let search = DataSearch {
-        components: planner.target_components(&target),
+        components: planner.components_to_place(&owner, &target),
         data,
         live: [NodeId(1), NodeId(2)].into(),
         unreachable: Vec::new(),
     };
-    planner.place_project(&name, &mut plan, &mut target, &search, None, None)?;
-    planner.plan_ports(&mut plan, &target)?;
+    let default_node = planner.place(&owner, &mut target, &search, None, None)?;
+    let Planned {
+        mut plan,
+        components,
+        ..
+    } = planner.plan(&owner, &mut target, PlanOptions::default(), &|_| Vec::new())?;
+    planner.describe_placement(&mut plan, &target, &search, default_node)?;
+    planner.plan_ports(&mut plan, &target, &components)?;
     planner.plan_seeds(&mut plan, &target);
     planner.plan_policies(&mut plan, &mut target, |_, _, _| Ok(()))?;
-    planner.plan_snapshots(&ReleaseOwner::Project(name), &mut plan, &mut target, false);
+    planner.plan_snapshots(&mut plan, &mut target, false);
     Ok(plan)
 }
 
@@ -161,12 +169,15 @@ fn job_runs_again_only_if_a_dependent_changes() {
         for (name, wanted) in &mut target.components {
             wanted.runs = name.as_str() == "migrate";
             if !wanted.runs {
-                wanted.after.insert("migrate".parse().unwrap());
+                wanted
+                    .depends_on
+                    .insert("migrate".parse().unwrap(), Dependency::default());
             }
         }
         plan(project_rows(&docs("web:1"), Stage::Done), target).unwrap()
     };
-    assert!(release("web:1").changes.is_empty());
+    let jobs = release("web:1").changes.into_iter();
+    assert_eq!(jobs.filter(|it| it.action == PlannedAction::Run).count(), 0);
     assert_eq!(
         actions(&release("web:2")),
         [
@@ -174,6 +185,39 @@ fn job_runs_again_only_if_a_dependent_changes() {
             (PlannedAction::Change, "web")
         ]
     );
+}
+
+#[test]
+fn a_volume_is_at_risk_if_a_renamed_service_gets_another_image() {
+    let service = |image: &str| json!({"image": image, "volumes": ["data:/data"]});
+    let catalog = catalog(project_rows(&json!({"db": service("db:1")}), Stage::Done));
+    for (image, is_at_risk) in [("db:1", false), ("db:2", true)] {
+        let mut target = target(&json!({"database": service(image)}));
+        target.plan.forward.updates.push(plan::Step {
+            operation: Operation::Stop,
+            component: "db".parse().unwrap(),
+            after: Vec::new(),
+        });
+        let volumes = catalog.read().volumes_at_risk(&target);
+        assert_eq!(volumes.contains("data"), is_at_risk, "{image}");
+    }
+}
+
+#[test]
+fn a_rollback_is_complete_although_it_keeps_newer_credentials() {
+    let docs = |password: &str| {
+        let credentials = json!({"username": "ci", "password": password});
+        json!({"web": {"image": "web:1", "credentials": credentials}})
+    };
+    let catalog = catalog(project_rows(&docs("new"), Stage::Done));
+    let old = target(&docs("old"));
+    let (name, wanted) = old.components.first_key_value().unwrap();
+    for is_undo in [false, true] {
+        let differs = catalog
+            .read()
+            .differs(name, wanted, &old.members(), is_undo);
+        assert_eq!(differs, !is_undo);
+    }
 }
 
 #[test]
@@ -230,4 +274,41 @@ fn published_port_of_another_component_is_rejected() {
         error.message,
         "component web: published port 8080 is already used by component other"
     );
+}
+
+#[test]
+fn a_port_or_volume_changes_hands_only_with_prune() {
+    for doc in [
+        json!({"image": "db:1", "publish": ["8080:80"]}),
+        json!({"image": "db:1", "volumes": ["data:/data"]}),
+    ] {
+        let deployed = || project_rows(&json!({"db": doc}), Stage::Done);
+        let mut renamed = target(&json!({"postgres": doc}));
+        let error = plan(deployed(), renamed.clone()).unwrap_err();
+        assert!(error.hint.unwrap().contains("--prune"), "{}", error.message);
+        renamed.prune = true;
+        let plan = plan(deployed(), renamed).unwrap();
+        let expected = [
+            (PlannedAction::Create, "postgres"),
+            (PlannedAction::Remove, "db"),
+        ];
+        assert_eq!(actions(&plan), expected);
+    }
+}
+
+#[test]
+fn a_service_without_a_node_or_a_setting_is_refused() {
+    for (doc, reason) in [
+        (
+            json!({"image": "web:1", "constraints": ["disk=ssd"]}),
+            "no node can run",
+        ),
+        (
+            json!({"image": "web:1", "cfg": ["TOKEN"]}),
+            "setting TOKEN does not exist",
+        ),
+    ] {
+        let error = plan(deployed(), target(&json!({"web": doc}))).unwrap_err();
+        assert!(error.message.contains(reason), "{}", error.message);
+    }
 }

@@ -1,4 +1,4 @@
-//! Component edits: put, undo, record a rollout outcome, and remove.
+//! Component edits: put, record a rollout outcome, and remove.
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
@@ -73,34 +73,24 @@ impl From<PutComponent> for Edit {
                 writes.insert(0, overrides);
             }
             let before = definitions.component(name).map(|entry| &*entry.value);
-            let warnings = before.and_then(|before| component.orphaned_data_warning(before));
             let created = before.is_none();
             let fields = before.map(|before| changed_fields(&before.to_doc(), &component.to_doc()));
             let text = match fields.as_deref() {
-                // A project's rollback follows the component's own, which has restored the fields.
+                // The release has only stopped the component, or changed its settings.
                 Some("") if is_undo => "rolled back".to_owned(),
                 fields => format!("{}{}", verb(created), fields.unwrap_or_default()),
             };
             let entry = AuditEntry::put(definitions, name, text);
             Ok(EditOutcome {
                 created,
-                warnings: warnings.into_iter().collect(),
                 ..EditOutcome::of(writes).logged(entry)
             })
         })
     }
 }
 
-/// Restores the definition of revision `to` of a component outside any project.
-pub fn undo(name: ComponentName, to: u32) -> Edit {
-    Edit::new(move |definitions, now| {
-        let outcome = roll_back(definitions, &name, to, ChangeReason::Undo { to }, now)?;
-        let text = format!("rolled back to release {to}");
-        Ok(outcome.logged(AuditEntry::put(definitions, &name, text)))
-    })
-}
-
-/// Records a revision's outcome and, on failure, rolls back to `rollback_to` if given.
+/// Records a revision's outcome and, on failure, rolls back to `rollback_to` if given. A release in
+/// progress rolls back by its own steps instead, because another service may have to stop first.
 pub fn record_outcome(
     name: ComponentName,
     number: u32,
@@ -113,15 +103,13 @@ pub fn record_outcome(
             // Another node has rolled the revision back, or its release is done.
             return Ok(EditOutcome::default());
         }
-        let (kind, text) = outcome_event(definitions, &name, number, &outcome, rollback_to);
+        let holder = definitions.projects.lock_holder(&[name.clone()].into());
+        let is_releasing = holder.is_some_and(|(_, row)| row.release.put.contains(&name));
+        let rollback_to = rollback_to.filter(|_| !is_releasing);
+        let (kind, text) = outcome_event(definitions, &name, &outcome, rollback_to);
         let edit_outcome = match (outcome, rollback_to) {
             (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(to)) => {
-                let reason = ChangeReason::Rollback {
-                    of: number,
-                    to,
-                    problem: problem.clone(),
-                };
-                let writes = roll_back(definitions, &name, to, reason, now)?.writes;
+                let writes = roll_back(definitions, &name, (number, to), &problem, now)?;
                 // The writer would reject the whole edit, and the failure would never be recorded.
                 if let Err(denied) =
                     Change::of_writes(definitions, &writes)?.check(&Principal::Rollback, now)
@@ -147,16 +135,15 @@ pub fn record_outcome(
 fn outcome_event(
     definitions: &Definitions,
     name: &ComponentName,
-    number: u32,
     outcome: &Outcome,
     rollback_to: Option<u32>,
 ) -> (EventKind, String) {
-    let label = revisions::label(definitions, name, number);
+    let label = revisions::label(definitions, name);
     match (outcome.problem(), rollback_to) {
         (None, _) => (EventKind::RolledOut, format!("{label} is rolled out")),
-        (Some(problem), Some(to)) => (
+        (Some(problem), Some(_)) => (
             EventKind::RolledBack,
-            revisions::describe_rollback(definitions, name, (number, to), problem),
+            format!("{label} failed and was rolled back: {problem}"),
         ),
         (Some(problem), None) => (
             EventKind::RolloutFailed,
@@ -184,12 +171,7 @@ pub fn reclassify_as_worker(name: ComponentName) -> Edit {
 pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_component(&name)?;
-        let users = definitions.components().map(|entry| &entry.value);
-        let users = users.filter(|user| user.before.as_ref() == Some(&name));
-        let users: Vec<ComponentName> = users.map(|user| user.name.clone()).collect();
-        if !users.is_empty() {
-            return Err(EditError::RunsBefore { users });
-        }
+        definitions.require_unused_job(&name, |_| false)?;
         let mut edit_outcome = EditOutcome::default();
         let writes = &mut edit_outcome.writes;
         let mut also_removed = Vec::new();
@@ -214,8 +196,7 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
             writes.push(ObservationRows::write(&name, None)?);
         }
         let owner = projects::ReleaseOwner::Component(name.clone());
-        // Keep the rows of an in-progress release: it must hold its lock until its job has exited,
-        // and then fails with a conflict.
+        // Keep the rows of a release in progress, which may be rolling back the component's creation.
         if definitions
             .projects
             .of(&owner)
@@ -248,19 +229,27 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
     })
 }
 
-/// Builds the writes that roll back to revision `to`.
+/// Builds the writes that roll the failed revision `of` back to revision `to`.
 fn roll_back(
     definitions: &Definitions,
     name: &ComponentName,
-    to: u32,
-    why: ChangeReason,
+    (of, to): (u32, u32),
+    problem: &str,
     now: Wall,
-) -> Result<EditOutcome, EditError> {
-    definitions.require_component(name)?;
-    let (_, doc) = revisions::rollback_target(definitions, name, Some(to))?;
+) -> Result<Vec<Write>, EditError> {
+    let all = definitions.revisions(name).unwrap_or_default();
+    let good = all
+        .get(to)
+        .and_then(|good| Some((good.at(), good.doc.as_ref()?)));
+    let (since, doc) = good.ok_or(EditError::Conflict)?;
     let declared = definitions.image_volumes.of(name);
-    let component = Component::parse_stored(name, &doc, declared).map_err(EditError::Invalid)?;
-    let writes = put(
+    let component = Component::parse_stored(name, doc, declared).map_err(EditError::Invalid)?;
+    let why = ChangeReason::Rollback {
+        of,
+        to,
+        problem: problem.to_owned(),
+    };
+    let mut writes = put(
         definitions,
         &component,
         WritePrecondition::Any,
@@ -268,7 +257,8 @@ fn roll_back(
         false,
         now,
     )?;
-    Ok(EditOutcome::of(writes))
+    writes.extend(projects::failed_since(definitions, name, since, problem)?);
+    Ok(writes)
 }
 
 /// Builds the writes that store a new definition and record the replaced one in the revision
@@ -329,14 +319,13 @@ mod tests {
     use super::*;
     use crate::rows::image_volumes;
 
-    fn make(registry: &mut Registry, edit: Edit) -> Vec<String> {
+    fn make(registry: &mut Registry, edit: Edit) {
         let edit_outcome = edit
             .check(&Definitions::of(registry), Wall(5))
             .expect("possible");
         registry
             .write(edit_outcome.writes, Wall(5))
             .expect("written");
-        edit_outcome.warnings
     }
 
     #[test]
@@ -347,8 +336,11 @@ mod tests {
             let before = Definitions::of(registry);
             let doc = json!({"image": "db", "max": max});
             let component = Component::parse_with(&name, &doc, before.image_volumes.of(&name));
+            let component = component.expect("valid");
+            let old = before.component(&name);
+            let warnings = old.and_then(|old| component.orphaned_data_warning(&old.value));
             let put = PutComponent {
-                component: component.expect("valid"),
+                component,
                 has_explicit_kind: false,
                 precondition: WritePrecondition::Any,
                 ends_instances: false,
@@ -356,9 +348,12 @@ mod tests {
                 is_serving: false,
                 reason: ChangeReason::Put,
             };
-            let warnings = make(registry, put.into()).concat();
+            make(registry, put.into());
             let overrides = Definitions::of(registry).overrides.of(&name);
-            (warnings, overrides != before.overrides.of(&name))
+            (
+                warnings.unwrap_or_default(),
+                overrides != before.overrides.of(&name),
+            )
         };
         put(&mut registry, 1);
         let declared = [("/data".to_owned(), "db-data".to_owned())];

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::{ComponentRows, remove};
 use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
-use crate::rows::projects::{self, ProjectRows, ReleaseOwner};
-use crate::rows::releases::{ReleaseRows, SnapshotKind};
+use crate::rows::projects::{BeginRelease, ProjectRows, ReleaseOwner};
+use crate::rows::releases::{ProjectSnapshot, ReleaseRows, SnapshotKind};
 use crate::rows::revisions::RevisionRows;
 use crate::rows::{Definitions, Rows as _, json_row};
 use crate::secrets::ClusterKey;
@@ -87,9 +87,19 @@ fn an_unreadable_component_is_reported_and_neither_replaced_nor_removed() {
         }
         let removal = remove(name(), WritePrecondition::Any);
         assert!(is_refused(removal, &definitions));
-        let (shop, row) = definitions.projects.containing(&name()).unwrap();
-        let edits = projects::removal(&definitions, shop, row);
-        assert!(edits.into_iter().all(|edit| is_refused(edit, &definitions)));
+        let removal = BeginRelease {
+            name: "shop".parse().unwrap(),
+            release: Release::new(None, 2, Wall(2), NodeId(1)),
+            target: ProjectSnapshot {
+                prune: true,
+                ..ProjectSnapshot::default()
+            },
+            base: (
+                definitions.projects.values().next().cloned(),
+                definitions.snapshot(&ProjectResources::default(), &[]),
+            ),
+        };
+        assert!(is_refused(removal.into(), &definitions));
         assert_eq!(
             definitions.unreadable().cloned().collect::<Vec<_>>(),
             [name()]

@@ -3,33 +3,38 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::id::ComponentName;
-use maelstrom_deploy::release::{Release, Stage, restore_points};
+use maelstrom_deploy::plan::{Operation, Scope};
+use maelstrom_deploy::release::{Project, Release, restore_points};
 use maelstrom_model::Component;
 
-use super::ProjectSnapshot;
+use super::{ProjectSnapshot, SnapshotKind};
 use crate::rows::Definitions;
 use crate::rows::projects::ReleaseOwner;
 
 impl Definitions {
     /// The volumes whose data a release of `target` may migrate, whether or not they exist.
-    pub fn volumes_at_risk(
-        &self,
-        owner: &ReleaseOwner,
-        target: &ProjectSnapshot,
-    ) -> BTreeSet<String> {
+    pub fn volumes_at_risk(&self, target: &ProjectSnapshot) -> BTreeSet<String> {
         let after = |name: &ComponentName| match target.components.get(name) {
             Some(wanted) => self.wanted(name, wanted).ok(),
             None => self
                 .component(name)
                 .map(|entry| Component::clone(&entry.value)),
         };
-        let migrates_project = matches!(owner, ReleaseOwner::Project(_)) && !target.jobs.is_empty();
+        let migrates_project =
+            target.plan.scope == Scope::Project && target.plan.jobs().next().is_some();
         let mut affected: Vec<_> = target.components.keys().filter_map(after).collect();
         affected.retain(|new| {
-            let old = self.component(&new.name);
-            migrates_project || old.is_some_and(|old| new.may_have_upgraded_data(&old.value))
+            // A renamed service continues with the data of the one that stops for it.
+            let volumes = new.writable_volumes();
+            let writes = |volume: &String| volumes.contains(volume);
+            let stopped = target.plan.forward.components(Operation::Stop);
+            let predecessors = stopped
+                .filter_map(|name| self.component(name))
+                .filter(|old| old.value.writable_volumes().iter().any(writes));
+            let mut old = predecessors.chain(self.component(&new.name));
+            migrates_project || old.any(|old| new.may_have_upgraded_data(&old.value))
         });
-        for job in target.jobs.iter().filter_map(after) {
+        for job in target.plan.jobs().filter_map(after) {
             affected.extend(job.uses.iter().filter_map(|used| after(&used.component)));
             affected.push(job);
         }
@@ -39,18 +44,15 @@ impl Definitions {
             .collect()
     }
 
-    /// The commands that restore volumes to their state before `releases`, except for snapshots that
-    /// have expired.
-    pub fn restore_commands<'a>(
-        &self,
-        releases: impl IntoIterator<Item = &'a Release>,
-    ) -> Vec<String> {
+    /// The commands that restore the volumes which the reverted releases of `project` may have changed,
+    /// except for snapshots that have expired.
+    pub fn restore_commands(&self, owner: &ReleaseOwner, project: &Project) -> Vec<String> {
+        let reverted = project.reverted();
         let mut by_id = BTreeMap::<&str, Vec<&str>>::new();
-        for (volume, id) in restore_points(releases) {
-            if self
-                .snapshots
-                .get(volume)
-                .is_some_and(|all| all.find(id).is_some())
+        for (volume, id) in restore_points(reverted.iter().copied()) {
+            let snapshots = self.snapshots.get(volume);
+            if snapshots.is_some_and(|all| all.find(id).is_some())
+                && (reverted.iter()).any(|release| self.has_run_with(owner, release, volume))
             {
                 by_id.entry(id).or_default().push(volume);
             }
@@ -61,37 +63,20 @@ impl Definitions {
             .collect()
     }
 
-    /// Like [`Self::restore_commands`], for the releases that changed a component after `revision`.
-    pub(crate) fn restore_commands_since(
-        &self,
-        name: &ComponentName,
-        revision: u32,
-    ) -> Vec<String> {
-        let Some(since) = self
-            .revisions(name)
-            .and_then(|all| Some(all.get(revision)?.at()))
-        else {
-            return Vec::new();
+    /// Whether a release has started something that can write to `volume`. A job may reach any data.
+    fn has_run_with(&self, owner: &ReleaseOwner, release: &Release, volume: &str) -> bool {
+        let Some(target) = self.releases.get(owner, release.id, SnapshotKind::Target) else {
+            return false;
         };
-        let own = self.projects.of(&ReleaseOwner::Component(name.clone()));
-        let own = own.into_iter().flat_map(|row| row.releases());
-        let of_projects = self.projects.values().flat_map(|row| row.releases());
-        let releases = own
-            .filter(|release| release.stage == Stage::Done)
-            .chain(of_projects.filter(|release| release.put.contains(name)));
-        let mut releases: Vec<_> = releases
-            .filter(|release| release.began > since && release.undo_to.is_none())
-            .collect();
-        // Skip releases that changed only live fields, such as `peers`: restoring their older
-        // snapshots would discard more writes than necessary.
-        let replaced = self.revisions(name).and_then(|all| {
-            let next = all.iter().find(|candidate| candidate.number > revision);
-            next.map(|next| next.at())
-        });
-        let starts = releases.iter().map(|release| release.began);
-        let first = starts.filter(|began| Some(*began) <= replaced).max();
-        releases.retain(|release| Some(release.began) >= first);
-        self.restore_commands(releases)
+        let writes = |name: &ComponentName| {
+            let wanted = target.components.get(name);
+            let component = wanted.and_then(|wanted| self.wanted(name, wanted).ok());
+            component.is_some_and(|it| it.writable_volumes().iter().any(|own| own == volume))
+        };
+        release.started.iter().any(|name| {
+            target.plan.jobs().any(|job| job == name)
+                || (writes(name) && !release.kept.contains_key(name))
+        })
     }
 }
 
@@ -100,6 +85,7 @@ mod tests {
     use maelstrom_base::id::NodeId;
     use maelstrom_base::time::Wall;
     use maelstrom_crdt::{Hlc, Registry};
+    use maelstrom_deploy::plan::{Operation, Step};
     use serde_json::json;
 
     use super::*;
@@ -125,27 +111,31 @@ mod tests {
         });
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
         registry.write(writes.into(), Wall(5)).expect("written");
-        for (owner, image, job, expected) in [
-            ("shop", "web:1", None, ""),
-            ("shop", "web:2", None, "uploads"),
-            ("shop", "web:1", Some("job"), "data state uploads"),
-            ("@web", "web:1", Some("job"), "data state"),
+        for (scope, image, job, expected) in [
+            (Scope::Project, "web:1", None, ""),
+            (Scope::Project, "web:2", None, "uploads"),
+            (Scope::Project, "web:1", Some("job"), "data state uploads"),
+            (Scope::Component, "web:1", Some("job"), "data state"),
         ] {
             let wanted = DesiredComponent {
                 doc: web(image),
                 ..DesiredComponent::default()
             };
-            let target = ProjectSnapshot {
+            let mut target = ProjectSnapshot {
                 components: [(name("web"), wanted)].into(),
-                jobs: job.into_iter().map(name).collect(),
                 ..ProjectSnapshot::default()
             };
-            let found = Definitions::of(&registry)
-                .volumes_at_risk(&owner.parse().expect("an owner"), &target);
+            target.plan.scope = scope;
+            target.plan.forward.updates.extend(job.map(|job| Step {
+                operation: Operation::Run,
+                component: name(job),
+                after: Vec::new(),
+            }));
+            let found = Definitions::of(&registry).volumes_at_risk(&target);
             assert_eq!(
                 found.into_iter().collect::<Vec<_>>().join(" "),
                 expected,
-                "{owner} {image} {job:?}"
+                "{scope:?} {image} {job:?}"
             );
         }
     }

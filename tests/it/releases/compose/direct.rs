@@ -17,7 +17,10 @@ services:
 
 /// Makes `web` of [`SHOP`] exit unless `api`, which declares no port, has finished its slow start.
 const SLOW_API: &str = "services:
-  web: {command: sh -c 'wget -qO- http://api:8080/hostname && exec httpd -f -p 8080', restart: 'no'}
+  web:
+    command: sh -c 'wget -qO- http://api:8080/hostname && exec httpd -f -p 8080'
+    restart: 'no'
+    depends_on: {api: {condition: service_healthy}}
   api:
     command: sh -c 'sleep 3; exec httpd -f -p 8080 -h /etc'
     expose: !reset []
@@ -53,6 +56,44 @@ fn lookup(laptop: &Workstation, node: &Daemon, component: &str, name: &str) -> S
     let answer = text.split_once("Name:").unwrap_or_default().1;
     let address = answer.split_once("Address: ").unwrap_or_default().1;
     address.trim().to_owned()
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_release_stops_nothing_in_vain_and_ends() {
+    let machines = DockerHosts::start("in-vain", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let deploy = |code, change: &str, flags: &str| {
+        laptop.write("change.yaml", &format!("services: {{{change}}}"));
+        let line = format!("deploy --yes -f compose.yaml -f change.yaml {flags}");
+        laptop.expect(code, node, line.trim())
+    };
+    let stateful = SHOP.replace("expose:", "volumes: ['data:/data'], expose:");
+    laptop.write(
+        "compose.yaml",
+        &format!("{stateful}volumes: {{data: {{}}}}"),
+    );
+    laptop.expect(0, node, "deploy");
+    let containers = || docker(&machines, 0, "ps --quiet --filter name=-shop-");
+    let before = containers();
+
+    let typo = "api: {environment: [VERSION=2]}, web: {image: 'localhost:1/sample-web:2'}";
+    assert_has(&deploy(1, typo, ""), &["shop-web", "cannot get the image"]);
+    let nowhere = "api: {deploy: {placement: {constraints: [node.labels.zone==moon]}}}";
+    assert_has(&deploy(6, nowhere, ""), &["nothing was changed"]);
+    assert_eq!(containers(), before);
+
+    let broken = "api: {healthcheck: {test: [CMD, no-such-program], interval: 1s, retries: 2}}";
+    assert_has(&deploy(1, broken, ""), &["no-such-program", "rolled back"]);
+
+    laptop.expect(0, node, "node cordon n0 --force");
+    deploy(0, "api: {environment: [VERSION=2]}", "");
+    assert_has(
+        &laptop.expect(0, node, "exec shop-api -- env"),
+        &["VERSION=2"],
+    );
 }
 
 #[test]

@@ -1,0 +1,168 @@
+//! The steps of a release that run in the background: image pulls and jobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_deploy::release::{Health, Release};
+use maelstrom_io::telemetry;
+use maelstrom_model::Component;
+use maelstrom_placement::scheduler::needs;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_runtime::delivery::TerminationSignal;
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{ROW_TIMEOUT, put_component};
+use crate::agent::Agent;
+use crate::agent::rpc::FindJob;
+use crate::cluster::rpc::RpcError;
+use crate::context::Context;
+use crate::releases::rpc::PullImage;
+
+/// Timeout for terminated jobs to exit. Exceeds the ten seconds after which a job is killed.
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Pause before a node that has not answered is asked to pull again.
+const PULL_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The result of a task so far. Dropping the guard cancels the wait for it.
+type Task = (watch::Receiver<Health>, DropGuard);
+
+fn spawn(work: impl Future<Output = Result<(), String>> + Send + 'static) -> Task {
+    let (result, health) = watch::channel(Health::Pending);
+    let dropped = CancellationToken::new();
+    let guard = dropped.clone().drop_guard();
+    telemetry::spawn("release task", async move {
+        if let Some(outcome) = dropped.run_until_cancelled(work).await {
+            result.send_replace(outcome.map_or_else(Health::Failed, |()| Health::Ready));
+        }
+    });
+    (health, guard)
+}
+
+fn result(task: Option<&Task>) -> Health {
+    task.map(|(health, _)| health.borrow().clone())
+        .unwrap_or_default()
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tasks {
+    pulls: BTreeMap<ComponentName, Task>,
+    jobs: BTreeMap<ComponentName, Task>,
+    /// When the rollback began to terminate the jobs.
+    terminating_since: Option<Mono>,
+}
+
+impl Tasks {
+    pub(super) fn pull_result(&self, name: &ComponentName) -> Health {
+        result(self.pulls.get(name))
+    }
+
+    pub(super) fn job_result(&self, name: &ComponentName) -> Health {
+        result(self.jobs.get(name))
+    }
+
+    pub(super) fn pull(
+        &mut self,
+        agent: &Agent,
+        target: &ProjectSnapshot,
+        name: ComponentName,
+        is_undo: bool,
+    ) -> Result<(), EditError> {
+        if self.pulls.contains_key(&name) {
+            return Ok(());
+        }
+        let context = Arc::clone(&agent.context);
+        let mut new = put_component(&context, target, &name, is_undo)?.component;
+        if let Some(current) = context.catalog.read().component(&name).filter(|_| is_undo) {
+            new.inherit_credentials(&current.value);
+        }
+        let nodes = future_nodes(&context, &new);
+        let request = PullImage(name.clone(), new.to_doc());
+        let pull = async move {
+            let pulls = nodes
+                .into_iter()
+                .map(|node| pull_on(&context, node, &request));
+            try_join_all(pulls).await.map(drop)
+        };
+        self.pulls.insert(name, spawn(pull));
+        Ok(())
+    }
+
+    pub(super) fn run_job(&mut self, agent: &Agent, release: &Release, name: ComponentName) {
+        let sender = agent.event_sender.clone();
+        let delivery = release.delivery(&name);
+        self.jobs.entry(name.clone()).or_insert_with(|| {
+            spawn(async move {
+                let ran = sender.run_job(&name, delivery, true).await;
+                ran.map_err(|error| error.to_string())
+            })
+        });
+    }
+
+    /// Terminates the release's jobs and returns whether they have exited. The release lock must be
+    /// held until then, or the next migration would overlap with them.
+    pub(super) async fn terminate_jobs(
+        &mut self,
+        agent: &Agent,
+        release: &Release,
+        target: &ProjectSnapshot,
+    ) -> bool {
+        let now = agent.context.clock.mono();
+        let mut is_running = false;
+        for job in target.plan.jobs().filter(|job| !release.ran.contains(*job)) {
+            let request = FindJob {
+                component: Some(job.clone()),
+                id: release.delivery(job),
+                end: self
+                    .terminating_since
+                    .is_none()
+                    .then_some(TerminationSignal::Terminate),
+            };
+            let (found, _) = agent.jobs.find(&request).await;
+            is_running |= found.is_some_and(|found| found.is_running());
+        }
+        let waited = now.since(*self.terminating_since.get_or_insert(now));
+        !is_running || waited >= TERMINATION_TIMEOUT
+    }
+}
+
+/// The nodes on which a definition will start: the one that it is bound to, or else those that run
+/// the component now, or else the one that would get its first instance.
+fn future_nodes(context: &Context, new: &Component) -> BTreeSet<NodeId> {
+    if let Some(binding) = &new.home {
+        return [binding.node].into();
+    }
+    let placement = context.view.placement();
+    let needs = needs(new);
+    let status = context.view.status();
+    let hosts = status.instance_reports(&new.name).map(|report| report.node);
+    let mut nodes: BTreeSet<_> = hosts.collect();
+    nodes.retain(|node| placement.keeps(*node, &needs) == Some(true));
+    if nodes.is_empty() {
+        nodes.extend(placement.first(&new.name, &needs, &[], status.has_image(new)));
+    }
+    nodes
+}
+
+/// Pulls an image on a node, whose daemon may be restarting.
+async fn pull_on(context: &Context, node: NodeId, request: &PullImage) -> Result<(), String> {
+    let began = context.clock.mono();
+    loop {
+        let error = match context.cluster.call(node, request).await {
+            Ok(()) => return Ok(()),
+            Err(error) => error,
+        };
+        if matches!(error, RpcError::Remote(_)) || context.clock.mono().since(began) >= ROW_TIMEOUT
+        {
+            let node = context.cluster.name(node);
+            return Err(format!("node {node} cannot get the image: {error}"));
+        }
+        tokio::time::sleep(PULL_RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,95 @@
+//! Advice about the definition of a component that is changed on its own.
+
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, ServiceDependency};
+use maelstrom_model::units::format_duration;
+use maelstrom_registry::workers;
+use serde_json::Value;
+
+use super::ReleasePlanner;
+
+impl ReleasePlanner<'_> {
+    /// Says that a direct change to a project's component does not last.
+    pub(crate) fn overwrite_note(&self, name: &ComponentName) -> Option<String> {
+        let definitions = self.catalog.read();
+        let (project, _) = definitions.projects.containing(name)?;
+        Some(format!(
+            "the next `maelctl deploy` of project {project} overwrites this change; to keep it, make it in the Compose file"
+        ))
+    }
+
+    /// Collects advisory messages about a definition.
+    pub(crate) fn notes(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
+        let mut notes = self.notes_on_change(new, doc, is_dry_run);
+        if new.overrides.is_stopped {
+            let text = format!(
+                "the component remains stopped; start it with `maelctl start {}`",
+                new.name
+            );
+            notes.push(text);
+        }
+        for ServiceDependency { component, .. } in
+            new.uses.iter().filter(|used| used.component != new.name)
+        {
+            let kind = self
+                .catalog
+                .read()
+                .component(component)
+                .map(|entry| (entry.value.kind, entry.value.accepts_connections()));
+            notes.extend(match kind {
+                None => Some(format!(
+                    "`uses`: component {component} does not exist yet, so requests to it will fail"
+                )),
+                Some((Kind::Worker, false)) => Some(format!(
+                    "`uses`: component {component} is a worker and does not accept requests"
+                )),
+                Some(_) => None,
+            });
+        }
+        notes
+    }
+
+    fn notes_on_change(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
+        let definitions = self.catalog.read();
+        let may_be_worker =
+            new.min_instances > 0 && workers::infer_worker(&definitions, new).is_some();
+        let worker = may_be_worker.then(|| {
+            format!(
+                "if the command does not listen on a port, use --kind worker; without that flag, \
+                 the component is detected as a worker only after the start timeout ({})",
+                format_duration(new.start_timeout)
+            )
+        });
+        let Some(old) = definitions.component(&new.name).map(|entry| &*entry.value) else {
+            return worker.into_iter().chain(new.notes(doc)).collect();
+        };
+        if old == new {
+            return new.unchanged_warnings();
+        }
+        let (gone, changed) = old.differences(new);
+        let mut notes = Vec::new();
+        if !gone.is_empty() {
+            let text = "`maelctl comp put` replaces the whole definition; `maelctl comp set` changes individual fields";
+            notes.push(format!("removed fields: {} ({text})", gone.join(", ")));
+        }
+        if is_dry_run {
+            let changed = if changed.is_empty() {
+                "none".to_owned()
+            } else {
+                changed.join(", ")
+            };
+            notes.push(format!("added or changed fields: {changed}"));
+            let is_replaced = definitions.fingerprint(old) != definitions.fingerprint(new);
+            let effect = if is_replaced {
+                "running instances will be replaced"
+            } else {
+                "existing instances keep running"
+            };
+            notes.push(effect.to_owned());
+        }
+        notes.extend(worker);
+        notes.extend(new.notes(doc));
+        notes
+    }
+}

@@ -1,0 +1,68 @@
+//! Removes a project by a release without components, so that its services stop in order.
+
+use maelstrom_admin::api::ApiError;
+use maelstrom_base::id::ProjectName;
+use maelstrom_deploy::release::{Release, ReleaseFailure, Stage};
+use maelstrom_io::clock::Clock;
+use maelstrom_registry::edit::Edit;
+use maelstrom_registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
+use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+
+use super::locks::check_unlocked;
+use super::planner::{PlanOptions, ReleasePlanner};
+use crate::context::Context;
+
+/// What the removal of a project needs next.
+pub(crate) enum Removal {
+    Apply(Edit),
+    /// The release with this ID is removing the project.
+    Await(u64),
+    Done,
+}
+
+pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, ApiError> {
+    let Some(project) = context.catalog.read().projects.get(name).cloned() else {
+        return Ok(Removal::Done);
+    };
+    let owner = ReleaseOwner::Project(name.clone());
+    if project.release.is_open() {
+        let id = project.release.id;
+        let definitions = context.catalog.read();
+        definitions.require_readable(&project.members.components)?;
+        let target = definitions.releases.get(name, id, SnapshotKind::Target);
+        if target.is_some_and(|target| target.is_removal()) {
+            return Ok(Removal::Await(id));
+        }
+        let members = &project.members.components;
+        for member in members {
+            definitions.require_unused_job(member, |user| members.contains(user))?;
+        }
+        // Its rollback would only start what is about to be removed.
+        let failure = ReleaseFailure {
+            component: None,
+            text: "the project was removed".to_owned(),
+        };
+        let observed = ObservedRelease {
+            name: owner,
+            project,
+        };
+        return Ok(Removal::Apply(observed.enter(Stage::Failed(failure))));
+    }
+    let mut target = ProjectSnapshot {
+        prune: true,
+        ..ProjectSnapshot::default()
+    };
+    check_unlocked(&context.catalog.read(), &owner, &target)?;
+    let planner = ReleasePlanner::of(context);
+    let base = planner
+        .plan(&owner, &mut target, PlanOptions::default(), &|_| Vec::new())?
+        .base;
+    let id = fastrand::u64(..);
+    let begin = BeginRelease {
+        release: Release::new(base.0.as_deref(), id, Clock::wall(), context.me.node),
+        name: owner,
+        target,
+        base,
+    };
+    Ok(Removal::Apply(begin.into()))
+}

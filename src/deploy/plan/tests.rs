@@ -1,0 +1,543 @@
+//! Plans random edits of random projects, executes the plans on a model of a node, and checks the
+//! planner's rules after every step. Releases fail, are aborted and lose their driver at any point.
+
+mod host;
+mod project;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Wall};
+use maelstrom_model::component::RESTART_LABEL;
+
+use self::host::{Definitions, Host, Phase, definitions, differs, result};
+use self::project::File;
+use super::*;
+use crate::release::{
+    DriverState, Health, Release, ReleaseAction, ReleaseFailure, RollbackSkipReason, Stage,
+};
+
+const SEEDS: u64 = 1_500;
+
+/// The ticks, of one second each, within which a release must end.
+const TICKS_MAX: u64 = 600;
+
+/// The rule that was broken.
+type Checked = Result<(), String>;
+
+fn check(holds: bool, rule: impl FnOnce() -> String) -> Checked {
+    if holds { Ok(()) } else { Err(rule()) }
+}
+
+/// The volumes and ports of a component.
+fn resources(component: &Component) -> BTreeSet<String> {
+    let ports = component.workload.published_ports().iter();
+    let volumes = component.named_volumes().map(|it| it.source.clone());
+    volumes.chain(ports.map(ToString::to_string)).collect()
+}
+
+struct Scenario {
+    rng: Rng,
+    facts: Facts,
+    request: Request,
+    plan: Plan,
+    old: Definitions,
+    new: Definitions,
+    host: Host,
+    release: Release,
+    driver: DriverState,
+    pulls: BTreeMap<ComponentName, Health>,
+}
+
+/// Makes a request for some edits of a file, or for those of one service.
+fn random_request(rng: &mut Rng) -> (Facts, Request) {
+    let mut file = File::random(rng);
+    let mut facts = Facts::default();
+    if rng.below(10) > 0 {
+        facts.deployed = file.services();
+    }
+    let services = facts.deployed.iter().filter(|(_, service)| !service.runs);
+    facts.running = services.map(|(name, _)| name.clone()).collect();
+    for _ in 0..=rng.below(5) {
+        file.edit(rng);
+    }
+    if rng.below(3) == 0 {
+        file.sabotage(rng);
+    }
+    let mut request = Request {
+        services: file.services(),
+        ..Request::default()
+    };
+    let orphans = facts
+        .deployed
+        .keys()
+        .filter(|name| !request.services.contains_key(*name));
+    let orphans: BTreeSet<_> = orphans.cloned().collect();
+    let changed = request.services.iter().find(|(name, new)| {
+        facts
+            .deployed
+            .get(*name)
+            .is_some_and(|old| new.replaces(old))
+    });
+    match (rng.below(8), changed) {
+        (0, Some((name, new))) if new.component.workload.published_ports().is_empty() => {
+            // A command changes neither the order nor the names of a project.
+            let old = &facts.deployed[name];
+            let mut new = new.clone();
+            new.depends_on.clone_from(&old.depends_on);
+            new.component.peers.clone_from(&old.component.peers);
+            request.services = [(name.clone(), new)].into();
+            request.scope = Scope::Component;
+        }
+        (1, _) => {}
+        (2, _) if !facts.deployed.is_empty() => {
+            let name = facts
+                .deployed
+                .keys()
+                .nth(rng.below(facts.deployed.len() as u64) as usize);
+            request = Request {
+                scope: Scope::Component,
+                removed: name.cloned().into_iter().collect(),
+                ..Request::default()
+            };
+        }
+        _ => request.removed = orphans,
+    }
+    (facts, request)
+}
+
+impl Scenario {
+    fn new(rng: Rng, facts: Facts, request: Request, plan: Plan) -> Self {
+        let mut new = facts.deployed.clone();
+        new.retain(|name, _| !request.removed.contains(name));
+        new.extend(request.services.clone());
+        for (name, service) in &mut new {
+            if plan.restarts.contains_key(name) {
+                let labels = &mut service.component.labels;
+                labels.insert(RESTART_LABEL.to_owned(), "now".to_owned());
+            }
+        }
+        let old = definitions(&facts.deployed);
+        Self {
+            release: Release {
+                parent: (!old.is_empty()).then_some(1),
+                ..Release::new(None, 1, Wall(1), NodeId(1))
+            },
+            host: Host::running(old.clone()),
+            new: definitions(&new),
+            driver: DriverState::default(),
+            pulls: BTreeMap::new(),
+            rng,
+            facts,
+            request,
+            plan,
+            old,
+        }
+    }
+
+    fn run(&mut self) -> Checked {
+        let aborts_at = (self.rng.below(4) == 0).then(|| self.rng.below(40));
+        for tick in 0..TICKS_MAX {
+            if aborts_at == Some(tick) && self.release.stage == Stage::Rolling {
+                let text = "aborted".to_owned();
+                self.enter(Stage::GoingBack(ReleaseFailure {
+                    component: None,
+                    text,
+                }));
+            }
+            self.drive(Mono(0).after(Duration::from_secs(tick)))?;
+            self.host.tick(&mut self.rng);
+            self.check_users()?;
+            if !self.release.is_open() {
+                return self.check_end();
+            }
+        }
+        Err("a release ends".to_owned())
+    }
+
+    fn enter(&mut self, stage: Stage) {
+        // The controller terminates the jobs before it rolls back.
+        self.host
+            .instances
+            .retain(|it| it.definition.component.kind != Kind::Job);
+        self.release.stage = stage;
+        self.driver = DriverState::default();
+    }
+
+    fn goal(&self) -> &Definitions {
+        match self.release.stage {
+            Stage::Rolling | Stage::Done | Stage::Halted(_) => &self.new,
+            Stage::GoingBack(_) | Stage::Failed(_) => &self.old,
+        }
+    }
+
+    /// Makes one pass of the controller, which may crash after any action.
+    fn drive(&mut self, now: Mono) -> Checked {
+        let names = self.old.keys().chain(self.new.keys());
+        let observations = names.map(|name| {
+            let mut observed = self.host.observe(name, self.goal());
+            observed.pull = self.pulls.get(name).cloned().unwrap_or_default();
+            (name.clone(), observed)
+        });
+        let observations = observations.collect();
+        for action in self
+            .release
+            .next(&self.plan, &observations, &mut self.driver, now)
+        {
+            self.check_order(&action)?;
+            self.execute(action);
+            if self.rng.below(15) == 0 {
+                self.driver = DriverState::default();
+                self.pulls.clear();
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn execute(&mut self, action: ReleaseAction) {
+        match action {
+            ReleaseAction::Pull(name) => {
+                let has_image = !self.new[&name].lacks_image();
+                self.pulls.insert(name, result(has_image));
+            }
+            ReleaseAction::Snapshot => unreachable!("no snapshot is planned"),
+            ReleaseAction::Lock => self.release.is_locked = true,
+            ReleaseAction::Stop(name) => {
+                self.host.stopped.insert(name.clone());
+                self.release.stopped.insert(name);
+            }
+            ReleaseAction::Put(name) => {
+                match self.goal().get(&name).cloned() {
+                    Some(definition) => self.host.definitions.insert(name.clone(), definition),
+                    None => self.host.definitions.remove(&name),
+                };
+                self.host.stopped.remove(&name);
+                self.release.stopped.remove(&name);
+                self.release.put.insert(name);
+            }
+            ReleaseAction::Started(name) => _ = self.release.started.insert(name),
+            ReleaseAction::Run(name) => {
+                let job = self.host.definitions[&name].clone();
+                if job.lacks_image() {
+                    self.host.jobs.insert(name, result(false));
+                } else if self.host.of(&name).count() == 0 {
+                    self.host.start(job, Phase::Started);
+                }
+            }
+            ReleaseAction::Ran(name) => _ = self.release.ran.insert(name),
+            ReleaseAction::Keep(name) => {
+                _ = self.release.kept.insert(name, RollbackSkipReason::Data)
+            }
+            ReleaseAction::Route => self.driver.is_routed = true,
+            ReleaseAction::Enter(stage) => self.enter(stage),
+        }
+    }
+
+    /// The rules that hold at every instant.
+    fn check_users(&self) -> Checked {
+        let is_doomed =
+            !self.facts.running.is_empty() && self.new.values().any(|it| it.lacks_image());
+        check(!(is_doomed && self.host.has_stopped_any), || {
+            "nothing stops before its replacement can start".to_owned()
+        })?;
+        let mut users = BTreeMap::<_, BTreeSet<_>>::new();
+        for instance in &self.host.instances {
+            let component = &instance.definition.component;
+            for resource in resources(component) {
+                users.entry(resource).or_default().insert(&component.name);
+            }
+        }
+        // An orphan is in neither file, but may stay where it is.
+        for (resource, names) in users {
+            let allows = |file: &Definitions| {
+                let uses = |it: &std::rc::Rc<host::Definition>| {
+                    resources(&it.component).contains(&resource)
+                };
+                names.iter().all(|name| file.get(*name).is_some_and(uses))
+            };
+            check(allows(&self.old) || allows(&self.new), || {
+                format!("{resource} is used by {names:?}, as in neither file")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// The order in which services start and are removed.
+    fn check_order(&self, action: &ReleaseAction) -> Checked {
+        let is_forward = self.release.stage == Stage::Rolling;
+        let (ReleaseAction::Put(name) | ReleaseAction::Run(name) | ReleaseAction::Stop(name)) =
+            action
+        else {
+            return Ok(());
+        };
+        if is_forward && self.request.removed.contains(name) {
+            let dependents = self.request.removed.iter();
+            let mut dependents =
+                dependents.filter(|it| self.facts.deployed[*it].depends_on.contains_key(name));
+            return check(dependents.all(|it| self.host.of(it).count() == 0), || {
+                format!("{name} stops after its dependents")
+            });
+        }
+        let services = if is_forward {
+            &self.request.services
+        } else {
+            &self.facts.deployed
+        };
+        let is_start = !matches!(action, ReleaseAction::Stop(_));
+        let dependencies = services.get(name).filter(|_| is_start).into_iter();
+        for (other, dependency) in dependencies.flat_map(|service| &service.depends_on) {
+            let current = self.host.definitions.get(other);
+            let is_job = current.is_some_and(|it| it.component.kind == Kind::Job);
+            let is_written = !differs(current, self.goal().get(other));
+            let holds = match dependency.condition {
+                // These follow the service that changes, or stay as they are.
+                _ if self.plan.scope == Scope::Component
+                    || self.release.kept.contains_key(other) =>
+                {
+                    true
+                }
+                _ if is_forward && self.plan.jobs().any(|job| job == other) => {
+                    self.release.ran.contains(other)
+                }
+                _ if is_job || !self.release.put.contains(other) => is_written,
+                Condition::Started => is_written && self.host.has_started(other),
+                Condition::Ready => {
+                    is_written
+                        && self
+                            .host
+                            .current(other)
+                            .is_some_and(|it| it.phase == Phase::Ready)
+                }
+            };
+            check(holds, || {
+                format!("{name} waits for {other}: {dependency:?}")
+            })?;
+        }
+        Ok(())
+    }
+
+    fn check_end(&mut self) -> Checked {
+        check(self.host.stopped.is_empty(), || {
+            "nothing stays stopped".to_owned()
+        })?;
+        for name in &self.request.removed {
+            let is_left = self.release.stage == Stage::Done && self.host.of(name).count() > 0;
+            check(!is_left, || {
+                format!("{name} has exited when the release is done")
+            })?;
+        }
+        let is_broken = self.new.values().any(|it| it.lacks_image() || it.crashes());
+        if let Stage::Halted(_) = self.release.stage {
+            // Every service that waits for nothing has been deployed.
+            let mut free = self
+                .request
+                .services
+                .iter()
+                .filter(|(_, it)| it.depends_on.is_empty());
+            let is_complete = free.all(|(name, _)| self.host.definitions.contains_key(name));
+            return check(self.old.is_empty() && is_broken && is_complete, || {
+                "only a failed first release stays in place".to_owned()
+            });
+        }
+        for name in self.old.keys().chain(self.new.keys()) {
+            let is_settled = !differs(self.host.definitions.get(name), self.goal().get(name));
+            let is_kept = self.release.kept.contains_key(name);
+            check(is_settled || (is_kept && !self.new[name].crashes()), || {
+                format!("{name} has the definition of the release that is in place")
+            })?;
+        }
+        if is_broken && self.release.stage == Stage::Done {
+            return check(self.plan.scope == Scope::Component, || {
+                "a broken release fails".to_owned()
+            });
+        }
+        for _ in 0..TICKS_MAX / 5 {
+            self.host.tick(&mut self.rng);
+            self.check_users()?;
+        }
+        if self.release.stage == Stage::Done {
+            self.check_followers()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the services which another one's change affects have restarted.
+    fn check_followers(&self) -> Checked {
+        let is_replaced = |name: &ComponentName| {
+            let both = self.old.get(name).zip(self.new.get(name));
+            both.is_some_and(|(old, new)| old.fingerprint != new.fingerprint)
+        };
+        let is_same = |name| self.old.contains_key(name) && !is_replaced(name);
+        let mut services = self.request.services.clone();
+        if self.plan.scope == Scope::Component {
+            let others = self.facts.deployed.clone().into_iter();
+            services = others.chain(services).collect();
+        }
+        for (name, service) in &services {
+            let Some(instance) = self.host.current(name) else {
+                continue;
+            };
+            for (other, dependency) in &service.depends_on {
+                check(
+                    !dependency.restart || !is_replaced(other) || !is_same(name),
+                    || format!("{name} restarts with {other}"),
+                )?;
+            }
+            let valid = self.host.addresses(&service.component);
+            for peer in &service.component.peers {
+                let is_stale = (instance.cached.get(&peer.name).zip(valid.get(&peer.name)))
+                    .is_some_and(|(cached, valid)| !valid.contains(cached));
+                check(!is_stale || self.waits_for(&peer.component, name), || {
+                    format!("{name} has the current address of {}", peer.name)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `name` depends on `other`, or is a direct service that must itself start after it.
+    fn waits_for(&self, name: &ComponentName, other: &ComponentName) -> bool {
+        let service = self
+            .request
+            .services
+            .get(name)
+            .or_else(|| self.facts.deployed.get(name));
+        let declared = service.into_iter().flat_map(|it| it.depends_on.keys());
+        let steps = &self.plan.forward.updates;
+        let is_direct = self.new[name].component.direct_project().is_some();
+        let own = steps
+            .iter()
+            .filter(|step| is_direct && step.component == *name);
+        let earlier = own
+            .flat_map(|step| &step.after)
+            .map(|(index, _)| &steps[*index]);
+        let earlier = earlier.filter(|step| step.operation != Operation::Stop);
+        let mut all = declared.chain(earlier.map(|step| &step.component).filter(|it| *it != name));
+        name == other || all.any(|next| self.waits_for(next, other))
+    }
+}
+
+/// Runs one scenario, and returns how it ended.
+fn simulate(seed: u64) -> &'static str {
+    let mut rng = Rng::from_seed(seed);
+    let (facts, request) = random_request(&mut rng);
+    let plan = match plan(&facts, &request) {
+        Ok(plan) => plan,
+        Err(Refusal::Orphan { from, .. }) if !request.removed.contains(&from) => return "refused",
+        Err(refusal) => panic!("seed {seed}: {refusal}"),
+    };
+    if request.scope == Scope::Component && !request.removed.is_empty() {
+        assert!(
+            plan.is_single_edit(),
+            "seed {seed}: a removal changes only its service"
+        );
+        return "removed one";
+    }
+    let has_handover = plan.forward.components(Operation::Stop).next().is_some();
+    let mut scenario = Scenario::new(rng, facts, request, plan);
+    if let Err(rule) = scenario.run() {
+        let Scenario { release, plan, .. } = scenario;
+        panic!("seed {seed}: {rule}\n{release:?}\n{plan:?}");
+    }
+    match (&scenario.release.stage, has_handover) {
+        (Stage::Done, true) => "handed over",
+        (Stage::Done, false) if scenario.plan.restarts.is_empty() => "done",
+        (Stage::Done, false) => "restarted others",
+        (Stage::Halted(_), _) => "halted",
+        _ if !scenario.release.kept.is_empty() => "kept data",
+        (_, true) => "handed back",
+        (_, false) => "rolled back",
+    }
+}
+
+#[test]
+fn the_rules_hold_after_every_step_of_random_releases() {
+    let outcomes: BTreeSet<_> = (0..SEEDS).map(simulate).collect();
+    assert_eq!(outcomes.len(), 9, "some case never occurs: {outcomes:?}");
+}
+
+fn service(doc: &serde_json::Value) -> Services {
+    let component = Component::parse(&"db".parse().unwrap(), doc).unwrap();
+    let service = Service {
+        component,
+        depends_on: BTreeMap::new(),
+        runs: false,
+        settings: 0,
+    };
+    [(service.component.name.clone(), service)].into()
+}
+
+#[test]
+fn a_plain_put_is_one_edit_unless_its_instance_would_stop_before_a_pull() {
+    use serde_json::json;
+    for (old, new, is_single_edit) in [
+        (json!({"image": "db:1"}), json!({"image": "db:2"}), true),
+        (
+            json!({"image": "db:1", "volumes": ["a:/a"]}),
+            json!({"image": "db:1", "volumes": ["a:/b"]}),
+            true,
+        ),
+        (
+            json!({"image": "db:1", "volumes": ["a:/a"]}),
+            json!({"image": "db:2", "volumes": ["a:/a"]}),
+            false,
+        ),
+        (
+            json!({"image": "db:1", "volumes": ["a:/a"]}),
+            json!({"image": "db:1", "volumes": ["a:/a"], "constraints": ["node=n2"]}),
+            false,
+        ),
+    ] {
+        let deployed = service(&old);
+        let facts = Facts {
+            running: deployed.keys().cloned().collect(),
+            deployed,
+            ..Facts::default()
+        };
+        let request = Request {
+            scope: Scope::Component,
+            services: service(&new),
+            ..Request::default()
+        };
+        assert_eq!(
+            plan(&facts, &request).unwrap().is_single_edit(),
+            is_single_edit,
+            "{new}"
+        );
+    }
+}
+
+#[test]
+fn what_cannot_start_is_refused_if_it_runs_or_is_awaited() {
+    use serde_json::json;
+    for (scope, is_running, image, is_refused) in [
+        (Scope::Component, true, "db:2", true),
+        (Scope::Component, false, "db:2", false),
+        (Scope::Project, false, "db:2", true),
+        (Scope::Project, true, "db:1", false),
+    ] {
+        let deployed = service(&json!({"image": "db:1"}));
+        let facts = Facts {
+            running: deployed.keys().filter(|_| is_running).cloned().collect(),
+            obstacles: deployed
+                .keys()
+                .map(|name| (name.clone(), "no node".to_owned()))
+                .collect(),
+            deployed,
+            ..Facts::default()
+        };
+        let request = Request {
+            scope,
+            services: service(&json!({"image": image})),
+            ..Request::default()
+        };
+        assert_eq!(
+            plan(&facts, &request).is_err(),
+            is_refused,
+            "{scope:?} {is_running} {image}"
+        );
+    }
+}

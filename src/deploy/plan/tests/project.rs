@@ -1,0 +1,198 @@
+//! Random projects and edits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use maelstrom_base::rng::Rng;
+use maelstrom_model::Component;
+use serde_json::json;
+
+use crate::plan::{Condition, Dependency, Service, Services};
+
+/// The image that no node can pull.
+pub(super) const MISSING_IMAGE: &str = "app:typo";
+
+/// The environment variable with which a service or job exits after its start.
+pub(super) const CRASH: &str = "CRASH";
+
+/// One service of a Compose file.
+#[derive(Debug, Clone, Default)]
+struct Entry {
+    /// Distinguishes the service from all others that the project has had, and gives it its address.
+    id: u64,
+    image: String,
+    version: u64,
+    crashes: bool,
+    is_job: bool,
+    is_replicated: bool,
+    /// An earlier name that the service still answers to.
+    alias: Option<String>,
+    volumes: BTreeSet<u64>,
+    port: Option<u64>,
+    networks: BTreeSet<u64>,
+    /// The dependencies by position in the file. They are all earlier, so there is no cycle.
+    depends_on: BTreeMap<usize, Dependency>,
+}
+
+impl Entry {
+    fn name(&self) -> String {
+        format!("shop-s{}", self.id)
+    }
+
+    fn names(&self) -> impl Iterator<Item = String> {
+        [self.name()].into_iter().chain(self.alias.clone())
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct File {
+    entries: Vec<Option<Entry>>,
+    last_id: u64,
+}
+
+fn toggle(set: &mut BTreeSet<u64>, item: u64) {
+    if !set.remove(&item) {
+        set.insert(item);
+    }
+}
+
+impl File {
+    /// A project that works.
+    pub(super) fn random(rng: &mut Rng) -> Self {
+        let mut file = Self::default();
+        file.entries.resize(5, None);
+        file.add(0, rng);
+        for _ in 0..16 {
+            file.edit(rng);
+        }
+        file
+    }
+
+    /// Names are random, so that their order says nothing about dependencies.
+    fn next_id(&mut self, rng: &mut Rng) -> u64 {
+        self.last_id += 1;
+        self.last_id + 40 * rng.below(3)
+    }
+
+    fn add(&mut self, at: usize, rng: &mut Rng) {
+        self.entries[at] = Some(Entry {
+            id: self.next_id(rng),
+            image: "app:1".to_owned(),
+            is_job: rng.below(5) == 0,
+            volumes: (0..rng.below(2)).map(|_| rng.below(3)).collect(),
+            networks: [0].into(),
+            ..Entry::default()
+        });
+    }
+
+    pub(super) fn edit(&mut self, rng: &mut Rng) {
+        let at = rng.below(self.entries.len() as u64) as usize;
+        let Some(mut entry) = self.entries[at].take() else {
+            return self.add(at, rng);
+        };
+        match rng.below(12) {
+            0 if at > 0 => return,
+            1 | 2 => {
+                entry.alias = (rng.below(2) == 0).then(|| entry.name());
+                entry.id = self.next_id(rng);
+            }
+            3 | 4 => {
+                let volume = rng.below(3);
+                toggle(&mut entry.volumes, volume);
+                // Usually the volume moves, instead of being shared.
+                for other in self
+                    .entries
+                    .iter_mut()
+                    .flatten()
+                    .filter(|_| rng.below(3) > 0)
+                {
+                    other.volumes.remove(&volume);
+                }
+            }
+            5 if !entry.is_job && !entry.is_replicated => {
+                let port = Some(8000 + rng.below(2));
+                let mut others = self.entries.iter_mut().flatten();
+                if let Some(other) = others.find(|other| other.port == port) {
+                    other.port = entry.port;
+                }
+                entry.port = port;
+            }
+            6 => {
+                entry.networks =
+                    [[0].into(), [1].into(), BTreeSet::from([0, 1])][rng.below(3) as usize].clone()
+            }
+            7 | 8 if at > 0 => {
+                let dependency = Dependency {
+                    condition: [Condition::Started, Condition::Ready][rng.below(2) as usize],
+                    restart: rng.below(3) == 0,
+                };
+                entry
+                    .depends_on
+                    .insert(rng.below(at as u64) as usize, dependency);
+            }
+            9 if !entry.is_job && entry.port.is_none() => entry.is_replicated ^= true,
+            10 => entry.image = format!("app:{}", rng.below(1000)),
+            _ => entry.version += 1,
+        }
+        self.entries[at] = Some(entry);
+    }
+
+    /// Mistypes the image of one service, or makes it crash.
+    pub(super) fn sabotage(&mut self, rng: &mut Rng) {
+        let mut entries: Vec<_> = self.entries.iter_mut().flatten().collect();
+        let at = rng.below(entries.len() as u64) as usize;
+        match rng.below(3) {
+            0 => entries[at].image = MISSING_IMAGE.to_owned(),
+            _ => entries[at].crashes = true,
+        }
+    }
+
+    /// Translates the file as `maelctl` and the daemon would.
+    pub(super) fn services(&self) -> Services {
+        let all = self.entries.iter().flatten();
+        all.map(|entry| {
+            let service = self.service(entry);
+            (service.component.name.clone(), service)
+        })
+        .collect()
+    }
+
+    fn service(&self, entry: &Entry) -> Service {
+        let neighbors = self.entries.iter().flatten();
+        let neighbors = neighbors.filter(|other| !other.networks.is_disjoint(&entry.networks));
+        let peers = neighbors
+            .flat_map(|other| other.names().map(|name| format!("{name}={}", other.name())));
+        let aliases = (entry.networks.iter()).flat_map(|network| {
+            entry
+                .names()
+                .map(move |name| format!("{name}@net{network}"))
+        });
+        let volumes = entry.volumes.iter().map(|id| format!("data{id}:/data{id}"));
+        let replicas = 1 + u32::from(entry.is_replicated);
+        let mut doc = json!({
+            "image": entry.image,
+            "kind": if entry.is_job { "job" } else { "worker" },
+            "env": {"VERSION": entry.version.to_string(), CRASH: entry.crashes.to_string()},
+            "max": replicas,
+            "project": "shop",
+            "peers": peers.collect::<Vec<_>>(),
+            "network_aliases": aliases.collect::<Vec<_>>(),
+            "volumes": volumes.collect::<Vec<_>>(),
+        });
+        if !entry.is_job {
+            doc["min"] = replicas.into();
+            doc["host_number"] = (entry.id + 2).into();
+            doc["publish"] = entry.port.iter().map(|port| format!("{port}:80")).collect();
+        }
+        let depends_on = entry.depends_on.iter().filter_map(|(at, dependency)| {
+            let name = self.entries[*at].as_ref()?.name();
+            Some((name.parse().expect("a name"), *dependency))
+        });
+        let name = entry.name().parse().expect("a name");
+        Service {
+            component: Component::parse(&name, &doc).expect("a valid definition"),
+            depends_on: depends_on.collect(),
+            runs: entry.is_job,
+            settings: 0,
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Decides which steps of a release's plan are due.
+//!
+//! The state of each step follows from the release's row and from observations, so a node that takes
+//! over after a crash arrives at the same actions.
+
+use std::collections::BTreeMap;
+
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Mono;
+
+use super::{MIN_READY_TIME, Release, ReleaseFailure, Stage};
+use crate::plan::{Condition, Operation, Plan, Scope, Step};
+
+/// The observed state of one component of a release.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Observation {
+    /// Whether its existence, definition or settings differ from the state that the release is
+    /// heading for: the target, or the previous state during a rollback.
+    pub differs: bool,
+    pub presence: Presence,
+    /// Whether an instance of the current definition has been started.
+    pub has_started: bool,
+    /// The health of the current definition.
+    pub health: Health,
+    /// The result of [`ReleaseAction::Pull`].
+    pub pull: Health,
+    /// The result of [`ReleaseAction::Run`].
+    pub job: Health,
+    /// Whether the current image may have migrated data that the previous one cannot read.
+    pub has_upgraded_data: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Presence {
+    #[default]
+    Enabled,
+    /// The component is stopped or removed, but may still have instances.
+    Stopping,
+    /// Its nodes have confirmed that it has no instances, and that they start none.
+    Gone,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Health {
+    /// Instances are starting, or the task has not finished.
+    #[default]
+    Pending,
+    /// Instances are ready, so dependents may change, but the revision can still fail its bake.
+    Baking,
+    Ready,
+    Failed(String),
+}
+
+/// What the driver of a release remembers. Losing it only repeats work. It starts afresh when a
+/// rollback begins.
+#[derive(Debug, Default)]
+pub struct DriverState {
+    /// The time since which all components have been ready.
+    ready_since: Option<Mono>,
+    /// Set by the driver after [`ReleaseAction::Route`].
+    pub is_routed: bool,
+}
+
+/// An action for the release controller to execute.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReleaseAction {
+    /// Pull the component's new image on its nodes, unless that is in progress.
+    Pull(ComponentName),
+    /// Start or poll the snapshot of [`Release::next_snapshot`], and record its state.
+    Snapshot,
+    /// Set [`Release::is_locked`] if every live node names this release as the lock holder, and has
+    /// the results of its snapshots.
+    Lock,
+    /// Stop the component, and add it to [`Release::stopped`] in the same edit.
+    Stop(ComponentName),
+    /// Write or remove the component. In the same edit, add it to [`Release::put`], and undo a stop.
+    Put(ComponentName),
+    /// Add the component to [`Release::started`].
+    Started(ComponentName),
+    /// Run the job, unless it is already running.
+    Run(ComponentName),
+    /// Add the job to [`Release::ran`].
+    Ran(ComponentName),
+    /// Add the component to [`Release::kept`], because of its data.
+    Keep(ComponentName),
+    /// Write the event sources of the components that exist.
+    Route,
+    Enter(Stage),
+}
+
+/// How far a step has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    Waiting,
+    /// The step has failed, or waits for one that has.
+    Blocked,
+    Applied,
+    Started,
+    Done,
+}
+
+/// One evaluation of a release.
+struct Pass<'a> {
+    release: &'a Release,
+    plan: &'a Plan,
+    observations: &'a BTreeMap<ComponentName, Observation>,
+    /// Set during a rollback.
+    cause: Option<&'a ReleaseFailure>,
+    actions: Vec<ReleaseAction>,
+}
+
+impl Release {
+    /// Returns the actions that are due, to be executed in order. `observations` must cover all
+    /// components of `plan`.
+    pub fn next(
+        &self,
+        plan: &Plan,
+        observations: &BTreeMap<ComponentName, Observation>,
+        driver: &mut DriverState,
+        now: Mono,
+    ) -> Vec<ReleaseAction> {
+        let mut pass = Pass {
+            release: self,
+            plan,
+            observations,
+            cause: None,
+            actions: Vec::new(),
+        };
+        match &self.stage {
+            Stage::Rolling if pass.prepare() => pass.roll_forward(driver, now),
+            Stage::GoingBack(cause) => pass.roll_back(cause, driver),
+            Stage::Rolling | Stage::Done | Stage::Failed(_) | Stage::Halted(_) => {}
+        }
+        pass.actions
+    }
+}
+
+impl<'a> Pass<'a> {
+    /// Does what precedes the first change, and returns whether it is done.
+    fn prepare(&mut self) -> bool {
+        let release = self.release;
+        let pulls = self.plan.pulls.iter().filter(|_| release.put.is_empty());
+        for name in pulls {
+            match &self.observations[name].pull {
+                Health::Failed(text) => {
+                    let stage = Stage::GoingBack(ReleaseFailure::of(name, text));
+                    self.actions = vec![ReleaseAction::Enter(stage)];
+                    return false;
+                }
+                Health::Pending | Health::Baking => {
+                    self.actions.push(ReleaseAction::Pull(name.clone()))
+                }
+                Health::Ready => {}
+            }
+        }
+        if self.actions.is_empty() {
+            if release.next_snapshot().is_some() {
+                self.actions.push(ReleaseAction::Snapshot);
+            } else if release.needs_lock(self.plan) {
+                self.actions.push(ReleaseAction::Lock);
+            }
+        }
+        self.actions.is_empty()
+    }
+
+    fn roll_forward(&mut self, driver: &mut DriverState, now: Mono) {
+        let release = self.release;
+        let forward = &self.plan.forward;
+        let mut written = forward
+            .components(Operation::Put)
+            .filter(|name| release.put.contains(*name))
+            .map(|name| (name, &self.observations[name]));
+        for (name, observed) in written.clone() {
+            if observed.has_started && !release.started.contains(name) {
+                self.actions.push(ReleaseAction::Started(name.clone()));
+            }
+        }
+        let is_project = self.plan.scope == Scope::Project;
+        if let Some(failure) = self.failure() {
+            if release.parent.is_some() || !is_project {
+                let stage = Stage::GoingBack(failure);
+                return self.actions.push(ReleaseAction::Enter(stage));
+            }
+            return self.halt(failure, driver);
+        }
+        let progress = self.advance(&forward.updates);
+        if is_project {
+            if progress < Progress::Done {
+                driver.ready_since = None;
+                return;
+            }
+            // After a handover, the old routes may lead to a stopped service.
+            if forward.components(Operation::Stop).next().is_some() && !self.route(driver) {
+                return;
+            }
+            let is_steady = now.since(*driver.ready_since.get_or_insert(now)) >= MIN_READY_TIME;
+            if written.any(|(_, observed)| !is_steady || observed.health == Health::Baking) {
+                return;
+            }
+        }
+        if progress >= Progress::Applied
+            && self.route(driver)
+            && self.advance(&forward.removals) == Progress::Done
+        {
+            self.actions.push(ReleaseAction::Enter(Stage::Done));
+        }
+    }
+
+    /// Ends a release that has nothing to go back to, after starting all that still can.
+    fn halt(&mut self, failure: ReleaseFailure, driver: &DriverState) {
+        if self.advance(&self.plan.forward.updates) == Progress::Waiting {
+            return;
+        }
+        // No later release would know what these have handed over.
+        let stopped = &self.release.stopped;
+        self.actions
+            .extend(stopped.iter().cloned().map(ReleaseAction::Put));
+        if stopped.is_empty() && self.route(driver) {
+            let stage = Stage::Halted(failure);
+            self.actions.push(ReleaseAction::Enter(stage));
+        }
+    }
+
+    fn roll_back(&mut self, cause: &'a ReleaseFailure, driver: &DriverState) {
+        self.cause = Some(cause);
+        let rollback = &self.plan.rollback;
+        if self.advance(&rollback.updates) >= Progress::Applied
+            && self.route(driver)
+            && self.advance(&rollback.removals) == Progress::Done
+        {
+            let stage = Stage::Failed(cause.clone());
+            self.actions.push(ReleaseAction::Enter(stage));
+        }
+    }
+
+    /// Writes the event sources, and returns whether that is done.
+    fn route(&mut self, driver: &DriverState) -> bool {
+        let is_done = driver.is_routed || self.plan.scope == Scope::Component;
+        self.actions
+            .extend((!is_done).then_some(ReleaseAction::Route));
+        is_done
+    }
+
+    /// The first failure in the order of the plan. Unchanged components do not count, because this
+    /// release may be the fix for them.
+    fn failure(&self) -> Option<ReleaseFailure> {
+        self.plan.forward.updates.iter().find_map(|step| {
+            let name = &step.component;
+            let observed = &self.observations[name];
+            let health = match step.operation {
+                Operation::Put if self.release.put.contains(name) => &observed.health,
+                Operation::Run => &observed.job,
+                Operation::Put | Operation::Stop | Operation::Remove => return None,
+            };
+            let Health::Failed(text) = health else {
+                return None;
+            };
+            Some(ReleaseFailure::of(name, text))
+        })
+    }
+
+    /// Adds the actions of the steps that are due, and returns the progress of the slowest step.
+    fn advance(&mut self, steps: &[Step]) -> Progress {
+        let mut all = Vec::with_capacity(steps.len());
+        // A step that has failed after its start satisfies those that only wait for the start.
+        let mut has_failed = Vec::with_capacity(steps.len());
+        for step in steps {
+            let mut unmet = step.after.iter().filter(|(index, condition)| {
+                all[*index]
+                    < match condition {
+                        Condition::Started => Progress::Started,
+                        Condition::Ready => Progress::Done,
+                    }
+            });
+            let (progress, is_failure) = if unmet.clone().any(|(index, _)| has_failed[*index]) {
+                (Progress::Blocked, true)
+            } else if unmet.next().is_some() {
+                (Progress::Waiting, false)
+            } else {
+                self.step(step)
+            };
+            all.push(progress);
+            has_failed.push(is_failure);
+        }
+        all.into_iter().min().unwrap_or(Progress::Done)
+    }
+
+    /// Advances a step whose prerequisites hold. Returns its progress, and whether it has failed.
+    fn step(&mut self, step: &Step) -> (Progress, bool) {
+        let release = self.release;
+        let name = &step.component;
+        let observed = &self.observations[name];
+        let is_written = release.put.contains(name);
+        // A rollback reverts only what this release did, and not the work of a competing one.
+        let differs = observed.differs && (self.cause.is_none() || is_written);
+        let is_pending = differs || release.stopped.contains(name);
+        let progress = match step.operation {
+            _ if release.kept.contains_key(name) => Progress::Done,
+            Operation::Stop if !is_pending => Progress::Done,
+            Operation::Put if is_pending => self.put(name, observed),
+            Operation::Remove if differs => self.act(ReleaseAction::Put(name.clone())),
+            Operation::Put | Operation::Remove if !is_written => Progress::Done,
+            Operation::Stop | Operation::Remove => match observed.presence {
+                Presence::Enabled => self.act(ReleaseAction::Stop(name.clone())),
+                Presence::Stopping => Progress::Applied,
+                Presence::Gone => Progress::Done,
+            },
+            Operation::Put => {
+                let so_far = if observed.has_started {
+                    Progress::Started
+                } else {
+                    Progress::Applied
+                };
+                match observed.health {
+                    Health::Pending => so_far,
+                    Health::Failed(_) if self.cause.is_none() => return (so_far, true),
+                    Health::Baking | Health::Ready | Health::Failed(_) => Progress::Done,
+                }
+            }
+            Operation::Run if release.ran.contains(name) => Progress::Done,
+            Operation::Run => match observed.job {
+                Health::Ready => self.act(ReleaseAction::Ran(name.clone())),
+                Health::Failed(_) => return (Progress::Blocked, true),
+                Health::Pending | Health::Baking => {
+                    if !release.started.contains(name) {
+                        self.act(ReleaseAction::Started(name.clone()));
+                    }
+                    self.act(ReleaseAction::Run(name.clone()))
+                }
+            },
+        };
+        (progress, false)
+    }
+
+    /// Writes a component, except that a rollback keeps a healthy one that may have upgraded its data.
+    fn put(&mut self, name: &ComponentName, observed: &Observation) -> Progress {
+        let mut stopped = self.plan.rollback.components(Operation::Stop);
+        if let Some(cause) = self.cause
+            && observed.has_upgraded_data
+            && cause.component.as_ref() != Some(name)
+            && !stopped.any(|other| other == name)
+        {
+            let has_run = observed.has_started || self.release.started.contains(name);
+            match observed.health {
+                Health::Ready | Health::Baking if has_run => {
+                    return self.act(ReleaseAction::Keep(name.clone()));
+                }
+                // The upgrade may be in progress. A user who aborts the release does not wait for it.
+                Health::Pending if cause.component.is_some() => return Progress::Waiting,
+                Health::Ready | Health::Baking | Health::Pending | Health::Failed(_) => {}
+            }
+        }
+        self.act(ReleaseAction::Put(name.clone()))
+    }
+
+    fn act(&mut self, action: ReleaseAction) -> Progress {
+        self.actions.push(action);
+        Progress::Waiting
+    }
+}
