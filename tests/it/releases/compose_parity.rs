@@ -1,5 +1,8 @@
 //! Differential test: runs the project shapes in `tests/differential` under Docker Compose and on a
 //! three-node cluster, and compares what they observe. `SHAPE=NAME` runs a single shape.
+//!
+//! `tests/differential/edits` does the same for random edits on one node. `SEED=N SEQUENCES=1`
+//! repeats a sequence, and `JOBS` sets how many run at once.
 
 #![expect(clippy::print_stdout, reason = "shows what was compared")]
 
@@ -8,6 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
+use std::time::UNIX_EPOCH;
 
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl;
@@ -29,9 +33,69 @@ fn real_programs_behave_as_under_docker_compose() {
     compare("programs");
 }
 
+#[test]
+#[ignore = "requires root, dockerd, docker-compose and Python 3"]
+fn random_edits_behave_as_under_docker_compose() {
+    let setting =
+        |name: &str, default: u64| std::env::var(name).unwrap_or_else(|_| default.to_string());
+    let now = UNIX_EPOCH.elapsed().expect("a time after 1970");
+    let seed = setting("SEED", now.as_secs());
+    println!("SEED={seed}");
+
+    // The first host is the node, and the second runs Docker Compose.
+    let machines = DockerHosts::start("edits", 2);
+    let cluster = machines.cluster_of(1);
+    let laptop = Workstation::new();
+    let mut command = Command::new("python3");
+    command
+        .arg("-B")
+        .arg(sources().join("edits"))
+        .args(["--from", &seed])
+        .args(["--sequences", &setting("SEQUENCES", 4)])
+        .args(["--jobs", &setting("JOBS", 4)])
+        .stdin(Stdio::null())
+        .env("MAELCTL", env!("CARGO_BIN_EXE_maelctl"))
+        .env("MAEL_NODE", maelctl::address(&cluster.nodes[0]))
+        .env("XDG_CONFIG_HOME", laptop.path("config"))
+        .env("XDG_CACHE_HOME", laptop.path("cache"))
+        .env("no_proxy", "*");
+    for (index, tool) in ["MAELSTROM", "COMPOSE"].into_iter().enumerate() {
+        let engine = machines.engines[index].host();
+        build_image(&laptop, &engine);
+        let address = machines.hosts.site(index).host.to_string();
+        command
+            .env(format!("{tool}_DOCKER_HOST"), engine)
+            .env(format!("{tool}_ADDRESS"), address);
+    }
+    // The output is not captured, so that a long run shows its progress.
+    let status = command.status().expect("python3 starts");
+    assert!(status.success(), "sequences from SEED={seed} differ");
+}
+
+fn sources() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential")
+}
+
+/// Builds `parity:1` on the engine with this `DOCKER_HOST`.
+fn build_image(laptop: &Workstation, engine: &str) {
+    let dir = laptop.path("image");
+    std::fs::create_dir_all(&dir).expect("a directory");
+    let build =
+        r#"cp "$0"/{Dockerfile,serve} "$(command -v busybox)" .; docker build -t parity:1 ."#;
+    let (code, output) = outcome(
+        Command::new("bash")
+            .args(["-ec", build])
+            .arg(sources())
+            .current_dir(dir)
+            .env("DOCKER_HOST", engine)
+            .env("no_proxy", "*"),
+    );
+    assert_eq!(code, 0, "{output}");
+}
+
 /// Runs the scripts in a directory of `tests/differential`.
 fn compare(directory: &str) {
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential");
+    let sources = sources();
     // The last host runs Docker Compose, and builds the images for both tools.
     let machines = DockerHosts::start(directory, NODES as u8 + 1);
     let cluster = machines.cluster_of(NODES);
@@ -52,14 +116,7 @@ fn compare(directory: &str) {
             .env("no_proxy", "*");
         command
     };
-    let build =
-        r#"cp "$0"/{Dockerfile,serve} "$(command -v busybox)" .; docker build -t parity:1 ."#;
-    let (code, output) = outcome(
-        bash(laptop.path("image"))
-            .args(["-ec", build])
-            .arg(&sources),
-    );
-    assert_eq!(code, 0, "{output}");
+    build_image(&laptop, &engine);
 
     let _outside = TcpListener::bind((SWITCH, 9999)).expect("a free port");
     let sites = machines.hosts.sites();
