@@ -22,6 +22,7 @@ mod fencing;
 mod freeze;
 mod offsite;
 mod pitr;
+mod release_crashes;
 mod releases;
 mod replication;
 mod restore;
