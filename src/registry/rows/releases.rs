@@ -38,7 +38,7 @@ pub enum SnapshotKind {
 }
 
 impl SnapshotKind {
-    pub(super) fn row_name(self, owner: &impl Display, release: u64) -> String {
+    pub fn row_name(self, owner: &impl Display, release: u64) -> String {
         let side = match self {
             Self::Target => "target",
             Self::Before => "before",

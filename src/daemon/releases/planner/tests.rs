@@ -9,6 +9,7 @@ use maelstrom_node::binding::DataLocations;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_registry::rows::components::ComponentRows;
 use maelstrom_registry::rows::projects::ProjectRows;
+use maelstrom_registry::rows::releases::{ReleaseRows, SnapshotKind};
 use maelstrom_registry::rows::{Rows as _, json_row};
 use maelstrom_registry::secrets::ClusterKey;
 use maelstrom_transport::token::Secret;
@@ -164,7 +165,7 @@ fn dropped_service_is_removed_only_by_pruning() {
 fn job_runs_again_only_if_a_dependent_changes() {
     let job = json!({"image": "job:1", "kind": "job"});
     let docs = |image: &str| json!({"migrate": job, "web": {"image": image}});
-    let release = |image: &str| {
+    let project = |image: &str| {
         let mut target = target(&docs(image));
         for (name, wanted) in &mut target.components {
             wanted.runs = name.as_str() == "migrate";
@@ -174,10 +175,15 @@ fn job_runs_again_only_if_a_dependent_changes() {
                     .insert("migrate".parse().unwrap(), Dependency::default());
             }
         }
-        plan(project_rows(&docs("web:1"), Stage::Done), target).unwrap()
+        target
     };
-    let jobs = release("web:1").changes.into_iter();
-    assert_eq!(jobs.filter(|it| it.action == PlannedAction::Run).count(), 0);
+    let release = |image: &str| {
+        let mut rows = project_rows(&docs("web:1"), Stage::Done);
+        let stored = SnapshotKind::Target.row_name(&shop(), 1);
+        rows.push(ReleaseRows::write(&stored, Some(json_row(&project("web:1")))).unwrap());
+        plan(rows, project(image)).unwrap()
+    };
+    assert!(release("web:1").changes.is_empty());
     assert_eq!(
         actions(&release("web:2")),
         [
