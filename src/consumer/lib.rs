@@ -214,6 +214,8 @@ pub struct Consumer {
     /// Whether the component fails every delivery, and is tried with single messages.
     is_probing: bool,
     is_stopping: bool,
+    /// Whether messages are released instead of delivered.
+    is_releasing: bool,
     held: BTreeMap<u64, HeldMessage>,
     ids: BTreeMap<String, u64>,
     lines: WaitingMessages,
@@ -245,6 +247,7 @@ impl Consumer {
             paused: None,
             is_probing: false,
             is_stopping: false,
+            is_releasing: false,
             held: BTreeMap::new(),
             ids: BTreeMap::new(),
             deliveries: BTreeMap::new(),
@@ -340,6 +343,8 @@ impl Consumer {
                 Outcome::Rejected | Outcome::Failed | Outcome::TimedOut => failed(self),
                 Outcome::Busy(Some(after)) => MessageState::Releasing(*after),
                 Outcome::Busy(None) => failed(self),
+                // Otherwise the consumer might never stop.
+                Outcome::Unserved if self.is_stopping => MessageState::Releasing(Duration::ZERO),
                 Outcome::Unserved => MessageState::Waiting,
             };
             stop |= self.options.fifo && matches!(state, MessageState::Releasing(_));
@@ -386,16 +391,23 @@ impl Consumer {
         self.advance(now);
     }
 
-    /// Begins to stop: receives nothing more, finishes what is in progress, and releases all other
-    /// messages, including those of an open receive.
+    /// Begins to stop: receives nothing more, but delivers the messages that it holds and those of an
+    /// open receive. Releasing them would use up a receive, which may be their last.
     pub(crate) fn handle_stop(&mut self, now: Mono) {
         self.is_stopping = true;
         self.advance(now);
     }
 
-    /// Cancels all deliveries and releases their messages. Call it only after
+    /// Stops, and starts no further delivery: the source was paused or removed.
+    pub(crate) fn handle_disabled(&mut self, now: Mono) {
+        self.is_releasing = true;
+        self.handle_stop(now);
+    }
+
+    /// Cancels all deliveries and releases all messages. Call it only after
     /// [`Consumer::handle_stop`].
     pub(crate) fn handle_grace_over(&mut self, now: Mono) {
+        self.handle_disabled(now);
         let running = std::mem::take(&mut self.deliveries);
         // Cancel the newest delivery first, so that a FIFO group's tail is released before its
         // head.
@@ -592,7 +604,7 @@ impl Consumer {
     }
 
     fn deliver(&mut self, now: Mono) {
-        if self.paused.is_some() || self.is_stopping {
+        if self.paused.is_some() || self.is_releasing {
             return;
         }
         while self.deliveries.len() < self.limit {
@@ -637,6 +649,7 @@ impl Consumer {
     /// The end of the batching window for a partial batch, or `None` if no batch is waiting.
     fn window_end(&self) -> Option<Mono> {
         if self.options.fifo
+            || self.is_stopping
             || self.options.window.is_zero()
             || self.lines.len() >= self.batch()
             || self.deliveries.len() >= self.limit
@@ -647,10 +660,10 @@ impl Consumer {
         Some(held.since.after(self.options.window))
     }
 
-    /// When stopping, releases undelivered messages back to the queue. During a pause they are
+    /// Releases the messages that will not be delivered. While the component is throttled they are
     /// kept, because releasing them would raise their receive count without a delivery.
     fn release_waiting(&mut self, now: Mono) {
-        if self.is_stopping {
+        if self.is_releasing {
             for key in self.lines.take_all() {
                 self.settle(now, key, MessageState::Releasing(Duration::ZERO));
             }

@@ -308,6 +308,13 @@ impl Poller {
         }
     }
 
+    /// Starts no further delivery. Call it only after [`Poller::handle_stop`].
+    pub fn handle_disabled(&mut self, now: Mono) {
+        for queue in self.queues.values_mut() {
+            queue.consumer.handle_disabled(now);
+        }
+    }
+
     /// Cancels all deliveries. Call it only after [`Poller::handle_stop`].
     pub fn handle_grace_over(&mut self, now: Mono) {
         for queue in self.queues.values_mut() {

@@ -581,13 +581,42 @@ fn rejected_receives_back_off() {
 }
 
 #[test]
-fn stopping_receives_nothing_new_waits_for_the_poll_and_releases_what_runs_too_long() {
+fn a_handover_delivers_what_is_held_and_what_the_open_poll_returns() {
+    let (mut consumer, effects) = new_consumer(options(true), 10);
+    let grouped = (0..2).map(|id| message(id, id, Some(1), 1)).collect();
+    consumer.handle_received(at(0), receives(&effects)[0].0, Ok(grouped));
+    let mut effects = drain(&mut consumer);
+    let poll = receives(&effects)[0].0;
+    consumer.handle_stop(at(1));
+    consumer.handle_received(at(2), poll, Ok(vec![message(9, 9, Some(2), 1)]));
+    effects.extend(drain(&mut consumer));
+    let mut delivered = Vec::new();
+    while !effects.is_empty() {
+        assert_eq!(changes(&effects), [], "a receive is not wasted");
+        for (delivery, ids) in deliveries(&effects) {
+            delivered.extend(ids.into_iter().map(str::to_owned));
+            consumer.handle_delivery_outcome(at(3), delivery, &good());
+        }
+        for effect in effects {
+            if let Effect::Delete { call, receipts } = effect {
+                consumer.handle_called(at(3), call, &vec![EntryResult::Done; receipts.len()]);
+            }
+        }
+        effects = drain(&mut consumer);
+        assert_eq!(receives(&effects), []);
+    }
+    assert_eq!(delivered, ["0", "9", "1"]);
+    assert!(consumer.is_done());
+}
+
+#[test]
+fn a_disabled_source_starts_nothing_waits_for_the_poll_and_releases_what_runs_too_long() {
     let (mut consumer, effects) = new_consumer(options(true), 10);
     let grouped = (0..3).map(|id| message(id, id, Some(1), 1)).collect();
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(grouped));
     let started = drain(&mut consumer);
     let poll = receives(&started)[0].0;
-    consumer.handle_stop(at(1));
+    consumer.handle_disabled(at(1));
     let (call, back) = changes(&drain(&mut consumer)).remove(0);
     assert_eq!(back, [("2".to_owned(), 0), ("1".to_owned(), 0)]);
     consumer.handle_called(at(2), call, &[EntryResult::Done; 2]);

@@ -70,6 +70,8 @@ pub struct Partition {
     pub wanted_partitions: watch::Sender<u32>,
     /// Canceled when the worker must stop accepting work, drain and return.
     pub stop: CancellationToken,
+    /// Canceled if the source was paused or removed, so that no further event may start.
+    pub disabled: CancellationToken,
     /// Reports failures and recoveries to the event log.
     pub reporter: EventLogReporter,
     /// Tracks work that outlives the partition. Drained at shutdown, like requests.

@@ -39,6 +39,7 @@ struct RunningPartition {
     /// of the source's kind.
     kind: usize,
     stop: CancellationToken,
+    disabled: CancellationToken,
     source: watch::Sender<Arc<Source>>,
     partitions: watch::Sender<u32>,
 }
@@ -117,7 +118,10 @@ impl SourceWorkers {
                 }
                 // The source was removed or changed kind. Exclude it until its current worker has
                 // exited.
-                _ => drop(wanted.remove(name)),
+                _ => {
+                    running.disabled.cancel();
+                    wanted.remove(name);
+                }
             }
         }
         wanted
@@ -168,6 +172,7 @@ impl SourceWorkers {
         };
         tracing::info!(source = %name, partition, "acquired an event source partition");
         let stop = CancellationToken::new();
+        let disabled = CancellationToken::new();
         let (source, source_seen) = watch::channel(Arc::clone(source));
         let (partitions, partitions_seen) =
             watch::channel(self.partition_counts.get(&name).copied().unwrap_or(1));
@@ -185,6 +190,7 @@ impl SourceWorkers {
             partitions: partitions_seen,
             wanted_partitions: wanted,
             stop: stop.clone(),
+            disabled: disabled.clone(),
             reporter,
             background: self.background.clone(),
         });
@@ -201,6 +207,7 @@ impl SourceWorkers {
             RunningPartition {
                 kind,
                 stop,
+                disabled,
                 source,
                 partitions,
             },

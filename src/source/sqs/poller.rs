@@ -113,6 +113,7 @@ impl PollerTask {
             tokio::time::sleep(grace).await;
         });
         let mut grace_ended = false;
+        let mut is_disabled = false;
         loop {
             let now = self.me.event_sender.now();
             if let Some(component) = self.me.event_sender.component(&self.component) {
@@ -150,6 +151,11 @@ impl PollerTask {
                 }
                 () = self.status_writer.is_watched() => {
                     self.poller.read_backlogs(self.me.event_sender.now());
+                }
+                () = self.partition.disabled.cancelled(), if !is_disabled => {
+                    is_disabled = true;
+                    self.begin_stop("the event source was paused or removed");
+                    self.poller.handle_disabled(self.me.event_sender.now());
                 }
                 () = self.partition.stop.cancelled(), if !self.is_stopping => {
                     self.begin_stop("another node is taking over the event source");

@@ -377,6 +377,37 @@ async fn a_long_request_keeps_its_message_and_the_source_reports_its_status() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
+async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_then() {
+    let testbed = SqsTestbed::new("handed", 1).await;
+    let old = queue::create(&testbed.client, "old", &[]).await;
+    queue::create(&testbed.client, "new", &[]).await;
+    let proxy = fault::Proxy::start(testbed.server.address);
+    let settings = json!({"queue": "old", "wait": "15s"});
+    testbed.source_at(proxy.address, "jobs", "", settings);
+    testbed.send(&old, &["first"]).await;
+    testbed.until_empty(&old).await;
+    let node = testbed.node();
+    node.until("the next receive has started", || {
+        let receives = proxy.count("ReceiveMessage");
+        receives.calls > receives.answers
+    });
+    node.put("components", "broken", r#"{"command": ["false"]}"#);
+    let sqs = json!({"queue": "new", "path": "/", "region": REGION, "endpoint": testbed.server.endpoint()});
+    node.put(
+        "sources",
+        "jobs",
+        &json!({"component": "broken", "sqs": sqs}),
+    );
+    node.until("it has stopped", || node.log().contains("stopped polling"));
+    testbed.send(&old, &["late"]).await;
+    node.until("its first receive is delivered", || {
+        count(&testbed.notes(), "end 1 late 200") == 1
+    });
+    testbed.until_empty(&old).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires fauxqs"]
 async fn messages_of_a_pending_receive_are_released_once_the_source_is_disabled() {
     let testbed = SqsTestbed::new("moved", 1).await;
     let old = queue::create(&testbed.client, "old", &[]).await;
@@ -428,9 +459,7 @@ async fn a_changed_source_continues_before_its_longest_request_has_ended() {
     source("2s");
     testbed.send(&jobs, &["next"]).await;
     testbed.node().until("the next one was handled", || {
-        // The open receive of the previous poller may get it first, and release it.
-        let notes = testbed.notes();
-        count(&notes, "end 1 next 200") + count(&notes, "end 2 next 200") == 1
+        count(&testbed.notes(), "end 1 next 200") == 1
     });
     assert_eq!(
         count(&testbed.notes(), "end 1 slow"),
