@@ -202,3 +202,24 @@ fn minimum_and_last_instance_are_never_preempted() {
         assert!(sim.in_flight.iter().all(|permit| !permit.is_closed()));
     }
 }
+
+#[test]
+fn a_burst_yields_what_exceeds_its_share_of_the_plan() {
+    let mut sim = Simulation::full("function", 0, 100 * MIB);
+    sim.define("other", json!({"kind": "function", "memory": "100MiB"}));
+    let share = NodeTarget {
+        count: 2,
+        placed_total: 2,
+        ..NodeTarget::default()
+    };
+    for name in ["busy", "other"] {
+        sim.input(name, ActivationInput::SetTarget(share));
+    }
+    (0..30).for_each(|_| sim.request("other"));
+    for _ in 0..4 {
+        sim.pass(2);
+        sim.complete();
+    }
+    assert_eq!((sim.serving("busy"), sim.serving("other")), (2, 2));
+    assert_eq!(sim.rejected, 0);
+}

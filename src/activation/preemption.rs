@@ -1,4 +1,5 @@
-//! Preemption: a busy component gives up instances so that another can start its first one.
+//! Preemption: a busy component gives up instances so that another can start its first one, or
+//! reach its share of the placement plan.
 //!
 //! A preempted instance finishes its in-flight events. The node's instance manager selects the
 //! victims among the candidates of all components.
@@ -64,8 +65,13 @@ impl Activation {
 
     /// Returns the instances that may be preempted in addition to the `evicted` ones. The component
     /// keeps its minimum, at least one instance in the cluster, and planned instances with open
-    /// connections.
-    pub fn preemptible(&self, evicted: &[InstanceId], now: Mono) -> Vec<PreemptionCandidate> {
+    /// connections. Unless the memory is `for_starved`, it keeps all planned instances.
+    pub fn preemptible(
+        &self,
+        evicted: &[InstanceId],
+        for_starved: bool,
+        now: Mono,
+    ) -> Vec<PreemptionCandidate> {
         let remaining = self.instances.values().filter(|i| {
             i.preempted_at.is_none() && !evicted.contains(&i.id) && !self.is_leaving(i, now)
         });
@@ -79,7 +85,11 @@ impl Activation {
             .saturating_sub(kept.max(self.target.warm) as usize);
         let unplanned = live.len().saturating_sub(self.target.count as usize);
         let unconnected = live.iter().filter(|i| i.connections() == 0).count();
-        live.truncate(spare.min(unplanned.max(unconnected)));
+        live.truncate(spare.min(if for_starved {
+            unplanned.max(unconnected)
+        } else {
+            unplanned.min(unconnected)
+        }));
         let candidate = |instance: &Instance| PreemptionCandidate {
             connections: instance.connections(),
             is_draining: instance.is_terminating(),

@@ -6,6 +6,8 @@
 //! are sorted:
 //!
 //! - edges within the node's load bound come before those that exceed it (*hard* edges);
+//! - then those that may be needed for the component's minimum, or are its first on the node, before
+//!   the others;
 //! - then by the component's existing instance count on the node, which spreads instances across
 //!   nodes;
 //! - then by ascending [cost](super::rendezvous), node ID and component name. Components pinned to
@@ -78,7 +80,7 @@ pub type Targets = BTreeMap<NodeId, u32>;
 /// tie-break on the component name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PlacementPriority {
-    /// The number of instances that the component already has on the node, plus
+    /// [`ComponentPlan::level`] of the instances that the component already has on the node, plus
     /// [`allocations::HARD`] if this placement may exceed the node's load bound.
     level: u32,
     cost: u64,

@@ -52,6 +52,7 @@ pub(super) fn only_on(index: u64) -> Constraint {
 pub(super) fn want(wanted: u32, mib: u64) -> PlacementRequest {
     PlacementRequest {
         wanted,
+        min: 0,
         because: ScaleReason::Minimum,
         reserve: mib * MIB,
         max_per_node: NonZeroU32::new(10).expect("not zero"),
@@ -114,6 +115,7 @@ pub(super) fn random_component(rng: &mut Rng) -> PlacementRequest {
         rng.below(7) as u32,
         [0, 1, 16, 64, 64, 128, 300, 1024][rng.below(8) as usize],
     );
+    want.min = rng.below(u64::from(want.wanted) + 1) as u32;
     want.max_per_node = NonZeroU32::new(1 + rng.below(4) as u32).expect("not zero");
     if rng.below(3) == 0 {
         want.engine = Engine::Docker;

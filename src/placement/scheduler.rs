@@ -132,6 +132,7 @@ impl SchedulingSpec {
         } = *self;
         PlacementRequest {
             wanted,
+            min: self.rule.min,
             because: reason,
             reserve,
             max_per_node,

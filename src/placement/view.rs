@@ -86,6 +86,8 @@ pub enum Engine {
 pub struct PlacementRequest {
     /// The desired number of instances in the whole cluster; never above the component's maximum.
     pub wanted: u32,
+    /// The component's minimum, which gets memory before the further instances of others.
+    pub min: u32,
     /// The reason for `wanted`.
     pub because: ScaleReason,
     /// The memory in bytes that each instance reserves.
@@ -126,6 +128,7 @@ impl PlacementRequest {
     /// Whether `self` and `other` have the same placement requirements, ignoring counts.
     pub(super) fn places_as(&self, other: &Self) -> bool {
         self.reserve == other.reserve
+            && self.min == other.min
             && self.max_per_node == other.max_per_node
             && self.engine == other.engine
             && self.constraints == other.constraints

@@ -173,6 +173,7 @@ fn cluster(nodes: u64, components: u64, rng: &mut Rng) -> PlannerInput {
     let sizes = [64, 128, 128, 256, 512];
     let want = |rng: &mut Rng| PlacementRequest {
         wanted: 1 + rng.below(3) as u32,
+        min: 0,
         because: ScaleReason::Minimum,
         reserve: sizes[rng.below(5) as usize] * MIB,
         max_per_node: NonZeroU32::new(10).unwrap_or(NonZeroU32::MIN),

@@ -1,7 +1,8 @@
 //! Reclaims memory for a start that does not fit.
 //!
-//! Any start may evict idle instances. A starved component, which has no instance at all, may also
-//! preempt busy ones, and claims the memory so that they cannot take it back, like a nominated pod
+//! Any start may evict idle instances. One that events or a minimum wait for may also preempt busy
+//! ones beyond the placement plan, which divides memory fairly. A starved component, which has no
+//! instance at all, may preempt planned ones too, and claims the memory so that they cannot take it back, like a nominated pod
 //! in Kubernetes.
 //!
 //! A preempted instance never finishes draining if its event waits for the starved component. To
@@ -69,7 +70,7 @@ impl InstanceManager {
         };
         let mut steps: Vec<_> = evicted.iter().map(evict).collect();
         let is_starved = self.get(&name).is_some_and(Activation::is_starved);
-        let preempts = is_starved && missing > 0;
+        let preempts = missing > 0 && (is_starved || self.is_urgent(&name));
         if preempts {
             steps.extend(self.preempt_for(&name, &evicted, &mut missing, now));
         }
@@ -86,10 +87,14 @@ impl InstanceManager {
         steps
     }
 
+    /// Whether queued events or the minimum wait for the component's next start.
+    fn is_urgent(&self, name: &ComponentName) -> bool {
+        self.waits_since(name).is_some() || self.get(name).is_some_and(Activation::is_below_minimum)
+    }
+
     /// The idle instances that this component may evict, with their reservations, in that order.
     fn evictable_for(&self, name: &ComponentName, now: Mono) -> Vec<(InstanceId, u64)> {
-        let is_urgent = self.waits_since(name).is_some()
-            || self.get(name).is_some_and(Activation::is_below_minimum);
+        let is_urgent = self.is_urgent(name);
         let is_scaling_out = self.get(name).is_some_and(Activation::is_scaling_out);
         let mut candidates = Vec::new();
         for other in self
@@ -117,13 +122,14 @@ impl InstanceManager {
         missing: &mut u64,
         now: Mono,
     ) -> Vec<WorkItem> {
+        let is_starved = self.get(name).is_some_and(Activation::is_starved);
         let mut steps = Vec::new();
         let mut candidates = Vec::new();
         for other in self
             .iter()
             .filter(|activation| activation.component().name != *name)
         {
-            candidates.extend(other.preemptible(evicted, now));
+            candidates.extend(other.preemptible(evicted, is_starved, now));
             let pending = other.preempted_memory(now);
             if pending > 0 {
                 *missing = missing.saturating_sub(pending);

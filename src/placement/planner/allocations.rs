@@ -10,6 +10,9 @@ pub(super) type Priority<'a> = (u32, u64, &'a ComponentName);
 /// must stay within the bound.
 pub(super) const HARD: u32 = 1 << 31;
 
+/// Level flag for a further instance on a node that already has the component's whole minimum.
+pub(super) const ABOVE_MIN: u32 = 1 << 30;
+
 /// A node's soft and hard memory limits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MemoryLimits {

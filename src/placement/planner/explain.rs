@@ -343,7 +343,7 @@ impl Planner {
         let load = host.allocations.load();
         let satisfied = entry.placements.len() >= want.count() as usize;
         let at = PlacementPriority {
-            level: has,
+            level: entry.level(has),
             cost: entry.key.cost(host.id, host.inverse_weight),
             node: host.id,
         };

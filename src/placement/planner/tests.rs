@@ -53,10 +53,11 @@ fn reference_plan(view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {
     let mut loads = vec![0_u64; nodes.len()];
     let rounds = view.wants.values().map(|want| want.max_per_node.get());
     let rounds = rounds.max().unwrap_or(0);
-    for hard in [false, true] {
+    for (hard, is_above_min) in [(false, false), (false, true), (true, false), (true, true)] {
         for round in 0..rounds {
             for (_, n, w, has) in &mut edges {
-                if *has != round || unplaced[*w] == 0 {
+                let min = wants[*w].1.min.max(1);
+                if *has != round || unplaced[*w] == 0 || (round >= min) != is_above_min {
                     continue;
                 }
                 let (id, node) = nodes[*n];
@@ -443,6 +444,28 @@ fn instances_are_spread_until_every_node_has_one() {
             .into_values()
             .all(|count| count == 1)
     );
+}
+
+#[test]
+fn a_burst_displaces_no_minimum_that_fits() {
+    for seed in 0..200 {
+        let mut rng = Rng::from_seed(seed);
+        let nodes = 1 + rng.below(3) as u32;
+        let min = 1 + rng.below(u64::from(nodes) * 8) as u32;
+        let kept = PlacementRequest {
+            min,
+            ..want(min, 128)
+        };
+        let view = PlannerInput {
+            nodes: (0..nodes)
+                .map(|n| (NodeId(rng.next_u64()), node(n.into(), 1152)))
+                .collect(),
+            wants: [(name(seed), kept), (name(seed + 1), want(50, 128))].into(),
+            majority: true,
+        };
+        let placed: u32 = Planner::of(&view).targets(&name(seed)).values().sum();
+        assert_eq!(placed, min, "seed {seed}");
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@
 
 use maelstrom_base::id::NodeId;
 
-use super::allocations::{Allocation, HARD, MemoryLimits};
+use super::allocations::{ABOVE_MIN, Allocation, HARD, MemoryLimits};
 use super::rank::{NodeRanking, RankedNode};
 use super::{ComponentPlan, NodePlan, Placement, PlacementCandidate, PlacementPriority, Planner};
 
@@ -101,16 +101,19 @@ impl Planner {
     fn is_candidate(&self, entry: u32, host: u32, at: PlacementPriority) -> bool {
         let this = &self.entries[entry as usize];
         let node = &self.hosts[host as usize];
-        let round = at.level & !HARD;
+        let round = round_of(at.level);
         if round >= this.want.max_per_node.get() || !self.fits(this, node) {
             return false;
         }
-        let has = |level| this.has_placement(PlacementPriority { level, ..at });
+        let has = |flag: u32, round| {
+            let level = flag | this.level(round);
+            this.has_placement(PlacementPriority { level, ..at })
+        };
         match (at.level >= HARD, round) {
             (false, 0) => true,
-            (true, 0) => !has(0),
-            (false, _) => has(round - 1),
-            (true, _) => has(HARD | (round - 1)) || (has(round - 1) && !has(round)),
+            (true, 0) => !has(0, 0),
+            (false, _) => has(0, round - 1),
+            (true, _) => has(HARD, round - 1) || (has(0, round - 1) && !has(0, round)),
         }
     }
 
@@ -391,7 +394,21 @@ impl Planner {
     }
 }
 
+/// The inverse of [`ComponentPlan::level`].
+fn round_of(level: u32) -> u32 {
+    level & !(HARD | ABOVE_MIN)
+}
+
 impl ComponentPlan {
+    /// The priority level of an instance on a node that already has `round` of them.
+    pub(super) fn level(&self, round: u32) -> u32 {
+        if round < self.want.min.max(1) {
+            round
+        } else {
+            ABOVE_MIN | round
+        }
+    }
+
     pub(super) fn has_placement(&self, at: PlacementPriority) -> bool {
         self.placements
             .binary_search_by_key(&at, |placement| placement.at)
@@ -400,7 +417,7 @@ impl ComponentPlan {
 
     /// Returns the next priority level that may have candidate placements.
     fn level_after(&self, level: u32) -> Option<u32> {
-        let round = (level & !HARD) + 1;
+        let round = round_of(level) + 1;
         let again = round < self.want.max_per_node.get();
         if level < HARD {
             // If no node accepted an instance at this level, none will accept another within its
@@ -410,27 +427,27 @@ impl ComponentPlan {
                     .placements
                     .iter()
                     .any(|placement| placement.at.level == level);
-            return Some(if some { round } else { HARD });
+            return Some(if some { self.level(round) } else { HARD });
         }
         // Stop at the number of placed instances: no node can have more, so higher levels have no
         // candidates.
-        (again && round as usize <= self.placements.len()).then_some(HARD | round)
+        (again && round as usize <= self.placements.len()).then_some(HARD | self.level(round))
     }
 
     /// Returns the candidate placements that this node has rejected so far: at most one within its
     /// load bound (soft) and one beyond it (hard).
     fn rejected_edges(&self, host: &NodePlan) -> impl Iterator<Item = PlacementPriority> + use<> {
-        let edge = |level| PlacementPriority {
-            level,
+        let edge = |flag: u32, round| PlacementPriority {
+            level: flag | self.level(round),
             cost: self.key.cost(host.id, host.inverse_weight),
             node: host.id,
         };
         let limit = self.want.max_per_node.get();
         let soft = (0..limit)
-            .find(|round| !self.has_placement(edge(*round)))
+            .find(|round| !self.has_placement(edge(0, *round)))
             .unwrap_or(limit);
         let hard = (soft..limit)
-            .find(|round| !self.has_placement(edge(HARD | round)))
+            .find(|round| !self.has_placement(edge(HARD, *round)))
             .unwrap_or(limit);
         let end = if self.placements.len() < self.want.count() as usize {
             None
@@ -438,9 +455,9 @@ impl ComponentPlan {
             self.last
         };
         let was_considered = move |at: &PlacementPriority| end.is_none_or(|end| *at < end);
-        let soft = (soft < limit).then(|| edge(soft)).filter(was_considered);
+        let soft = (soft < limit).then(|| edge(0, soft)).filter(was_considered);
         let hard = (hard < limit)
-            .then(|| edge(HARD | hard))
+            .then(|| edge(HARD, hard))
             .filter(was_considered);
         soft.into_iter().chain(hard)
     }
