@@ -413,8 +413,10 @@ impl Activation {
                 self.reject_all(&Failure::NoComponent(self.component.name.clone()), out);
             }
             ActivationInput::Wait(waiter) => self.wait(waiter, now, out),
-            ActivationInput::Cancel(ticket) => _ = self.queue.cancel(ticket),
-            ActivationInput::PermitReleased | ActivationInput::Tick => {}
+            ActivationInput::Cancel(ticket) => self.cancel(ticket),
+            ActivationInput::PermitReleased
+            | ActivationInput::StartIdle(_)
+            | ActivationInput::Tick => {}
             ActivationInput::Pulling(id) => self.set_phase(&id, Phase::Pull, now),
             ActivationInput::Creating(id) => self.set_phase(&id, Phase::Start, now),
             ActivationInput::Started(id, address, handle) => {

@@ -46,6 +46,8 @@ pub enum ActivationInput {
     Creating(InstanceId),
     /// The instance is running. Carries its listen address and its process or container id.
     Started(InstanceId, SocketAddr, String),
+    /// A starting instance uses no CPU, so it waits for something else.
+    StartIdle(InstanceId),
     /// The instance listens on an address other than the assigned one.
     AddressChanged(InstanceId, SocketAddr),
     /// The instance can take events.

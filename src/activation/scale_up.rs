@@ -15,8 +15,7 @@ use super::stop_reason::StopReason;
 use super::{Activation, Effect, Headroom};
 use crate::endpoints::StartTimings;
 
-/// Time for which a start is assumed to be CPU-bound and occupies a start slot. A slower start is
-/// blocked on something else and must not delay others.
+/// Maximum time for which a start occupies a start slot, so that a slow one does not block all others.
 pub const START_SLOT_DURATION: Duration = Duration::from_secs(1);
 
 /// Lower bound of the shortened start timeout used in a stop-first replacement.

@@ -207,10 +207,6 @@ impl InstanceManager {
     /// Applies an input event to one component, and returns follow-up steps for the others.
     fn apply(&mut self, name: ComponentName, input: ActivationInput, now: Now) -> Vec<WorkItem> {
         let memory = self.available_memory(&name, now.mono);
-        let Some(activation) = self.activations.get_mut(&name) else {
-            self.reject_unknown(name, input);
-            return Vec::new();
-        };
         // Evict or reject only on new demand, a new definition, a tick or a new memory shortage.
         // Otherwise the component just waits for memory to be freed.
         let is_new = matches!(
@@ -228,8 +224,9 @@ impl InstanceManager {
                 | ActivationInput::StartFailed { .. }
         );
         let mut next = Vec::new();
-        // Image pulls are not CPU-bound, so they release the start slot.
+        // A start that pulls or waits is not CPU-bound, so it releases its slot.
         if let ActivationInput::Pulling(id)
+        | ActivationInput::StartIdle(id)
         | ActivationInput::Ready(id)
         | ActivationInput::StartFailed { id, .. }
         | ActivationInput::NoRuntime(id, ..)
@@ -245,7 +242,11 @@ impl InstanceManager {
         let headroom = Headroom {
             unused: self.capacity.saturating_sub(self.totals.used),
             memory,
-            starts: self.starts_max.saturating_sub(self.starting.len()),
+            starts: self.start_slots(&name),
+        };
+        let Some(activation) = self.activations.get_mut(&name) else {
+            self.reject_unknown(name, input);
+            return next;
         };
         let before = ResourceTotals::of(activation);
         activation.handle(input, now, headroom, &mut self.rng, &mut self.scratch);
@@ -470,6 +471,41 @@ mod tests {
             }
         }
         (stops, rejections)
+    }
+
+    #[test]
+    fn a_waiting_start_frees_its_slot_for_the_component_with_the_fewest_instances() {
+        let mut node = InstanceManager::new(Rng::from_seed(1), Arc::default()).with_starts(1);
+        let mut now = Now {
+            mono: Mono(0),
+            wall: maelstrom_base::time::Wall(0),
+        };
+        let [burst, other]: [ComponentName; 2] = ["burst", "other"].map(|it| it.parse().unwrap());
+        for name in [&burst, &other] {
+            let doc = serde_json::json!({"command": ["x"], "kind": "function"});
+            let component = Arc::new(Component::parse(name, &doc).expect("a component"));
+            let define = ActivationInput::Define(component, "v".into());
+            node.handle(name.clone(), define, now);
+        }
+        let target = NodeTarget {
+            count: 30,
+            placed_total: 31,
+            serving_elsewhere: 1,
+            ..NodeTarget::default()
+        };
+        wait(&mut node, &burst, now);
+        node.handle(burst.clone(), ActivationInput::SetTarget(target), now);
+        now.mono = Mono(1);
+        wait(&mut node, &other, now);
+        let mut started = Vec::new();
+        for _ in 0..4 {
+            let [id] = &starts(&mut node)[..] else {
+                panic!("not one start after {started:?}");
+            };
+            started.push(id.component());
+            node.handle(id.component(), ActivationInput::StartIdle(id.clone()), now);
+        }
+        assert_eq!(started, [&burst, &other, &burst, &burst].map(Clone::clone));
     }
 
     #[test]

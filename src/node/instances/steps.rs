@@ -40,11 +40,30 @@ impl InstanceManager {
         }
     }
 
-    /// Retries components waiting for a start slot, oldest queued event first. Those without events
-    /// come last.
+    /// The free start slots that a component may take. It leaves them to one with fewer instances, so
+    /// that a burst does not delay the starts of others.
+    pub(super) fn start_slots(&self, name: &ComponentName) -> usize {
+        let free = self.starts_max.saturating_sub(self.starting.len());
+        let own = self.instance_count(name);
+        let mut waiting = self.waiting_to_start.iter();
+        if free > 0 && own > 0 && waiting.any(|other| self.instance_count(other) < own) {
+            return 0;
+        }
+        free
+    }
+
+    fn instance_count(&self, name: &ComponentName) -> usize {
+        self.get(name).map_or(0, Activation::instance_count)
+    }
+
+    /// Retries components waiting for a start slot: the one with the fewest instances first, and then
+    /// that with the oldest queued event.
     fn offer_start(&mut self) -> Vec<WorkItem> {
         let mut names: Vec<_> = take(&mut self.waiting_to_start).into_iter().collect();
-        names.sort_by_key(|name| self.waits_since(name).unwrap_or(Mono(u64::MAX)));
+        names.sort_by_key(|name| {
+            let since = self.waits_since(name).unwrap_or(Mono(u64::MAX));
+            (self.instance_count(name), since)
+        });
         names.into_iter().map(tick).collect()
     }
 

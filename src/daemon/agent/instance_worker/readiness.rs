@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_activation::ActivationInput;
+use maelstrom_activation::{ActivationInput, START_SLOT_DURATION};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Backoff, Mono};
 use maelstrom_io::clock::Clock;
@@ -18,6 +18,7 @@ use maelstrom_registry::rows::components;
 use maelstrom_runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
 use maelstrom_runtime::probe;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::health::HealthError;
 use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, STOP_RETRY};
@@ -27,6 +28,10 @@ use crate::agent::{Agent, host_ports};
 /// Uptime after which a worker counts as ready. Most broken workers exit within seconds, once they
 /// have loaded their code and tried their dependencies.
 const WORKER_READY_UPTIME: Duration = Duration::from_secs(5);
+
+/// Time without CPU usage after which a start counts as waiting: more than two of the kernel's
+/// accounting ticks.
+const IDLE_START_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Delay before a failing readiness check is first reported. Most fail briefly during startup.
 const CHECK_REPORT_DELAY: Duration = Duration::from_secs(5);
@@ -76,6 +81,7 @@ impl InstanceTask {
                 biased;
                 ready = self.until_ready(component, address, component.start_timeout) => ready,
                 never = self.report_unhealthy(component, address) => match never {},
+                never = self.report_idle() => match never {},
             }
         };
         match self.abandoned.run_until_cancelled(ready).await {
@@ -102,6 +108,27 @@ impl InstanceTask {
                 self.clear(grace.unwrap_or(SHORT_GRACE), may_work).await;
             }
         }
+    }
+
+    /// Frees the instance's start slot once it only waits, such as for a database.
+    async fn report_idle(&self) -> Infallible {
+        let idle = async {
+            let mut before = None;
+            loop {
+                tokio::time::sleep(IDLE_START_INTERVAL).await;
+                let used = self.runtime().usage(&self.id).await?.processor;
+                // Allows for timers, but not for the share of a busy process on a crowded node.
+                let is_idle = |before| used < before + IDLE_START_INTERVAL / 50;
+                if before.replace(used).is_some_and(is_idle) {
+                    return Some(());
+                }
+            }
+        };
+        if !self.is_adopted && timeout(START_SLOT_DURATION, idle).await == Ok(Some(())) {
+            self.report(ActivationInput::StartIdle(self.id.clone()))
+                .await;
+        }
+        std::future::pending().await
     }
 
     /// Fails the release of a new revision from the time at which Docker would call the instance
@@ -201,8 +228,7 @@ impl InstanceTask {
             if self.is_worker(component).await {
                 return Ok(());
             }
-            let advice =
-                tokio::time::timeout(FINAL_PROBE_TIMEOUT, self.advise(component, address)).await;
+            let advice = timeout(FINAL_PROBE_TIMEOUT, self.advise(component, address)).await;
             return Err(match advice {
                 Ok(PortDiagnosis::Warn(text)) if component.kind == Kind::Function => {
                     HealthError::FunctionPort(text)
