@@ -11,7 +11,7 @@ use super::{Activation, Effect};
 impl Activation {
     /// Grants permits to queued events that are pinned to an instance.
     pub(super) fn grant_bound(&mut self, now: Mono, out: &mut Vec<Effect>) {
-        for (since, ticket, id) in self.queue.bound(now) {
+        for (since, ticket, id) in self.queue.bound() {
             let Some(instance) = self
                 .instances
                 .get(&id)

@@ -5,6 +5,7 @@
 
 mod grace;
 mod limiter;
+mod losses;
 mod permits;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use std::sync::{Arc, atomic};
 
 pub use grace::GracePeriod;
 pub use limiter::Limiter;
+pub use losses::RecentLosses;
 use maelstrom_base::id::ComponentName;
 use parking_lot::Mutex;
 pub use permits::{Endpoint, EndpointSet, StartTimings};

@@ -505,7 +505,7 @@ impl Activation {
             ActivationInput::LeaseExtended(until) => self.singleton_lease = Some(until),
             ActivationInput::ReserveId(next) => self.reserved_id = next,
             ActivationInput::TooLarge => self.too_large(now.mono, out),
-            ActivationInput::PeerCapacity(free) => self.forward_waiting(free, now.mono, out),
+            ActivationInput::PeerCapacity(free) => self.forward_waiting(free, out),
             ActivationInput::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),
             ActivationInput::Terminate(id) => {
                 let is_target = |candidate: &scale_down::DrainCandidate<'_>| *candidate.id == id;

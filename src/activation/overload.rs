@@ -1,7 +1,8 @@
 //! Overload control: adaptive concurrency limits and a bounded wait for a permit.
 //!
-//! The queue is an adaptive LIFO (Maurer, "Fail at Scale", ACM Queue 13(8), 2015): serving the
-//! newest request first keeps goodput near capacity, however long the queue is. Scheduled runs and
+//! Requests wait in arrival order, which serves a spike as nginx does. Once requests are being lost,
+//! the queue is a LIFO until it is empty (Maurer, "Fail at Scale", ACM Queue 13(8), 2015): the newest
+//! client is the most likely to still be waiting, so goodput stays near capacity. Scheduled runs and
 //! queue messages are never reordered or shed.
 
 use std::time::Duration;
@@ -12,6 +13,7 @@ use maelstrom_model::failure::Failure;
 use maelstrom_model::units::format_duration;
 
 use super::instance::State;
+use super::queue::{Waiter, WaiterId};
 use super::{Activation, Effect};
 
 impl Activation {
@@ -63,6 +65,19 @@ impl Activation {
         }
     }
 
+    /// Removes an event that will not be served from the queue.
+    pub(super) fn cancel(&mut self, ticket: WaiterId) {
+        if let Some(waiter) = self.queue.cancel(ticket) {
+            self.record_loss(&waiter);
+        }
+    }
+
+    pub(super) fn record_loss(&self, waiter: &Waiter) {
+        if !waiter.is_internal {
+            self.endpoints.losses.record(true);
+        }
+    }
+
     /// Rejects the client requests that have waited for a permit for the queue timeout. The wait for
     /// a planned instance does not count, because a cold start has its own timeout.
     pub(super) fn shed(&mut self, now: Mono, out: &mut Vec<Effect>) {
@@ -77,7 +92,7 @@ impl Activation {
             && now.since(oldest.since.max(at_scale_since)) >= timeout
         {
             let ticket = oldest.ticket;
-            self.queue.cancel(ticket);
+            self.cancel(ticket);
             let failure = Failure::QueueFull {
                 component: self.component.name.clone(),
                 what: format!(

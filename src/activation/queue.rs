@@ -1,6 +1,6 @@
 //! Admission queue for events waiting for a permit. Bounded by count, bytes and per-event deadline;
-//! a full queue rejects new events. Events are served in order, except that the newest client request
-//! goes first once the oldest has waited [`LIFO_AFTER`]. Events with session affinity wait for their
+//! a full queue rejects new events. Events are served in arrival order, except that the newest client
+//! request goes first under [overload](super::overload). Events with session affinity wait for their
 //! instance, and the client with the fewest such events is served first.
 //!
 //! Internal events (schedules, queues) and client requests are served round-robin and limited
@@ -19,10 +19,6 @@ pub type WaiterId = u64;
 /// Limit on the total size of a component's queued events. Bodies are not read while queued, so
 /// only request heads count: at 1 KiB each, 65,536 events fit.
 pub(crate) const MAX_BYTES: u64 = 64 << 20;
-
-/// Wait of the oldest client request from which the newest is served first, because that client is
-/// the most likely to still be waiting.
-pub(crate) const LIFO_AFTER: Duration = Duration::from_secs(1);
 
 /// Time an event waits for its sticky instance before falling back to any instance.
 pub(crate) const AFFINITY_WAIT: Duration = Duration::from_secs(10);
@@ -78,6 +74,8 @@ pub(crate) struct Queue {
     clients: BTreeSet<u64>,
     /// Whether the last event that got a permit was internal.
     was_internal: bool,
+    /// Whether the newest client request goes first. Reset when the last one leaves the queue.
+    is_lifo: bool,
     next: u64,
     bytes: u64,
 }
@@ -144,14 +142,14 @@ impl Queue {
 
     /// Returns the pinned events as (arrival time, ticket, instance). Clients with fewer queued
     /// events come first, so a client that floods an instance delays only itself.
-    pub(crate) fn bound(&self, now: Mono) -> Vec<(Mono, WaiterId, InstanceId)> {
+    pub(crate) fn bound(&self) -> Vec<(Mono, WaiterId, InstanceId)> {
         let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
         let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();
         let mut counts = BTreeMap::<_, usize>::new();
         for (waiter, instance) in &all {
             *counts.entry((waiter.client, *instance)).or_default() += 1;
         }
-        if self.is_lifo(now) {
+        if self.is_lifo {
             all.reverse();
         }
         all.sort_by_cached_key(|(waiter, instance)| counts.get(&(waiter.client, *instance)));
@@ -186,11 +184,11 @@ impl Queue {
     }
 
     /// Dequeues the next unpinned event, alternating between internal and client events.
-    pub(crate) fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
+    pub(crate) fn pop_unbound(&mut self) -> Option<Waiter> {
         let first_internal = QueuePosition::new(true, 0);
         let internal = self.unbound.range(first_internal..).next();
         let mut clients = self.unbound.range(..first_internal);
-        let client = if self.is_lifo(now) {
+        let client = if self.is_lifo {
             clients.next_back()
         } else {
             clients.next()
@@ -203,9 +201,9 @@ impl Queue {
         self.serve(self.order.get(&next?.arrival)?.ticket)
     }
 
-    fn is_lifo(&self, now: Mono) -> bool {
-        self.oldest_client()
-            .is_some_and(|oldest| now.since(oldest.since) >= LIFO_AFTER)
+    /// Serves the newest client request first, until none is queued.
+    pub(crate) fn begin_lifo(&mut self) {
+        self.is_lifo = !self.clients.is_empty();
     }
 
     /// Dequeues the oldest event.
@@ -215,9 +213,9 @@ impl Queue {
     }
 
     /// Dequeues the next forwardable event.
-    pub(crate) fn pop_forwardable(&mut self, now: Mono) -> Option<Waiter> {
+    pub(crate) fn pop_forwardable(&mut self) -> Option<Waiter> {
         let newest = self.forwardable.last()?;
-        let is_lifo = self.is_lifo(now) && self.clients.contains(newest);
+        let is_lifo = self.is_lifo && self.clients.contains(newest);
         let arrival = if is_lifo {
             newest
         } else {
@@ -288,6 +286,7 @@ impl Queue {
             .remove(&QueuePosition::new(waiter.is_internal, arrival));
         self.bytes -= waiter.bytes;
         self.clients.remove(&arrival);
+        self.is_lifo &= !self.clients.is_empty();
         Some(waiter)
     }
 }
@@ -335,28 +334,29 @@ mod tests {
             queue.push(waiter, 3).expect("each kind has room for three");
         }
         assert!(queue.push(waiter(7, 9, 1), 3).is_err());
-        let order = std::iter::from_fn(|| queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket));
+        let order = std::iter::from_fn(|| queue.pop_unbound().map(|waiter| waiter.ticket));
         assert_eq!(order.collect::<Vec<_>>(), [4, 1, 5, 2, 6, 3]);
     }
 
     #[test]
-    fn the_newest_request_goes_first_once_the_oldest_has_waited_but_internal_events_never_do() {
-        let second = Mono(0).after(Duration::from_secs(1));
-        for (is_internal, now, expected) in [
-            (false, Mono(9), [1, 2, 3]),
-            (false, second, [3, 2, 1]),
-            (true, second, [1, 2, 3]),
-        ] {
+    fn the_newest_request_goes_first_until_the_queue_is_empty_but_internal_events_never_do() {
+        for (is_internal, expected) in [(false, [3, 2, 1]), (true, [1, 2, 3])] {
             let mut queue = Queue::default();
-            for ticket in 1..=3 {
-                let waiter = Waiter {
-                    is_internal,
-                    ..waiter(ticket, second.0 + 1, 1)
-                };
-                queue.push(waiter, 10).expect("room");
-            }
-            let order = std::iter::from_fn(|| queue.pop_unbound(now).map(|waiter| waiter.ticket));
-            assert_eq!(order.collect::<Vec<_>>(), expected);
+            let mut order = |is_overloaded| {
+                for ticket in 1..=3 {
+                    let waiter = Waiter {
+                        is_internal,
+                        ..waiter(ticket, 9, 1)
+                    };
+                    queue.push(waiter, 10).expect("room");
+                }
+                if is_overloaded {
+                    queue.begin_lifo();
+                }
+                std::iter::from_fn(|| Some(queue.pop_unbound()?.ticket)).collect::<Vec<_>>()
+            };
+            assert_eq!(order(true), expected);
+            assert_eq!(order(false), [1, 2, 3]);
         }
     }
 
@@ -394,20 +394,14 @@ mod tests {
         };
         queue.push(bound, 10).expect("room");
         queue.push(waiter(3, 30_000, 1), 10).expect("room");
-        assert_eq!(queue.bound(Mono(0)), [(Mono(0), 1, instance)]);
+        assert_eq!(queue.bound(), [(Mono(0), 1, instance)]);
         assert_eq!(queue.next_unbound(), Some(Mono(0).after(AFFINITY_WAIT)));
-        assert_eq!(
-            queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket),
-            Some(3)
-        );
-        assert!(queue.pop_unbound(Mono(0)).is_none() && queue.pop_forwardable(Mono(0)).is_none());
+        assert_eq!(queue.pop_unbound().map(|waiter| waiter.ticket), Some(3));
+        assert!(queue.pop_unbound().is_none() && queue.pop_forwardable().is_none());
         assert!(!queue.has_unforwardable());
         queue.unbind(1);
-        assert!(queue.bound(Mono(0)).is_empty() && queue.next_unbound().is_none());
-        assert_eq!(
-            queue.pop_forwardable(Mono(0)).map(|waiter| waiter.ticket),
-            Some(1)
-        );
+        assert!(queue.bound().is_empty() && queue.next_unbound().is_none());
+        assert_eq!(queue.pop_forwardable().map(|waiter| waiter.ticket), Some(1));
     }
 
     #[test]
@@ -416,11 +410,8 @@ mod tests {
         for ticket in 1..=4 {
             queue.push(waiter(ticket, 9, 1), 10).expect("there is room");
         }
-        assert_eq!(
-            queue.pop_forwardable(Mono(0)).map(|waiter| waiter.ticket),
-            Some(1)
-        );
+        assert_eq!(queue.pop_forwardable().map(|waiter| waiter.ticket), Some(1));
         assert_eq!(queue.cancel(3).map(|waiter| waiter.ticket), Some(3));
-        assert_eq!((queue.pop_forwardable(Mono(0)), queue.len()), (None, 2));
+        assert_eq!((queue.pop_forwardable(), queue.len()), (None, 2));
     }
 }

@@ -146,6 +146,7 @@ impl Activation {
     fn expire(&mut self, now: Mono, out: &mut Vec<Effect>) {
         let phase = self.waiting_phase();
         while let Some(waiter) = self.queue.pop_expired(now) {
+            self.record_loss(&waiter);
             let late = || Failure::Deadline {
                 component: self.component.name.clone(),
                 phase,
@@ -187,32 +188,35 @@ impl Activation {
     }
 
     fn grant_permits(&mut self, now: Mono, rng: &mut Rng, out: &mut Vec<Effect>) {
+        if self.endpoints.losses.is_overload() {
+            self.queue.begin_lifo();
+        }
         // Sticky sessions go first, because they have no alternative. They must not starve
         // internal events, though.
         if self.queue.is_internal_next() {
-            self.grant_unbound(now, rng, out);
+            self.grant_unbound(rng, out);
         }
         self.grant_bound(now, out);
-        while self.queue.has_unbound() && self.grant_unbound(now, rng, out) {}
+        while self.queue.has_unbound() && self.grant_unbound(rng, out) {}
     }
 
     /// Grants a permit to the next event without affinity, which must exist. Returns false if no
     /// permit is free.
-    fn grant_unbound(&mut self, now: Mono, rng: &mut Rng, out: &mut Vec<Effect>) -> bool {
+    fn grant_unbound(&mut self, rng: &mut Rng, out: &mut Vec<Effect>) -> bool {
         let must_serve = self.queue.has_unforwardable();
         let Some(endpoint) = self.endpoints.acquire_waiting(rng.next_u64(), must_serve) else {
             return false;
         };
-        let waiter = self.queue.pop_unbound(now);
+        let waiter = self.queue.pop_unbound();
         out.extend(waiter.map(|waiter| Effect::Grant(waiter.ticket, endpoint)));
         true
     }
 
     /// Forwards queued events to the `free` permits of other nodes.
-    pub(super) fn forward_waiting(&mut self, free: u32, now: Mono, out: &mut Vec<Effect>) {
+    pub(super) fn forward_waiting(&mut self, free: u32, out: &mut Vec<Effect>) {
         let kept = self.awaited_jobs();
         while self.forwarded < free && self.queue.len() > kept {
-            let Some(waiter) = self.queue.pop_forwardable(now) else {
+            let Some(waiter) = self.queue.pop_forwardable() else {
                 return;
             };
             self.forwarded += 1;

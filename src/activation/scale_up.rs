@@ -65,7 +65,7 @@ impl Activation {
     pub(super) fn thaw(&mut self, out: &mut Vec<Effect>) {
         let want = self.needed_awake();
         let mut awake = self.count(|instance| instance.is_awake() && !instance.is_unhealthy());
-        let bound = self.queue.bound(self.last_reconciled);
+        let bound = self.queue.bound();
         for (id, instance) in &mut self.instances {
             let is_wanted = awake < want || bound.iter().any(|(_, _, bound)| bound == id);
             if !is_wanted || instance.fingerprint != self.fingerprint {

@@ -300,6 +300,14 @@ impl Permit {
         self.admission.now()
     }
 
+    pub(super) fn supervisor_secret(&self) -> Option<HeaderValue> {
+        self.admission.supervisor_secret(&self.endpoint.instance)
+    }
+
+    pub(super) fn endpoints(&self) -> &EndpointSet {
+        &self.endpoints
+    }
+
     /// The instance that the permit is for.
     pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint

@@ -17,7 +17,7 @@ use maelstrom_observe::outliers::{Outlier, PassiveHealth, Sample};
 use parking_lot::Mutex;
 
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
-use crate::endpoints::Limiter;
+use crate::endpoints::{Limiter, RecentLosses};
 
 /// Timestamps of an instance's start phases, used to break down cold-start latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -409,6 +409,8 @@ pub struct EndpointSet {
     meters: Mutex<Vec<Arc<Meter>>>,
     /// Outcomes of the client requests that entered the cluster on this node.
     pub outcomes: OutcomeTracker,
+    /// Decides the order of the queue.
+    pub losses: RecentLosses,
     /// Per-path metrics of the requests that entered the cluster at this node.
     pub paths: PathMeter,
     /// Why an instance fails its health checks, if that does not get it replaced.
@@ -427,6 +429,7 @@ impl EndpointSet {
             waiting: AtomicU32::new(0),
             meters: Mutex::default(),
             outcomes: OutcomeTracker::default(),
+            losses: RecentLosses::default(),
             paths: PathMeter::default(),
             failed_check: Mutex::default(),
             has_peers: AtomicBool::new(false),

@@ -150,6 +150,10 @@ impl Load {
             if request.abandoned.is_none() || outcome == Outcome::Success {
                 self.endpoint.record_latency(&sample, request.served);
             }
+            if request.abandoned.is_none() {
+                let losses = &self.harness.activation.endpoints().losses;
+                losses.record(outcome == Outcome::Abandoned);
+            }
             // Like the proxy, keep the permit of an orphan under an adaptive limit.
             if outcome == Outcome::Abandoned
                 && self
@@ -272,14 +276,36 @@ fn goodput_recovers_if_clients_give_up_before_the_queue_is_detected() {
 }
 
 #[test]
-fn a_spike_is_served_in_full_and_newest_first() {
-    for concurrency in [Some(4), None] {
+fn a_spike_is_served_in_full_and_in_arrival_order() {
+    for seed in 0..20 {
+        let mut rng = Rng::from_seed(seed);
+        let concurrency = [Some(4), None][seed as usize % 2];
         let mut load = Load::new(concurrency, 4, |_| 200).patient();
+        // The capacity is 20 requests a second, so the last waits for up to 24 s.
+        let rate = 22 + rng.below(28);
+        let seconds = 5 + rng.below(10) as u32;
+        load.rng = rng;
         load.run(5, 5);
-        let spike = load.run(30, 10);
-        let after = load.run(5, 20);
-        assert_eq!(spike.shed + after.shed, 0);
-        assert!(load.queued.is_empty() && !spike.served.is_sorted());
+        let spike = load.run(rate, seconds);
+        let after = load.run(5, 40);
+        assert_eq!(spike.shed + after.shed, 0, "seed {seed}");
+        let served = [spike.served, after.served].concat();
+        assert!(load.queued.is_empty() && served.is_sorted(), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_order_changes_only_once_five_of_the_last_twenty_requests_are_lost() {
+    // Requests served between two losses, and whether the fifth loss changes the order.
+    for (served_between, is_lifo) in [(0, true), (3, true), (4, false)] {
+        let mut load = Load::new(Some(1), 1, |_| 1_000).patient();
+        let tickets: Vec<_> = (0..60).map(|_| load.send(false)).collect();
+        for lost in &tickets[40..45] {
+            assert!(load.run(0, served_between).served.is_sorted());
+            load.input(ActivationInput::Cancel(*lost));
+        }
+        let next = load.run(0, 2).served[1];
+        assert_eq!(next == 59, is_lifo, "{served_between}: {next}");
     }
 }
 
@@ -328,7 +354,7 @@ fn sticky_requests_are_not_shed_beside_an_idle_peer_and_move_only_after_the_affi
         ..Load::new(Some(2), 2, |_| 100).patient()
     };
     let mut moved = 0;
-    for step in 0..4_000 {
+    for step in 0..6_000 {
         if step % 5 == 0 {
             load.send(false);
             load.input(ActivationInput::PeerCapacity(100));
@@ -350,7 +376,7 @@ fn internal_events_keep_their_order_and_are_never_shed() {
             is_sticky,
             ..Load::new(Some(2), 2, |_| 100).patient()
         };
-        assert!(load.run(60, 35).shed > 0);
+        assert!(load.run(60, 50).shed > 0);
         let internal: Vec<WaiterId> = (0..50).map(|_| load.send(true)).collect();
         let mut served = load.run(60, 10).served;
         served.retain(|ticket| internal.contains(ticket));

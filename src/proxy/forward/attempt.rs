@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use http::HeaderMap;
-use maelstrom_activation::endpoints::Endpoint;
 use maelstrom_base::time::Mono;
 use maelstrom_observe::outliers::{Outcome, Sample};
 
-use crate::admission::{Admission, OutstandingRequest};
+use crate::admission::{Admission, OutstandingRequest, Permit};
 use crate::headers::EVENT;
 use crate::outcome::ABANDONED_MIN;
 
@@ -42,8 +41,8 @@ pub(super) struct AttemptStart {
 
 enum Backend<'a> {
     Instance {
-        endpoint: &'a Endpoint,
-        /// [`Endpoint::served`] at the start of the attempt.
+        permit: &'a Permit,
+        /// The number of requests that the instance had served at the start of the attempt.
         served: u64,
         origin: Origin,
     },
@@ -65,10 +64,11 @@ pub(super) struct Attempt<'a> {
 impl<'a> Attempt<'a> {
     pub(super) fn local(
         admission: &'a dyn Admission,
-        endpoint: &'a Endpoint,
+        permit: &'a Permit,
         origin: Origin,
         is_balanced: bool,
     ) -> Self {
+        let endpoint = permit.endpoint();
         if origin == Origin::Client {
             endpoint.meter.begin_pending();
         }
@@ -76,7 +76,7 @@ impl<'a> Attempt<'a> {
         Self {
             admission,
             backend: Backend::Instance {
-                endpoint,
+                permit,
                 served,
                 origin,
             },
@@ -134,15 +134,15 @@ impl Drop for Attempt<'_> {
         let latency = self.admission.now().since(self.started);
         let counts = |outcome: &Outcome| *outcome != Outcome::Abandoned || latency >= ABANDONED_MIN;
         let outcome = self.outcome.filter(counts);
-        if let Backend::Instance {
-            endpoint, origin, ..
-        } = self.backend
-        {
+        if let Backend::Instance { permit, origin, .. } = self.backend {
+            let endpoint = permit.endpoint();
             if let Some(outcome) = outcome.filter(|_| origin != Origin::Call) {
                 endpoint.meter.record_outcome(outcome);
             }
             if origin == Origin::Client {
                 endpoint.meter.end_pending();
+                let is_lost = self.outcome == Some(Outcome::Abandoned);
+                permit.endpoints().losses.record(is_lost);
             }
         }
         let Some(outcome) = outcome else {
@@ -155,9 +155,8 @@ impl Drop for Attempt<'_> {
             outcome,
         };
         let health = match &self.backend {
-            Backend::Instance {
-                endpoint, served, ..
-            } => {
+            Backend::Instance { permit, served, .. } => {
+                let endpoint = permit.endpoint();
                 if endpoint.record_latency(&sample, *served) {
                     self.admission.freed(&endpoint.instance.component());
                 }

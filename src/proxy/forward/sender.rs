@@ -183,7 +183,7 @@ impl ProtocolSender for HttpSender<'_> {
         let origin = Origin::of(request.headers());
         let attempt = Attempt::local(
             &*self.forwarder.admission,
-            permit.endpoint(),
+            &permit,
             origin,
             delivery.is_balanced,
         );
