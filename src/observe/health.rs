@@ -4,6 +4,7 @@
 mod outage;
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use jiff::Timestamp;
 use maelstrom_base::id::ComponentName;
@@ -132,7 +133,7 @@ impl ComponentState {
 /// each node that can run the component. `standalone` is its name, unless it belongs to a project.
 pub fn scaling_limit(
     instances: &[u32],
-    max: u32,
+    allowed: RangeInclusive<u32>,
     max_per_node: u32,
     standalone: Option<&str>,
 ) -> String {
@@ -140,8 +141,14 @@ pub fn scaling_limit(
         Some(name) => format!("Increase it with `maelctl comp set {name} {flag}`"),
         None => format!("Increase `{key}` in the Compose file and run `maelctl deploy`"),
     };
+    let (min, max) = allowed.into_inner();
     if instances.iter().sum::<u32>() >= max {
-        let advice = increase("--max N", "deploy.replicas");
+        let key = if min == max {
+            "deploy.replicas"
+        } else {
+            "x-maelstrom.instances.max"
+        };
+        let advice = increase("--max N", key);
         format!("The component has reached its maximum instance count ({max}). {advice}.")
     } else if instances.iter().all(|count| *count >= max_per_node) {
         let advice = increase("--per-node N", "x-maelstrom.instances.per_node");
@@ -149,7 +156,10 @@ pub fn scaling_limit(
             "The component has reached its per-node instance limit ({max_per_node}). {advice}, or add nodes."
         )
     } else {
-        "The component is below its instance limits, so the likely cause is insufficient memory on the nodes. Add memory or nodes, or reduce the component's memory reservation.".to_owned()
+        let setting = standalone.map_or("mem_reservation", |_| "--memory");
+        format!(
+            "The component is below its instance limits, so the likely cause is insufficient memory on the nodes. Add memory or nodes, or reduce the component's memory reservation (`{setting}`)."
+        )
     }
 }
 
@@ -239,10 +249,11 @@ mod tests {
 
     #[test]
     fn overload_names_the_limit_that_was_reached() {
-        assert!(scaling_limit(&[2, 2], 4, 2, Some("api")).contains("set api --max"));
-        assert!(scaling_limit(&[2, 2], 4, 2, None).contains("deploy.replicas"));
-        assert!(scaling_limit(&[2, 2], 9, 2, Some("api")).contains("--per-node"));
-        assert!(scaling_limit(&[2, 1], 9, 2, None).contains("memory"));
+        assert!(scaling_limit(&[2, 2], 0..=4, 2, Some("api")).contains("set api --max"));
+        assert!(scaling_limit(&[2, 2], 4..=4, 2, None).contains("deploy.replicas"));
+        assert!(scaling_limit(&[2, 2], 0..=4, 2, None).contains("instances.max"));
+        assert!(scaling_limit(&[2, 2], 0..=9, 2, Some("api")).contains("--per-node"));
+        assert!(scaling_limit(&[2, 1], 0..=9, 2, None).contains("mem_reservation"));
     }
 
     #[test]

@@ -184,6 +184,9 @@ pub struct ComponentSummary {
     /// Whether the component has no available instance, although it needs one or no node could start one.
     #[serde(default)]
     pub unavailable: bool,
+    /// The limit that keeps the component from scaling for its queued events, and how to raise it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<String>,
 }
 
 /// An instance in the overview.

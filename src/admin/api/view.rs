@@ -129,6 +129,10 @@ pub struct ComponentView {
     pub instances: BTreeMap<InstanceState, u32>,
     /// Number of events queued for an instance.
     pub waiting: u64,
+    /// The limit that keeps the component from scaling for its queued events, and how to raise it.
+    /// Omitted in list responses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<String>,
     /// The names of the component's event sources.
     pub sources: Vec<String>,
     /// Whether the component was stopped or has completed. No instances run until it is started again.

@@ -75,6 +75,7 @@ pub(super) async fn get_component(
     };
     let mut view = view.ok_or_else(|| context.unknown_component(&name))?;
     view.events = context.events_of(&name);
+    view.limit = context.monitor.reached_limit(&name);
     Ok((etag(&view.version), Json(view)))
 }
 
@@ -488,6 +489,7 @@ impl ApiContext {
             }),
             updated_at: rfc3339(entry.updated),
             events: Vec::new(),
+            limit: None,
             problem,
         }
     }

@@ -153,6 +153,30 @@ impl Monitor {
         })
     }
 
+    /// Names the limit to raise, if events are queued and no further instance is on its way.
+    pub(crate) fn reached_limit(&self, name: &ComponentName) -> Option<String> {
+        let status = self.context.view.status();
+        let loads = || {
+            status
+                .loads
+                .get(name)
+                .into_iter()
+                .flat_map(BTreeMap::values)
+        };
+        if !loads().any(|load| load.min_events > load.permits)
+            || loads().any(|load| load.starting > 0 || load.failure.is_some())
+        {
+            return None;
+        }
+        let ready: u32 = loads().map(|load| load.ready).sum();
+        let desired = status.desired.get(name)?.values();
+        let desired = desired.map(|desired| desired.count).max()?;
+        drop(status);
+        let max = self.definition(name)?.max_instances.get();
+        (ready > 0 && (ready >= max || ready < desired))
+            .then(|| self.scaling_limit(name.as_str()))?
+    }
+
     /// Names the limit to raise for an overloaded component.
     pub(super) fn scaling_limit(&self, name: &str) -> Option<String> {
         let component = self.definition(&name.parse().ok()?)?;
@@ -173,7 +197,7 @@ impl Monitor {
         });
         Some(health::scaling_limit(
             &counts.collect::<Vec<_>>(),
-            component.max_instances.get(),
+            component.min_instances..=component.max_instances.get(),
             component.max_per_node.get(),
             is_standalone.then_some(name),
         ))

@@ -119,9 +119,10 @@ impl Monitor {
             .collect();
         restrict(&mut overview, &is_visible);
         for (name, summary) in &mut overview.components {
-            let fault = name.parse().ok().and_then(|name| self.fault(&name));
+            let Ok(name) = name.parse() else { continue };
+            summary.limit = self.reached_limit(&name);
             summary.unavailable = !matches!(
-                fault,
+                self.fault(&name),
                 None | Some(Fault::Stopped | Fault::BelowMinimum { actual: 1.., .. })
             );
         }
@@ -314,6 +315,7 @@ impl Monitor {
                 stopped: component.overrides.is_stopped,
                 completed: component.is_completed(),
                 unavailable: false,
+                limit: None,
             };
             overview.components.insert(name.to_string(), summary);
         }

@@ -104,6 +104,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         .field("rollout", describe_rollout(&rollout?))
         .field("instances", ls::instances(&component))
         .field("waiting", component.waiting)
+        .field("limit", optional(component.limit.as_ref()))
         .field("requests", recent.sentence(&component));
     metrics.describe(&mut details, context.style);
     details

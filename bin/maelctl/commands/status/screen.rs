@@ -41,8 +41,23 @@ impl<'a> Screen<'a> {
         [self.summary()]
             .into_iter()
             .chain(problems)
+            .chain(self.limits())
             .collect::<Vec<_>>()
             .join(&String::new())
+    }
+
+    /// Describes the components whose events wait at a limit. That is a problem only once they fail.
+    fn limits(&self) -> impl Iterator<Item = Vec<String>> {
+        let components = self.overview.components.iter();
+        components.filter_map(|(name, component)| {
+            let limit = component.limit.as_ref()?;
+            let is_told = self
+                .problems
+                .iter()
+                .any(|it| it.subject == *name && it.text.contains(limit));
+            let text = format!("Events for {name} are waiting. {limit}");
+            (!is_told).then(|| wrapped(&text, self.columns.min(TEXT_WIDTH)))
+        })
     }
 
     fn summary(&self) -> Vec<String> {
