@@ -80,6 +80,7 @@ impl Daemon {
         // the sockets after a normal stop.
         self.servers.forget_successor();
         self.shutdown.servers.cancel();
+        let drain_end = tokio::time::sleep(self.config.drain_timeout);
         // `drained` needs no timeout here, because the servers enforce the drain timeout
         // themselves.
         tokio::join!(
@@ -87,6 +88,10 @@ impl Daemon {
             self.source_workers.wait(self.config.drain_timeout)
         );
         self.finish_peer_requests().await;
+        tokio::select! {
+            () = self.agent.forwarder.invocations_ended() => {}
+            () = drain_end => {}
+        }
         self.end(self.config.on_shutdown, false).await;
         let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, self.calls.drained()).await;
         tracing::info!("stopped");

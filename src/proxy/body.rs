@@ -25,7 +25,7 @@ use crate::admission::Permit;
 use crate::headers;
 use crate::hop::body::PeerBody;
 use crate::long_lived::LongLivedGuard;
-use crate::upstream::UpstreamHandle;
+use crate::upstream::{ResponseHold, UpstreamHandle};
 
 /// An error that ended a body early.
 #[derive(Debug, thiserror::Error)]
@@ -398,7 +398,7 @@ impl HttpBody for Payload {
 #[derive(Default)]
 pub struct Body {
     source: BodySource,
-    hold: Option<(UpstreamHandle, Permit)>,
+    hold: Option<ResponseHold>,
     /// Ends an event stream whose instance is stopping.
     watch: Option<Box<ShutdownWatch>>,
     /// Counts the request as active until the body is dropped.
@@ -503,7 +503,7 @@ impl Body {
     pub(crate) fn streamed(body: Incoming, connection: UpstreamHandle, permit: Permit) -> Self {
         let mut this = Self {
             source: BodySource::Incoming(body),
-            hold: Some((connection, permit)),
+            hold: Some(ResponseHold { connection, permit }),
             ..Self::default()
         };
         if this.is_end_stream() {
@@ -529,9 +529,8 @@ impl Body {
 
     /// After the last byte, returns the connection to the pool and releases the permit.
     fn finish(&mut self) {
-        if let Some((connection, permit)) = self.hold.take() {
-            connection.end();
-            drop(permit);
+        if let Some(hold) = self.hold.take() {
+            hold.end();
         }
     }
 }
@@ -546,7 +545,8 @@ impl HttpBody for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
         let polled = match (&mut this.source, &mut this.hold) {
-            (BodySource::Incoming(body), Some((connection, _))) => connection
+            (BodySource::Incoming(body), Some(hold)) => hold
+                .connection
                 .poll_body(body, cx)
                 .map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken))),
             (source, _) => source.poll(cx),

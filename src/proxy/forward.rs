@@ -5,6 +5,7 @@ mod attempt;
 mod connect;
 mod connection;
 mod exchange;
+mod invocation;
 mod orphan;
 mod response;
 mod sender;
@@ -43,6 +44,7 @@ use crate::upgrade::Tunnels;
 use crate::upstream_tls;
 pub(crate) use connect::AcceptedConnection;
 pub use connect::UpstreamConnection;
+pub(crate) use invocation::Invocation;
 use response::UpstreamResponse;
 pub use serve::StreamHandoff;
 
@@ -111,6 +113,7 @@ pub struct Forwarder {
     /// Peers' requests since the last [`Self::peer_requests_ended`], except for streams.
     peer_requests: parking_lot::Mutex<TaskTracker>,
     peer_event_streams: TaskTracker,
+    invocations: TaskTracker,
     peers: Arc<dyn PeerStreamOpener>,
 }
 
@@ -132,6 +135,7 @@ impl Forwarder {
             is_leaving: AtomicBool::new(false),
             peer_requests: parking_lot::Mutex::default(),
             peer_event_streams: TaskTracker::new(),
+            invocations: TaskTracker::new(),
             peers,
         }
     }
@@ -170,6 +174,12 @@ impl Forwarder {
         self.peer_event_streams.wait().await;
     }
 
+    /// Waits until no function on this node works on an invocation.
+    pub async fn invocations_ended(&self) {
+        self.invocations.close();
+        self.invocations.wait().await;
+    }
+
     /// The number of open upgraded connections, such as WebSockets.
     pub fn tunnels(&self) -> usize {
         self.tunnels.open()
@@ -206,7 +216,8 @@ impl Forwarder {
     /// # Errors
     /// Any reason why the component did not respond, see [`Failure`]. Dropping the future cancels
     /// the request: the connection to the instance is closed and the permit released. Under an
-    /// adaptive limit, the permit is held while the request may still be queued in the instance.
+    /// adaptive limit, the permit is held while the request may still be queued in the instance,
+    /// and a function's until its invocation is over.
     pub(crate) async fn forward(
         &self,
         target: &RouteTarget,

@@ -20,7 +20,9 @@ use maelstrom_io::telemetry;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::admission::Permit;
 use crate::body::Payload;
+use crate::forward::Invocation;
 use crate::headers::FIELDS_MAX;
 use crate::instance_stream::InstanceStream;
 use crate::pool::InstancePool;
@@ -112,6 +114,8 @@ pub(crate) struct Upstream {
     task: Option<AbortOnDropHandle<()>>,
     /// When the head of the last response arrived.
     pub(crate) answered: Mono,
+    /// Set if that response came from a function whose invocation is not over.
+    pub(crate) invocation: Option<Invocation>,
 }
 
 impl fmt::Debug for Upstream {
@@ -144,6 +148,7 @@ impl Upstream {
             driver: Some(driver),
             task: None,
             answered: Mono::default(),
+            invocation: None,
         }))
     }
 
@@ -279,12 +284,34 @@ impl UpstreamHandle {
             Self::Task(_) | Self::Stream => Pin::new(body).poll_frame(cx),
         }
     }
+}
 
-    /// Releases the connection once the response is complete.
-    pub(crate) fn end(self) {
-        match self {
-            Self::Own(upstream, pool) => pool.check_in(upstream),
-            Self::Task(_) | Self::Stream => {}
+/// The connection and the permit that a response body holds.
+#[derive(Debug)]
+pub(crate) struct ResponseHold {
+    pub(crate) connection: UpstreamHandle,
+    pub(crate) permit: Permit,
+}
+
+impl ResponseHold {
+    /// Releases both once the response is complete.
+    pub(crate) fn end(mut self) {
+        let connection = std::mem::replace(&mut self.connection, UpstreamHandle::Stream);
+        if let UpstreamHandle::Own(mut upstream, pool) = connection {
+            match upstream.invocation.take() {
+                Some(invocation) => invocation.responded(upstream, pool, &self.permit),
+                None => pool.check_in(upstream),
+            }
+        }
+    }
+}
+
+impl Drop for ResponseHold {
+    fn drop(&mut self) {
+        if let UpstreamHandle::Own(upstream, _) = &mut self.connection
+            && let Some(invocation) = upstream.invocation.take()
+        {
+            invocation.abandoned(upstream, &self.permit);
         }
     }
 }

@@ -31,6 +31,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use super::process::{Reaper, Signals};
 use super::settings::Settings;
 use super::{SupervisorError, log, server};
+pub use events::BUSY_HEADER;
 use instance::FunctionInstance;
 pub use runtime_process::NOT_STARTED;
 

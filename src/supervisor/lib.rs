@@ -29,9 +29,9 @@ use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 
-pub use function::NOT_STARTED;
 #[cfg(feature = "fuzz")]
 pub use function::fuzz;
+pub use function::{BUSY_HEADER, NOT_STARTED};
 use maelstrom_sys::error::with_causes;
 pub use server::SECRET_HEADER;
 pub use settings::VARIABLE;

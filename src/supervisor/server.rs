@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
@@ -57,8 +57,22 @@ where
 }
 
 /// Serves a connection until it closes. There is no timeout, since runtime clients long-poll
-/// indefinitely. If there is a `secret`, a request without it closes the connection.
+/// indefinitely. If there is a `secret`, a request without it ends the connection.
 pub(super) async fn serve<F>(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    keep_alive: bool,
+    secret: Option<&str>,
+    handler: impl Fn(Request<Incoming>) -> F,
+) where
+    F: Future<Output = Result<Response<ResponseBody>, IncompleteBody>>,
+{
+    serve_without_shutdown(&mut stream, keep_alive, secret, handler).await;
+    // Merely closing would end the response with a reset if a part of the request is unread.
+    _ = stream.shutdown().await;
+}
+
+/// Like [`serve`], but the client sees the end of the stream only when that is dropped.
+pub(super) async fn serve_without_shutdown<F>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     keep_alive: bool,
     secret: Option<&str>,
@@ -82,6 +96,7 @@ pub(super) async fn serve<F>(
         .max_headers(FIELDS_MAX)
         .header_read_timeout(None)
         .serve_connection(TokioIo::new(stream), service)
+        .without_shutdown()
         .await;
 }
 
@@ -90,4 +105,29 @@ fn is_same(sent: &[u8], secret: &str) -> bool {
     let pairs = sent.iter().zip(secret.as_bytes());
     let difference = pairs.fold(0, |bits, (a, b)| bits | (a ^ b));
     sent.len() == secret.len() && difference == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use http::StatusCode;
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+    use crate::body::full_response;
+
+    #[tokio::test]
+    async fn response_to_a_request_that_was_not_read_ends_without_a_reset() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let head = "GET / HTTP/1.1\r\nConnection: close\r\nContent-Length: 60000\r\n\r\n";
+        let request = [head.as_bytes(), &[0; 60_000]].concat();
+        client.write_all(&request).await.unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        let reply = |_| async { Ok(full_response(StatusCode::OK, "event")) };
+        serve(stream, true, None, reply).await;
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("event"), "{response}");
+    }
 }

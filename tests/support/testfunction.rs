@@ -18,8 +18,14 @@
 //!   environment variable. Returns the status, the expanded URL and the body
 //! - `print`: prints a line that contains a carriage return
 //! - `stream`: streams two chunks, the second once the file `go-on` exists
+//! - `events`: like `stream`, as server-sent events
+//! - `late`: responds once the file `go-on` exists
+//! - `after`: responds, and polls again once the file `go-on` exists
+//! - `env`: returns the environment
 //! - `broken`: fails after the first chunk
 //! - `together`: responds once two such events are in flight in this process
+//!
+//! Those that wait for `go-on` create the file `waiting` before, and `done` afterwards.
 //!
 //! Environment: `FAIL_INIT` reports an initialization error, and `ASK_NOTHING` exits without
 //! polling. When run under the name `watcher`, the binary is an extension that prints the events it
@@ -123,8 +129,21 @@ fn work() {
                 TOGETHER.wait();
                 "\"together\"".to_owned()
             }
-            way @ ("stream" | "broken") => {
-                stream(&path, way == "broken");
+            "env" => {
+                let all = std::env::vars().map(|(name, value)| format!("{name}={value}"));
+                format!("{:?}", all.collect::<Vec<_>>())
+            }
+            "late" => {
+                wait_to_go_on();
+                event
+            }
+            "after" => {
+                call("POST", &path, "", "null");
+                wait_to_go_on();
+                continue;
+            }
+            way @ ("stream" | "events" | "broken") => {
+                stream(&path, way);
                 continue;
             }
             _ => event,
@@ -159,10 +178,22 @@ fn post(event: &str) -> String {
     format!("status={} {url} {body}", &head[9..12])
 }
 
-fn stream(path: &str, breaks: bool) {
+fn wait_to_go_on() {
+    std::fs::write("waiting", "").unwrap();
+    while !Path::new("go-on").exists() {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    std::fs::write("done", "").unwrap();
+}
+
+fn stream(path: &str, way: &str) {
     let mut stream = connect();
     let part = |text: &str| format!("{:x}\r\n{text}\r\n", text.len());
-    let head = r#"{"statusCode": 206, "headers": {"x-made-by": "hand"}, "cookies": ["a=1"]}"#;
+    let head = if way == "events" {
+        r#"{"statusCode": 200, "headers": {"content-type": "text/event-stream"}}"#
+    } else {
+        r#"{"statusCode": 206, "headers": {"x-made-by": "hand"}, "cookies": ["a=1"]}"#
+    };
     write!(
         stream,
         "POST {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\
@@ -173,16 +204,14 @@ fn stream(path: &str, breaks: bool) {
         part(&format!("{}\0\0\0\0\0\0\0\0one ", &head[20..])),
     )
     .unwrap();
-    if breaks {
+    if way == "broken" {
         write!(
             stream,
             "0\r\nlambda-runtime-function-error-type: Broken\r\n\r\n"
         )
         .unwrap();
     } else {
-        while !Path::new("go-on").exists() {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_to_go_on();
         write!(stream, "{}0\r\n\r\n", part("two")).unwrap();
     }
     stream.read_to_end(&mut Vec::new()).unwrap();

@@ -10,9 +10,10 @@ use std::time::Duration;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use maelstrom_model::Component;
-use maelstrom_supervisor::SECRET_HEADER;
+use maelstrom_supervisor::{BUSY_HEADER, SECRET_HEADER};
 use maelstrom_sys::error::with_causes;
 
+use super::Invocation;
 use super::orphan::OrphanGuard;
 use super::sender::HttpSender;
 use crate::admission::{Admission, Permit};
@@ -50,10 +51,8 @@ impl HttpSender<'_> {
         let to = self.destination(permit);
         let instance = &permit.endpoint().instance;
         // On the host network, any other port may belong to someone else.
-        if permit.endpoint().is_supervised
-            && to.is_main
-            && let Some(secret) = admission.supervisor_secret(instance)
-        {
+        let is_to_supervisor = permit.endpoint().is_supervised && to.is_main;
+        if is_to_supervisor && let Some(secret) = permit.supervisor_secret() {
             request.headers_mut().insert(SECRET_HEADER, secret);
         }
         let pool = self
@@ -87,6 +86,12 @@ impl HttpSender<'_> {
                 upstream: &mut upstream,
                 permit,
                 start,
+                invocation: (self.invocation_deadline.filter(|_| is_to_supervisor)).map(
+                    |deadline| Invocation {
+                        deadline,
+                        _running: self.forwarder.invocations.token(),
+                    },
+                ),
             };
             let response = {
                 let response = pin!(guard.upstream.exchange(request));
@@ -97,6 +102,7 @@ impl HttpSender<'_> {
                 }
             };
             guard.start = None;
+            let invocation = guard.invocation.take();
             drop(guard);
             let mut error = match response {
                 Ok(response) => {
@@ -113,6 +119,8 @@ impl HttpSender<'_> {
                         .progress
                         .as_deref()
                         .is_some_and(UploadProgress::is_running);
+                    upstream.invocation =
+                        invocation.filter(|_| response.headers().contains_key(BUSY_HEADER));
                     return Ok((response, upstream.into_link(pool, early)));
                 }
                 Err(error) => error,

@@ -9,6 +9,7 @@ use maelstrom_io::telemetry;
 use maelstrom_observe::outliers::{Outcome, Sample};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::Invocation;
 use super::attempt::AttemptStart;
 use crate::admission::Permit;
 use crate::upstream::Upstream;
@@ -16,16 +17,19 @@ use crate::upstream_tls::MaybeTlsStream;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Turns the request on `upstream` into an orphan when dropped, unless `start` is `None`.
+/// Turns the request on `upstream` into an orphan when dropped, if `start` or `invocation` is set.
 pub(super) struct OrphanGuard<'a> {
     pub(super) upstream: &'a mut Upstream,
     pub(super) permit: &'a Permit,
     pub(super) start: Option<AttemptStart>,
+    pub(super) invocation: Option<Invocation>,
 }
 
 impl Drop for OrphanGuard<'_> {
     fn drop(&mut self) {
-        if let Some(start) = self.start
+        if let Some(invocation) = self.invocation.take() {
+            invocation.abandoned(self.upstream, self.permit);
+        } else if let Some(start) = self.start
             && tokio::runtime::Handle::try_current().is_ok()
             && let Some(stream) = self.upstream.take_stream()
         {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use http::{HeaderValue, Method, Request, StatusCode, Version};
 use maelstrom_activation::endpoints::{Endpoint, EndpointSet};
 use maelstrom_base::id::{InstanceId, NodeId};
+use maelstrom_base::time::Mono;
 use maelstrom_io::connections::ClientKey;
 use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
@@ -47,9 +48,9 @@ pub(super) struct HttpSender<'a> {
     pub(super) is_grpc: bool,
     /// Whether the client requests a protocol upgrade.
     pub(super) is_upgrade: bool,
-    /// Whether the method is GET, which browsers use for event streams that they reopen
-    /// automatically.
-    is_get: bool,
+    /// Whether an event stream in response is a connection. That takes a GET, which browsers repeat
+    /// automatically, and an instance that can serve other requests meanwhile.
+    may_stream_events: bool,
     pub(super) progress: Option<Arc<UploadProgress>>,
     pub(super) retries: RetryBudget,
     /// Stream on which to request the body from the forwarding peer; `None` once it has been
@@ -57,6 +58,8 @@ pub(super) struct HttpSender<'a> {
     pub(super) body_owner: Option<BodyOwner<'a>>,
     /// Set if the next exchange keeps its permit when canceled; see [`super::orphan`].
     pub(super) orphan_start: Option<AttemptStart>,
+    /// The deadline of the request, if it is for a function; see [`super::invocation`].
+    pub(super) invocation_deadline: Option<Mono>,
     /// Connect time of the last attempt; see [`Timing`].
     pub(super) connect: Duration,
     pub(super) first_byte: Duration,
@@ -73,6 +76,7 @@ impl Forwarder {
         dispatch: &DispatchState,
     ) -> (Delivery<'a>, HttpSender<'a>) {
         let kind = live.0.kind;
+        let is_function = kind == Kind::Function;
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = REQUEST_MEMORY + request.body().held();
         // The event header identifies internal events, because it is stripped from client requests.
@@ -102,12 +106,13 @@ impl Forwarder {
                 .cloned()
                 .map(Box::new),
             is_grpc: request.version() == Version::HTTP_2,
-            is_upgrade: request.headers().contains_key(http::header::UPGRADE),
-            is_get: request.method() == Method::GET,
+            is_upgrade: !is_function && request.headers().contains_key(http::header::UPGRADE),
+            may_stream_events: !is_function && request.method() == Method::GET,
             progress: request.body().progress(),
             retries: RetryBudget::new(self.options.tries, kind, request),
             body_owner: None,
             orphan_start: None,
+            invocation_deadline: is_function.then_some(delivery.deadline),
             connect: Duration::ZERO,
             first_byte: Duration::ZERO,
         };
@@ -230,7 +235,7 @@ impl ProtocolSender for HttpSender<'_> {
             Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),
         };
         let timing = self.timing(delivery, &permit);
-        let is_events = self.is_get && headers::is_event_stream(response.headers());
+        let is_events = self.may_stream_events && headers::is_event_stream(response.headers());
         if is_events || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             _ = permit.become_connection(component.connections.get());
         }

@@ -1,7 +1,12 @@
 //! Receives events from the node and converts invocation results to HTTP responses.
+//!
+//! An invocation can outlast its response or its client. To learn when it is over, the node sends a
+//! request with [`BUSY_HEADER`] on the same connection. If it has not read the whole response, it
+//! shuts down its side of the connection instead, and waits for the supervisor to close the other.
 
+use std::cell::Cell;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -12,6 +17,7 @@ use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio_util::io::InspectReader;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::body::{IncompleteBody, ResponseBody, collect, full_response, text_of};
 use crate::clock::{self, Timestamp};
@@ -22,22 +28,84 @@ use super::instance::FunctionInstance;
 use super::invocation::{Invocation, InvocationOutcome, InvocationResponse};
 use super::{environment, http_event, http_response, id};
 
+/// In a response, says that the invocation is not over yet. In a request, asks for an empty response
+/// once it is.
+pub const BUSY_HEADER: &str = "maelstrom-busy";
+
+/// An event that follows the previous response within this time is part of a series.
+const SERIES_GAP: Duration = Duration::from_millis(1);
+
+/// Time for which a response in a series waits for the runtime to poll again. The next event would
+/// otherwise find the instance busy, and a sequential caller would start a second one.
+const SERIES_WAIT: Duration = Duration::from_millis(2);
+
+/// What a connection remembers of its last event.
+#[derive(Default)]
+struct LastEvent {
+    over: Cell<Option<CancellationToken>>,
+    responded: Cell<Option<Instant>>,
+}
+
+impl LastEvent {
+    async fn over(&self) {
+        if let Some(over) = self.over.take() {
+            over.cancelled().await;
+        }
+    }
+}
+
 pub(super) async fn connection(
     instance: Rc<FunctionInstance>,
     secret: Option<String>,
-    stream: TcpStream,
+    mut stream: TcpStream,
 ) {
     let raw_head = RawHead::default();
     raw_head.expect_next();
-    let stream = InspectReader::new(stream, |bytes| raw_head.record(bytes));
-    let reply = |request| handle_request(&instance, request, &raw_head);
-    server::serve(stream, true, secret.as_deref(), reply).await;
+    let is_half_closed = Cell::new(false);
+    let reader = InspectReader::new(&mut stream, |bytes| {
+        is_half_closed.set(bytes.is_empty());
+        raw_head.record(bytes);
+    });
+    let last = LastEvent::default();
+    let reply = |request| handle_request(&instance, request, &raw_head, &last);
+    server::serve_without_shutdown(reader, true, secret.as_deref(), reply).await;
+    if is_half_closed.get() {
+        last.over().await;
+    }
 }
 
 async fn handle_request(
     instance: &FunctionInstance,
     request: Request<Incoming>,
     raw_head: &RawHead,
+    last: &LastEvent,
+) -> Result<Response<ResponseBody>, IncompleteBody> {
+    if request.headers().contains_key(BUSY_HEADER) {
+        raw_head.expect_next();
+        last.over().await;
+        last.responded.set(Some(clock::now()));
+        return Ok(full_response(StatusCode::NO_CONTENT, ""));
+    }
+    let is_series = (last.responded.get()).is_some_and(|at| clock::now() - at < SERIES_GAP);
+    let over = CancellationToken::new();
+    last.over.set(Some(over.clone()));
+    let mut response = invoke(instance, request, raw_head, over.clone().drop_guard()).await?;
+    if is_series {
+        _ = tokio::time::timeout(SERIES_WAIT, over.cancelled()).await;
+    }
+    if !over.is_cancelled() {
+        let busy = HeaderValue::from_static("1");
+        response.headers_mut().insert(BUSY_HEADER, busy);
+    }
+    last.responded.set(Some(clock::now()));
+    Ok(response)
+}
+
+async fn invoke(
+    instance: &FunctionInstance,
+    request: Request<Incoming>,
+    raw_head: &RawHead,
+    in_progress: DropGuard,
 ) -> Result<Response<ResponseBody>, IncompleteBody> {
     let names = raw_head.names();
     let (head, body) = request.into_parts();
@@ -74,6 +142,7 @@ async fn handle_request(
         client_context: of_caller("x-amz-client-context").and_then(client_context),
         wants_log: of_caller("x-amz-log-type") == Some("Tail"),
         reply: sender,
+        in_progress,
     });
     if !is_queued {
         let text = "this function is not accepting invocations\n";

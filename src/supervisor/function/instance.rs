@@ -74,6 +74,9 @@ impl FunctionInstance {
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut FunctionState) -> T) -> T {
         let mut state = self.state.borrow_mut();
         let result = change(&mut state);
+        if state.pending_polls > 0 && !state.extensions.iter().any(Extension::is_busy) {
+            state.after_response = None;
+        }
         let is_idle = self.log.telemetry.is_idle() && state.is_idle(self.settings.concurrency);
         if self.settings.freeze && is_idle {
             state.signal_all(Signal::STOP);
@@ -184,6 +187,7 @@ impl FunctionInstance {
             client_context,
             wants_log,
             reply,
+            in_progress,
         } = invocation;
         let started = clock::now();
         let limit = Duration::from_millis(self.settings.timeout_ms);
@@ -226,6 +230,7 @@ impl FunctionInstance {
                 is_http,
                 started,
                 timer: timer.abort_handle(),
+                in_progress,
             };
             state.running.insert(id.clone(), running);
         });
@@ -255,17 +260,20 @@ impl FunctionInstance {
     pub(super) fn finish(self: &Rc<Self>, id: &str, outcome: InvocationOutcome) -> bool {
         let found = self.update(|state| {
             state.overrun.remove(id);
-            let event = state.running.remove(id)?;
-            if self.settings.concurrency <= 1 {
-                state.last_timer = Some(event.timer.clone());
-            } else {
-                event.timer.abort();
-            }
-            Some((event, state.init.take()))
+            Some((state.running.remove(id)?, state.init.take()))
         });
         let Some((event, init)) = found else {
             return false;
         };
+        if self.settings.concurrency <= 1 {
+            self.update(|state| {
+                state.last_timer = Some(event.timer);
+                state.after_response = Some(event.in_progress);
+            });
+        } else {
+            // A poll cannot be attributed to one of several invocations, so each ends here.
+            event.timer.abort();
+        }
         let finished = FinishedInvocation {
             id: id.to_owned(),
             duration: clock::now() - event.started,
@@ -346,6 +354,7 @@ impl FunctionInstance {
         self.update(FunctionState::measure_memory);
         let has_run = self.finish(id, InvocationOutcome::Error(error));
         self.update(|state| {
+            state.after_response = None;
             if has_run {
                 state.overrun.insert(id.to_owned());
             } else {

@@ -7,6 +7,7 @@ use http::HeaderValue;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::oneshot;
+use tokio_util::sync::DropGuard;
 
 use crate::body::ResponseBody;
 
@@ -25,6 +26,8 @@ pub(super) struct Invocation {
     /// Whether the caller requested the log tail.
     pub(super) wants_log: bool,
     pub(super) reply: oneshot::Sender<InvocationResponse>,
+    /// Dropped when the invocation is over, which the node may be waiting for.
+    pub(super) in_progress: DropGuard,
 }
 
 #[derive(Debug)]

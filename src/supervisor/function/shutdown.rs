@@ -18,8 +18,11 @@ impl FunctionInstance {
     /// Shuts down gracefully after in-flight invocations finish or time out.
     pub(super) async fn shut_down(&self) {
         self.update(|state| state.is_shutting_down = true);
-        self.until(|state| state.running.is_empty().then_some(()))
-            .await;
+        self.until(|state| {
+            let works_on = state.after_response.is_some() && state.runtime.is_some();
+            (state.running.is_empty() && !works_on).then_some(())
+        })
+        .await;
         let (has_extensions, has_external) = self.update(|state| {
             state.thaw();
             (!state.extensions.is_empty(), !state.external.is_empty())

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
+use tokio_util::sync::DropGuard;
 
 use crate::process::ProcessGroup;
 
@@ -35,6 +36,8 @@ pub(super) struct FunctionState {
     /// Timer of the last completed invocation. The function and its extensions must call `/next`
     /// before it fires.
     pub(super) last_timer: Option<AbortHandle>,
+    /// [`Invocation::in_progress`] of that invocation, until they do or it fires.
+    pub(super) after_response: Option<DropGuard>,
     /// Duration of the function's init phase. Cleared once the first invocation has reported it.
     pub(super) init: Option<Duration>,
     /// Peak memory usage in MB.
@@ -62,6 +65,7 @@ pub(super) struct RunningInvocation {
     pub(super) is_http: bool,
     pub(super) started: Instant,
     pub(super) timer: AbortHandle,
+    pub(super) in_progress: DropGuard,
 }
 
 /// A fatal error that terminates the supervisor.

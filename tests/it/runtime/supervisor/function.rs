@@ -62,6 +62,7 @@ fn one_process_handles_consecutive_http_events() {
         (&event["rawPath"], &event["version"]),
         (&json!("/a%20b/event"), &json!("2.0"))
     );
+    assert_eq!(event["requestContext"]["http"]["userAgent"], "");
 }
 
 #[test]
