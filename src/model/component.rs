@@ -255,6 +255,14 @@ impl Component {
         self.stop.grace.unwrap_or(default_grace)
     }
 
+    /// The memory size that a function is told, in MiB (AWS's "MB"). Runtimes size their heap from it,
+    /// so without a limit it is at least what a new AWS account allows.
+    pub fn lambda_memory_size(&self) -> u64 {
+        const UNLIMITED: u64 = 3008 << 20;
+        let unlimited = self.memory_reserve.max(UNLIMITED);
+        self.memory_limit.unwrap_or(unlimited) >> 20
+    }
+
     /// Returns the listen port from `port`, or from `PORT` in `env`. If `None`, a process gets a
     /// free port in `PORT`, and a container uses its image's exposed port or 8080.
     pub fn named_port(&self) -> Option<NonZeroU16> {

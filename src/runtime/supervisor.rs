@@ -117,6 +117,7 @@ pub(super) struct LaunchOptions<'a> {
     pub(super) exit_file: Option<&'a Path>,
     /// Directory containing a function's Lambda extensions.
     pub(super) extensions: Option<&'a str>,
+    pub(super) is_metadata_blocked: bool,
 }
 
 /// Builds the supervisor's service mesh configuration. `folder` contains the daemon socket for the
@@ -157,18 +158,17 @@ pub(super) fn config(
         "calls": calls, "secret": place.secret,
     });
     if *kind == Kind::Function {
-        // AWS's "MB" means MiB.
-        let memory = component.memory_limit.unwrap_or(component.memory_reserve) >> 20;
         config["function"] = json!({
             "name": name,
             "handler": handler,
             "timeout_ms": u64::try_from(event_timeout.as_millis()).unwrap_or(u64::MAX),
-            "memory_mb": memory,
+            "memory_mb": component.lambda_memory_size(),
             "concurrency": component.nominal_concurrency(),
             "events": events,
             "freeze": freeze_after.is_some(),
             "max_body": max_body.unwrap_or(u64::MAX),
             "extensions": place.extensions,
+            "is_metadata_blocked": place.is_metadata_blocked,
         });
     }
     config["kind"] = match kind {

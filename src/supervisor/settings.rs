@@ -90,6 +90,8 @@ pub(super) struct FunctionSettings {
     pub(super) max_body: usize,
     /// Directory of extension executables.
     pub(super) extensions: Option<PathBuf>,
+    /// Whether the node keeps the function from reaching the cloud's metadata service.
+    pub(super) is_metadata_blocked: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -117,6 +119,7 @@ impl Default for FunctionSettings {
             freeze: true,
             max_body: 6 * 1024 * 1024,
             extensions: None,
+            is_metadata_blocked: false,
         }
     }
 }

@@ -202,12 +202,11 @@ async fn get_account_settings(State(sources): InvokeApiState) -> Json<Value> {
 
 /// Builds a function configuration with the fields that SDK waiters and users need.
 fn configuration(function: &Component) -> Value {
-    let memory = function.memory_limit.unwrap_or(function.memory_reserve);
     json!({
         "FunctionName": function.name,
         "FunctionArn": function_arn(&function.name),
         "Handler": function.handler,
-        "MemorySize": memory >> 20,
+        "MemorySize": function.lambda_memory_size(),
         "Timeout": function.event_timeout.as_secs_f64().ceil(),
         "PackageType": match function.workload {
             Workload::Image(_) => "Image",
@@ -229,10 +228,12 @@ fn function_name(text: &str) -> String {
 }
 
 impl Sources {
-    /// Finds a function that the caller may use.
+    /// Finds a function that the caller may use, first by its name in the caller's project.
     fn function(&self, caller: &Caller, name: &str) -> Result<Arc<Component>, LambdaError> {
         let catalog = &self.context.catalog;
-        let found = function_name(name).parse().ok();
+        let wanted = function_name(name);
+        let sibling = caller.sibling(&catalog.read(), &wanted);
+        let found = sibling.or_else(|| wanted.parse().ok());
         let found = found.and_then(|name| catalog.live(&name));
         match found {
             Some((component, _)) if component.kind == Kind::Function => {

@@ -211,8 +211,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     // Scale to zero by default. Workers need one instance, because no event starts them.
     min_instances: live "instances.min" whole(0..=INSTANCES_MAX)
         = u32::from(kind == Kind::Worker || workload.publishes_ports() || (is_global && kind != Kind::Job)),
-    /// Maximum number of instances in the cluster [default: 10; 1 for workers, singletons and
-    /// components with a writable volume]
+    /// Maximum number of instances in the cluster [default: 10; 50 for functions; 1 for workers,
+    /// singletons and components with a writable volume]
     #[flag(Scaling, 2, "N", long = "max")]
     max_instances: live "instances.max" whole(1..=INSTANCES_MAX)
         = at_least_one(if is_global {
@@ -493,10 +493,14 @@ pub(super) fn nominal_concurrency(limit: Option<NonZeroU32>, kind: Kind) -> NonZ
 }
 
 /// Default maximum instance count. Ten instances handle 800 concurrent events by default, yet a
-/// runaway client cannot fill a typical cluster of 1-50 machines. Workers do not autoscale.
+/// runaway client cannot fill a typical cluster of 1-50 machines. A function handles one event per
+/// instance; 50 of them leave half of the connections that Postgres accepts by default. Workers do not
+/// autoscale.
 fn default_max_instances(kind: Kind, singleton: Singleton, is_pinned: bool) -> u32 {
     if singleton != Singleton::No || is_pinned || kind == Kind::Worker {
         1
+    } else if kind == Kind::Function {
+        50
     } else {
         10
     }

@@ -46,6 +46,16 @@ pub enum Caller {
 }
 
 impl Caller {
+    /// The component of the service with this name in the caller's project.
+    pub fn sibling(&self, definitions: &Definitions, service: &str) -> Option<ComponentName> {
+        let Self::Instance(caller) = self else {
+            return None;
+        };
+        let project = definitions.project_of(caller);
+        let name = format!("{project}-{service}").parse().ok()?;
+        (definitions.project_of(&name) == project).then_some(name)
+    }
+
     pub fn authorize(&self, definitions: &Definitions, function: &Component) -> Result<(), Denied> {
         match self {
             Self::Listener => Ok(()),

@@ -53,7 +53,7 @@ const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::BRO
 const SETTINGS_MOUNT_PATH: &str = "/run/maelstrom/cfg";
 
 /// Directory of Lambda extensions in an image.
-const EXTENSIONS: &str = "/opt/extensions";
+pub(super) const EXTENSIONS: &str = "/opt/extensions";
 
 /// In-container mount path of the supervisor binary for jobs and functions.
 pub(super) const SUPERVISOR: &str = "/run/maelstrom/supervisor";
@@ -374,19 +374,11 @@ pub(super) fn add_supervisor(
     binary: &Path,
     spec: &InstanceSpec,
     metadata: &ImageMetadata,
-    port: u16,
-    secret: &str,
+    launch_options: supervisor::LaunchOptions<'_>,
     mesh_config: Option<Value>,
 ) {
     let component = &*spec.component;
     wrap_command(body, SUPERVISOR, component, metadata);
-    let launch_options = supervisor::LaunchOptions {
-        listen: (Ipv4Addr::UNSPECIFIED, port).into(),
-        secret,
-        is_listening: false,
-        exit_file: None,
-        extensions: Some(EXTENSIONS),
-    };
     let host_config = body.host_config.get_or_insert_default();
     let config = match &mesh_config {
         Some(mesh_config) if !component.kind.is_supervised() || spec.is_temporary() => {

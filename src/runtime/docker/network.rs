@@ -46,7 +46,8 @@ pub(super) struct PrivateNetwork {
     /// Whether the shared network had IPv6 when it was last inspected.
     has_ipv6: AtomicBool,
     has_warned: AtomicBool,
-    has_warned_of_metadata: AtomicBool,
+    /// Set once the metadata service could not be blocked.
+    cannot_filter: AtomicBool,
 }
 
 impl PrivateNetwork {
@@ -125,11 +126,16 @@ impl PrivateNetwork {
         Ok(None)
     }
 
+    /// Whether containers on the bridges that were prepared so far cannot reach the metadata service.
+    pub(super) fn blocks_metadata(&self) -> bool {
+        !self.cannot_filter.load(Ordering::Relaxed)
+    }
+
     /// Runs before every start, because a firewall reload removes the rule. One rule covers `bridge`
     /// and all others of Maelstrom.
     pub(super) async fn block_metadata(&self, bridge: &str) -> Result<(), CallError> {
         if !firewall::can_filter(bridge) {
-            if !self.has_warned_of_metadata.swap(true, Ordering::Relaxed) {
+            if !self.cannot_filter.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     "containers can reach the cloud metadata service, which may expose this host's cloud credentials; to block access, run maelstromd as root on the Docker host"
                 );

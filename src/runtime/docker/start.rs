@@ -366,14 +366,23 @@ pub(super) async fn prepare(
     let mesh_config = create::add_mesh_names(&mut body, spec, &settings_files, port);
     if is_supervised || mesh_config.is_some() {
         let binary = find_supervisor(shared, spec)?;
-        let secret = shared.supervisor_key.secret(&spec.id);
+        let host_config = body.host_config.get_or_insert_default();
+        let is_on_own_bridge =
+            spec.component.network.is_none() && host_config.network_mode.is_some();
+        let launch_options = supervisor::LaunchOptions {
+            listen: (Ipv4Addr::UNSPECIFIED, port).into(),
+            secret: &shared.supervisor_key.secret(&spec.id),
+            is_listening: false,
+            exit_file: None,
+            extensions: Some(create::EXTENSIONS),
+            is_metadata_blocked: is_on_own_bridge && shared.network.blocks_metadata(),
+        };
         create::add_supervisor(
             &mut body,
             &binary,
             spec,
             &metadata,
-            port,
-            &secret,
+            launch_options,
             mesh_config,
         );
     } else if image.container.read_only

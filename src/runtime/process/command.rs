@@ -163,6 +163,7 @@ pub(super) fn build(
             exit_file: Some(&home.exit_file()),
             // Load no Lambda extensions: any installed on the host do not belong to this function.
             extensions: None,
+            is_metadata_blocked: false,
         };
         let config = supervisor::config(component, launch_options, mesh_config.as_ref());
         command.env(supervisor::VARIABLE, config);

@@ -3,11 +3,27 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
+use std::path::Path;
 
 use crate::clock::Timestamp;
 use crate::settings::FunctionSettings;
 
 use super::id;
+
+/// The variables that tell the AWS SDKs where to find credentials.
+const CREDENTIAL_VARIABLES: [&str; 11] = [
+    "AWS_ACCESS_KEY",
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_PROFILE",
+    "AWS_DEFAULT_PROFILE",
+    "AWS_CONFIG_FILE",
+    "AWS_SHARED_CREDENTIALS_FILE",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_EC2_METADATA_SERVICE_ENDPOINT",
+];
 
 /// Builds the function's environment. Reserved variables are always set; the rest are defaults that
 /// the user can override.
@@ -68,8 +84,29 @@ pub(super) fn variables(
         let concurrency = function.concurrency.to_string();
         variables.insert("AWS_LAMBDA_MAX_CONCURRENCY".into(), concurrency.into());
     }
+    // The SDKs send no request without credentials, although the Invoke API needs none.
+    if lacks_credentials(function.is_metadata_blocked, |name| std::env::var_os(name)) {
+        for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
+            variables.insert(name.into(), "maelstrom-placeholder".into());
+        }
+    }
     variables.extend(no_proxy(|name| std::env::var_os(name)));
     variables
+}
+
+/// Whether the AWS SDKs cannot find credentials, so that placeholders hide neither a profile nor an
+/// instance role.
+fn lacks_credentials(
+    is_metadata_blocked: bool,
+    variable: impl Fn(&str) -> Option<OsString>,
+) -> bool {
+    let is_set = |name| variable(name).is_some_and(|value| !value.is_empty());
+    let has_profile = variable("HOME").is_some_and(|home| Path::new(&home).join(".aws").exists());
+    let is_metadata_disabled = variable("AWS_EC2_METADATA_DISABLED")
+        .is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    (is_metadata_blocked || is_metadata_disabled)
+        && !has_profile
+        && !CREDENTIAL_VARIABLES.into_iter().any(is_set)
 }
 
 /// Returns the AWS region reported to the function.
@@ -101,6 +138,25 @@ fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Vec<(OsString, OsStr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn placeholder_credentials_hide_no_real_ones() {
+        let home = tempfile::tempdir().expect("a directory");
+        let lacks = |is_blocked, set: &[(&str, &str)]| {
+            lacks_credentials(is_blocked, |name| match name {
+                "HOME" => Some(home.path().into()),
+                _ => Some(set.iter().find(|pair| pair.0 == name)?.1.into()),
+            })
+        };
+        assert!(lacks(true, &[]) && lacks(true, &[("AWS_PROFILE", "")]));
+        assert!(lacks(false, &[("AWS_EC2_METADATA_DISABLED", "True")]));
+        assert!(!lacks(false, &[]) && !lacks(false, &[("AWS_EC2_METADATA_DISABLED", "false")]));
+        for name in CREDENTIAL_VARIABLES {
+            assert!(!lacks(true, &[(name, "x")]), "{name}");
+        }
+        std::fs::create_dir(home.path().join(".aws")).expect("created");
+        assert!(!lacks(true, &[]));
+    }
 
     #[test]
     fn calls_of_the_runtime_api_bypass_a_proxy() {

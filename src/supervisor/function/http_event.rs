@@ -86,7 +86,7 @@ impl RequestInfo<'_> {
                     "path": percent_decode_str(uri.path()).decode_utf8_lossy(),
                     "protocol": "HTTP/1.1",
                     "sourceIp": self.source_ip,
-                    "userAgent": self.user_agent(),
+                    "userAgent": self.user_agent().unwrap_or_default(),
                 },
                 "requestId": self.id,
                 "routeKey": route_key,

@@ -62,6 +62,17 @@ fn function_invokes_only_its_project_and_its_uses_whoever_deployed_it() {
         &invoke(&node, "shop-web", "shop-cart", SYNC),
         &["status=200", "done"],
     );
+    assert_has(
+        &invoke(&node, "shop-web", "cart", SYNC),
+        &["status=200", "done"],
+    );
+    assert_has(&invoke(&node, "bank", "cart", SYNC), &["status=404"]);
+    // Placeholder keys would hide the instance role of a function on the host's network.
+    for (function, has_keys) in [("bank", true), ("root", false)] {
+        let (_, variables) = code_and_text(&node, &["invoke", function, "-d", r#"{"do": "env"}"#]);
+        assert_has(&variables, &["AWS_LAMBDA_FUNCTION_MEMORY_SIZE=3008"]);
+        assert_eq!(variables.contains("AWS_ACCESS_KEY_ID="), has_keys);
+    }
     for kind in [SYNC, "Event", "DryRun"] {
         for (caller, callee) in [("shop-web", "bank"), ("bank", "root")] {
             assert_has(
