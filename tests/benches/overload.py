@@ -28,14 +28,16 @@ from cluster import NGINX, Cluster
 from processes import Failure, Processes, free_ports, until
 from report import BLUE, ORANGE, svg, table, text
 
-SCENARIOS = ['function', 'gunicorn', 'balancing', 'outliers', 'healthy1', 'healthy3', 'outages']
+SCENARIOS = ['function', 'gunicorn', 'balancing', 'outliers', 'healthy1', 'healthy3', 'starts', 'outages']
 NODES, CLIENT_TIMEOUT = 3, 5
-# Targets: a fraction of capacity, seconds, a multiple of HAProxy's latency, and a fraction of the requests.
+# Targets: a fraction of capacity, seconds, a multiple of HAProxy's or nginx's latency, and a fraction of the requests.
 MIN_GOODPUT, MAX_RECOVERY, MAX_LATENCY_RATIO, MAX_OUTLIER_SHARE = 0.9, 5, 1.2, 0.05
 # Seconds for which recovery is observed, and seconds that outlier detection may take.
 RECOVERY_WINDOW, DETECTION_TIME = 8, 10
 # Seconds from the first failed request to the alert, and seconds for which a false alert is awaited after the traffic.
 MAX_TIME_TO_ALERT, ALERT_WINDOW = 60, 20
+# Seconds after which simultaneous calls to a cold function have all started, if it sleeps for 3 s to initialize.
+MAX_TIME_TO_START = 8
 
 HAPROXY = """listen instances
     bind 127.0.0.1:{port}
@@ -86,12 +88,14 @@ class Site:
 # Enough threads that no request waits, as in a server with an event loop.
 UNLIMITED = '--threads 500'
 PAGES = Client('GET /sleep/0.005'), 3, 0, 40
+WEBHOOKS = Client('POST /sleep/1', 30, addresses=1), 20, 0, 20
 SITES = {
     # One replica at 1.5 times its capacity for 10 s.
     'spike': Site('--workers 4', ['--min', 1, '--max', 1],
                   [(Client('GET /sleep/0.2', 30), 5, 0, 30), (Client('POST /sleep/0.2', 30), 25, 5, 10)]),
-    # The function starts from zero. Behind nginx, a warm pool has the size of its default maximum.
-    'webhooks': Site('--threads 10', function(1).flags, [(Client('POST /sleep/1', 30, addresses=1), 20, 0, 10)]),
+    # The functions start from zero. Behind nginx, a pool of ten is warm.
+    'webhooks': Site('--threads 10', function(1).flags, [WEBHOOKS]),
+    'webhooks-max10': Site('--threads 10', [*function(1).flags, '--max', 10], [WEBHOOKS]),
     'mixed': Site(UNLIMITED, ['--min', 1], [PAGES, (Client('GET /sleep/10', 30), 10, 0, 30)]),
     # Pages would time out if they waited for the instances that the polls cause to start.
     'polls': Site(UNLIMITED, ['--min', 1], [PAGES, (Client('GET /sleep/25', 60), 20, 3, 5)], start_time=10),
@@ -353,6 +357,20 @@ class Bench:
             await until(lambda: self.cluster.ready(name), 90, f'{name} is ready')
             await asyncio.gather(*(until_up(f'{name}.localhost', port) for port in self.ports))
 
+    async def cold_start(self):
+        """The latency of the first request to a function."""
+        await self.put_site('cold', Site('', function(0).flags, []))
+        return (await open_loop('cold.localhost', self.ports, [1], Client('GET /sleep/0')))[0].latency
+
+    async def starts(self):
+        """30 calls of 10 s at once, so that each needs an instance of its own."""
+        await self.put_site('starts', Site('', function(0).flags, [], start_time=3))
+        samples = await open_loop('starts.localhost', self.ports, [1] * 30, Client('POST /sleep/10', 60))
+        last = max(sample.latency for sample in samples) - 10
+        self.check('30 cold calls', f'the last started after {last:.1f} s',
+                   all(sample.ok for sample in samples) and last <= MAX_TIME_TO_START)
+        return last
+
     async def start_behind_nginx(self, name, site, port):
         cluster, folder, backend = self.cluster, self.cluster.folder / f'nginx-{name}', f'127.0.0.1:{port + 1}'
         await cluster.processes.start(f'gunicorn-{name}', *gunicorn_command(f'{site.server} --bind {backend}').split(),
@@ -376,16 +394,19 @@ class Bench:
             slowest, slowest_nginx = (max(sample.end - sample.arrival for sample in run) for run in (ours, theirs))
             self.check(f'{len(self.ports)}-node {name}', f'nginx served {len(served)} of {len(theirs)}, of which '
                        f'Maelstrom failed {dict(failed) or 0}; slowest {slowest:.1f} s, nginx {slowest_nginx:.1f} s',
-                       not failed and len(served) >= 0.99 * len(theirs))
+                       not failed and len(served) >= 0.99 * len(theirs)
+                       and slowest <= MAX_LATENCY_RATIO * slowest_nginx + cold_start + site.start_time)
             return {'sent': len(theirs), 'nginx_served': len(served), 'failed': sum(failed.values()),
                     'slowest': slowest, 'nginx_slowest': slowest_nginx}
+        cold_start = await self.cold_start()
+        print(f'one cold start takes {cold_start:.2f} s', flush=True)
         async with self.alerts() as alerts:
             for name, site in SITES.items():
                 await asyncio.gather(self.put_site(name, site), self.start_behind_nginx(name, site, nginx_ports[name]))
             results = dict(zip(SITES, await asyncio.gather(*itertools.starmap(compare, SITES.items()))))
             await asyncio.sleep(ALERT_WINDOW)
         self.check('false alerts', '\n'.join([str(len(alerts)), *(body for _, body in alerts)]), not alerts)
-        return {**results, 'alerts': len(alerts)}
+        return {**results, 'cold_start': cold_start, 'alerts': len(alerts)}
 
     healthy1 = healthy3 = healthy
 
@@ -431,7 +452,7 @@ def plot(results, baseline):
 
 async def measure(scenario, options, folder):
     processes = Processes(folder)
-    bench = Bench(SizedCluster(processes, 1 if scenario == 'healthy1' else NODES), options)
+    bench = Bench(SizedCluster(processes, 1 if scenario in ('healthy1', 'starts') else NODES), options)
     shutil.copy(Path(__file__).with_name('overload_app.py'), folder)
     try:
         await bench.cluster.start_nodes()
@@ -464,7 +485,7 @@ def main():
         Path(f'{options.output}.svg').write_text(image)
         table(['Workload', 'Capacity, requests/s', *(f'Goodput at {load:g}x' for load in options.loads), 'Recovery, s'],
               [[name, f'{run["capacity"]:.1f}', *(f'{point["steady_goodput"]:.0%}' for point in run['points']),
-                f'{run["points"][-1]["recovery"]:.1f}'] for name, run in results.items() if 'points' in run])
+                f'{run["points"][-1]["recovery"]:.1f}'] for name, run in results.items() if name in ('function', 'gunicorn')])
     return not all(is_met.values())
 
 
