@@ -19,7 +19,7 @@ mod import;
 mod merge;
 mod stage;
 
-pub(super) use import::LABEL_IMPORT;
+pub(super) use import::HELPER_PREFIX;
 pub use import::PendingImport;
 
 impl From<CallError> for CopyError {

@@ -12,7 +12,7 @@ use maelstrom_base::id::{ClusterId, ComponentName};
 use maelstrom_model::Component;
 
 use super::client::{CallError, Client, LONG_TIMEOUT};
-use super::copier::LABEL_IMPORT;
+use super::copier::HELPER_PREFIX;
 use super::create::LABEL_CLUSTER;
 use super::events::{instance_of, is_running};
 use crate::{ComposeMount, VolumeWriter};
@@ -48,12 +48,7 @@ pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, Call
     let containers = call.await?;
     let mounts = containers
         .iter()
-        .filter(|container| {
-            !container
-                .labels
-                .as_ref()
-                .is_some_and(|labels| labels.contains_key(LABEL_IMPORT))
-        })
+        .filter(|container| !is_import_helper(container))
         .flat_map(|container| container.mounts.iter().flatten());
     let used: BTreeSet<&str> = mounts.filter_map(|mount| mount.name.as_deref()).collect();
     let names = names.into_iter();
@@ -141,6 +136,10 @@ pub(super) async fn compose_mounts(
         }
     }
     Ok(found)
+}
+
+pub(super) fn is_import_helper(container: &ContainerSummary) -> bool {
+    name_of(container).starts_with(HELPER_PREFIX)
 }
 
 /// A container's own name, and not one of the `/other/alias` names that Docker's legacy links add.

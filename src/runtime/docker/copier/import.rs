@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions};
 use bollard::query_parameters::{
-    CreateContainerOptions, CreateImageOptionsBuilder, RemoveContainerOptions,
+    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, RemoveContainerOptions,
     UploadToContainerOptionsBuilder,
 };
 use bytes::Bytes;
@@ -34,7 +34,10 @@ use crate::volume::writer::{create_private_dir, remove_tree};
 use crate::volume::{CopyError, blocking, check_canceled, consume};
 
 /// Label of helper containers. The value is the node ID.
-pub(crate) const LABEL_IMPORT: &str = "maelstrom.import";
+const LABEL_IMPORT: &str = "maelstrom.import";
+
+/// How the names of helper containers start. Any image can have the label, but none can set a name.
+pub(crate) const HELPER_PREFIX: &str = "maelstrom_import_";
 
 /// Empty image for helper containers.
 const EMPTY_IMAGE: &str = "maelstrom-empty:1";
@@ -196,6 +199,9 @@ impl VolumeCopier {
         self.remove_import_dirs().await;
         let filter = vec![format!("{LABEL_IMPORT}={}", self.0.owner.node)];
         for helper in self.0.client.list_labelled(filter).await? {
+            if !volumes::is_import_helper(&helper) {
+                continue;
+            }
             // If a concurrent upload already removed the helper, this call fails and the volumes
             // are preserved.
             self.remove_helper(&helper.id.unwrap_or_default()).await?;
@@ -298,9 +304,10 @@ impl VolumeCopier {
             }),
             ..ContainerCreateBody::default()
         };
-        let options: Option<CreateContainerOptions> = None;
+        let name = format!("{HELPER_PREFIX}{:016x}", fastrand::u64(..));
+        let options = CreateContainerOptionsBuilder::new().name(&name).build();
         let call = self.0.client.call("create", LONG_TIMEOUT, async |docker| {
-            docker.create_container(options, body).await
+            docker.create_container(Some(options), body).await
         });
         Ok(call.await?.id)
     }
