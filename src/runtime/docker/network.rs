@@ -102,7 +102,7 @@ impl PrivateNetwork {
             Ok(options) if is_same_kind && options.get(ICC).is_some_and(|icc| icc == "false") => {
                 if !is_internal {
                     self.has_ipv6.store(has_ipv6, Ordering::Relaxed);
-                    self.block_metadata(BRIDGE_PREFIX).await?;
+                    self.filter(BRIDGE_PREFIX).await?;
                 }
                 return Ok(Some(name.to_owned()));
             }
@@ -131,9 +131,9 @@ impl PrivateNetwork {
         !self.cannot_filter.load(Ordering::Relaxed)
     }
 
-    /// Runs before every start, because a firewall reload removes the rule. One rule covers `bridge`
+    /// Runs before every start, because a firewall reload removes the rules. They cover `bridge`
     /// and all others of Maelstrom.
-    pub(super) async fn block_metadata(&self, bridge: &str) -> Result<(), CallError> {
+    pub(super) async fn filter(&self, bridge: &str) -> Result<(), CallError> {
         if !firewall::can_filter(bridge) {
             if !self.cannot_filter.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
@@ -143,7 +143,7 @@ impl PrivateNetwork {
             return Ok(());
         }
         let has_ipv6 = self.has_ipv6.load(Ordering::Relaxed);
-        let blocked = firewall::block_metadata(&format!("{BRIDGE_PREFIX}+"), has_ipv6).await;
+        let blocked = firewall::filter(&format!("{BRIDGE_PREFIX}+"), has_ipv6).await;
         blocked.map_err(|error| {
             CallError::other(format!(
                 "cannot block container access to the cloud metadata service: {error}; install iptables, or allow metadata access with `network: bridge` (in a Compose file, under `x-maelstrom`)"

@@ -245,7 +245,7 @@ impl Parked {
             !self.is_on_shared_network
                 || shared
                     .network
-                    .block_metadata(super::network::BRIDGE_PREFIX)
+                    .filter(super::network::BRIDGE_PREFIX)
                     .await
                     .is_ok()
         };

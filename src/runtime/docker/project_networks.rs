@@ -224,7 +224,7 @@ async fn ensure(shared: &Shared, owner: &NetworkOwner) -> Result<(String, Ipv4Ad
         }
     };
     if !owner.is_internal {
-        shared.network.block_metadata(&bridge).await?;
+        shared.network.filter(&bridge).await?;
     }
     Ok((id, subnet.network()))
 }

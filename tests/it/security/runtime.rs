@@ -1,10 +1,11 @@
 //! The runtime trusts nothing that a workload controls, and leaks nothing of the node to it.
 
 use std::fs::{self, Permissions};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -107,26 +108,16 @@ fn a_program_cannot_make_the_node_connect_to_the_admin_api_for_it() {
     );
 }
 
-#[test]
-#[ignore = "requires root and dockerd"]
-fn default_network_blocks_the_metadata_service_except_dns() {
-    const ADDRESS: &str = "169.254.169.254";
-    assert_root();
-    // The address is local to a private network namespace, so no packet reaches a real service.
-    let network = Hosts::build(1);
-    let listen = || {
-        let added = Command::new("ip")
-            .args(["address", "add", ADDRESS, "dev", "lo"])
-            .status();
-        assert!(added.expect("ip").success());
-        [53, 80].map(|port| TcpListener::bind((ADDRESS, port)).expect("a port"))
-    };
-    let _listeners = network.on(0, listen).expect("a namespace");
+fn succeed(line: &str) {
+    let status = Command::new("sh").args(["-c", line]).status();
+    assert!(status.expect("a shell").success(), "{line}");
+}
+
+/// Starts a node on the first host, with an engine of its own that has [`IMAGE`].
+fn busybox_node(network: &Hosts, data: &std::path::Path, name: &str) -> (Engine, Daemon) {
     let site = network.site(0);
-    let data = tempfile::tempdir().expect("a directory");
     let netns = site.netns.clone().expect("a namespace");
-    let engine =
-        Engine::start(data.path().to_owned(), netns, Store::Containerd).expect("an engine");
+    let engine = Engine::start(data.to_owned(), netns, Store::Containerd).expect("an engine");
     let mut tar = tar::Builder::new(Vec::new());
     tar.append_path_with_name("/bin/busybox", "busybox")
         .expect("busybox");
@@ -134,11 +125,58 @@ fn default_network_blocks_the_metadata_service_except_dns() {
         .import(&tar.into_inner().expect("a tarball"))
         .expect("an image");
     let host = engine.host();
-    let node = Daemon::start_at(dir("metadata"), "docker", site, &["--docker-host", &host]);
+    let node = Daemon::start_at(dir(name), "docker", site, &["--docker-host", &host]);
+    (engine, node)
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn neighbouring_machine_reaches_a_container_only_at_its_published_port() {
+    assert_root();
+    let network = Hosts::build(2);
+    let data = tempfile::tempdir().expect("a directory");
+    let (_engine, node) = busybox_node(&network, data.path(), "neighbour");
+    let web = json!({
+        "image": IMAGE, "pull": "never", "entrypoint": ["/busybox", "httpd", "-f", "-p", "8080"],
+        "port": 8080, "publish": ["9000:8080"], "min": 1, "max": 1, "stop": {"grace": "1s"},
+    });
+    node.put("components", "web", &web);
+    node.until("it is ready", || node.states() == ["ready"]);
+    let address = node.instances()[0]["address"].clone();
+    let container: SocketAddr = address.as_str().expect("text").parse().expect("an address");
+    let host = node.site.host;
+    // Docker leaves this policy if forwarding was enabled before it started.
+    let forward = || succeed("iptables -P FORWARD ACCEPT; iptables -t raw -F; iptables -F DOCKER");
+    network.on(0, forward).expect("a namespace");
+    let reach = || {
+        succeed(&format!("ip route add {} via {host}", container.ip()));
+        [SocketAddr::new(host, 9000), container]
+            .map(|address| TcpStream::connect_timeout(&address, Duration::from_secs(5)).is_ok())
+    };
+    assert_eq!(network.on(1, reach).expect("a namespace"), [true, false]);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn default_network_blocks_the_metadata_service_except_dns() {
+    const ADDRESSES: &str = "169.254.169.254 169.254.42.42 168.63.129.16 100.100.100.200";
+    assert_root();
+    // The addresses are local to a private network namespace, so no packet reaches a real service.
+    let network = Hosts::build(1);
+    let listen = || {
+        for address in ADDRESSES.split(' ') {
+            succeed(&format!("ip address add {address} dev lo"));
+        }
+        [53, 80].map(|port| TcpListener::bind(("0.0.0.0", port)).expect("a port"))
+    };
+    let _listeners = network.on(0, listen).expect("a namespace");
+    let data = tempfile::tempdir().expect("a directory");
+    let (_engine, node) = busybox_node(&network, data.path(), "metadata");
 
     let script = format!(
-        "for port in 80 53; do /busybox nc -w 5 {ADDRESS} $port -e /busybox true \
-         && echo $port open || echo $port blocked; done"
+        "for address in {ADDRESSES}; do for port in 80 53; do \
+         (/busybox nc -w 5 $address $port -e /busybox true && echo $port open || echo $port blocked) & \
+         done; done; wait"
     );
     for (name, network, expected) in [
         ("denied", None, "80 blocked"),
@@ -151,10 +189,9 @@ fn default_network_blocks_the_metadata_service_except_dns() {
             job["network"] = network.into();
         }
         node.put("components", name, &job);
-        assert_has(
-            &expect(0, &node, &format!("run {name}")),
-            &[expected, "53 open"],
-        );
+        let output = expect(0, &node, &format!("run {name}"));
+        let counts = [expected, "53 open"].map(|line| output.matches(line).count());
+        assert_eq!(counts, [4, 4], "{output}");
     }
 
     // A start restores the rule after a firewall reload, even in a container that was parked before.

@@ -149,7 +149,7 @@ networks: {default: {name: shop_default, external: true}}";
     });
     assert_has(
         &rules.expect("a host"),
-        &["169.254.169.254/32 -i br-maelstrom+"],
+        &["169.254.0.0/16 -i br-maelstrom+"],
     );
 
     laptop.expect(0, node, "stop shop-api");
