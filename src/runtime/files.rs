@@ -20,8 +20,8 @@ use tokio::sync::Notify;
 use super::mesh_names::MeshNames;
 use super::{InstanceOwner, InstanceSpec, RuntimeError};
 
-/// Common tmpfs mount points.
-const TMPFS_MOUNTS: [&str; 2] = ["/dev/shm", "/run"];
+/// Common tmpfs mount points. Only root can create a directory in the first.
+const TMPFS_MOUNTS: [&str; 2] = ["/run", "/dev/shm"];
 
 /// The types that `statfs` reports for tmpfs and ramfs.
 const MEMORY_FS_TYPES: [u64; 2] = [0x0102_1994, 0x8584_58f6];
@@ -63,10 +63,10 @@ pub(super) struct SettingsFiles {
 /// Manages the settings and service mesh files of all instances on this node.
 #[derive(Debug)]
 pub struct InstanceFiles {
-    /// The parent of the instances' directories; `None` without a file system in memory.
+    /// The parent of the instances' directories; `None` without a file system in memory. It is never
+    /// removed, because another user could then create it again while we still use paths below it.
     root: Option<PathBuf>,
-    /// Held while directories are created or removed, so that the root is not removed while an
-    /// instance's directory is created in it.
+    /// Held while directories are created or removed.
     changing: Mutex<()>,
     has_new_caller: Notify,
 }
@@ -81,10 +81,12 @@ impl InstanceFiles {
     pub(super) fn new(owner: &InstanceOwner) -> Self {
         let in_memory =
             |dir: &&str| rustix::fs::statfs(*dir).is_ok_and(|stat| is_memory(stat.f_type));
-        let dir = TMPFS_MOUNTS
+        let roots = TMPFS_MOUNTS
             .iter()
-            .find(|dir| in_memory(dir) && may_write(dir));
-        let root = dir.map(|dir| Path::new(dir).join(format!("maelstrom-{}", owner.node)));
+            .filter(|dir| in_memory(dir) && may_write(dir))
+            .map(|dir| Path::new(dir).join(format!("maelstrom-{}", owner.node)));
+        // Running instances may have their files where an earlier daemon put them.
+        let root = roots.min_by_key(|root| check_root(root).is_err());
         Self {
             root,
             changing: Mutex::default(),
@@ -261,15 +263,11 @@ impl InstanceFiles {
         let remove = || fs::remove_dir_all(root.join(id.as_str()));
         // A concurrent update of the DNS table can add a file, and then rename it.
         match remove().or_else(|_| remove()).or_else(|_| remove()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return,
-            Err(error) => {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(instance = %id, %error, "cannot remove the instance's configuration files")
             }
-            Ok(()) => {}
+            Ok(()) | Err(_) => {}
         }
-        // Remove the root directory if it is now empty. This fails harmlessly while other instances
-        // have files.
-        let _ = fs::remove_dir(root);
     }
 
     /// Removes the files of all instances for which `keep` returns false.
@@ -365,7 +363,8 @@ mod tests {
         });
         let root = files.root.expect("a tmpfs");
         assert!(
-            root.ends_with("maelstrom-0000000000000007") && root.starts_with("/dev/shm"),
+            root.ends_with("maelstrom-0000000000000007")
+                && TMPFS_MOUNTS.iter().any(|dir| root.starts_with(dir)),
             "{root:?}"
         );
         assert!(!root.exists(), "nothing is made before it is needed");
@@ -409,7 +408,7 @@ mod tests {
             );
         }
         files.remove(&spec(Vec::new()).id);
-        assert!(!root.exists());
+        assert_eq!(fs::read_dir(&root).expect("the root stays").count(), 0);
         files.remove(&spec(Vec::new()).id);
     }
 

@@ -533,9 +533,14 @@ fn settings() -> Vec<SettingValue> {
 
 /// The directory on this machine with the instance's setting files.
 fn files_of<B: RuntimeFixture>(node: &RuntimeHarness<B>, id: &InstanceId) -> PathBuf {
-    Path::new("/dev/shm")
-        .join(format!("maelstrom-{}", node.owner.node))
-        .join(id.as_str())
+    let root = files_root(&node.owner.node.to_string());
+    root.expect("the node has written files").join(id.as_str())
+}
+
+/// The directory with the files of a node's instances, once there have been any.
+pub fn files_root(node_id: &str) -> Option<PathBuf> {
+    let roots = ["/run", "/dev/shm"].map(|dir| Path::new(dir).join(format!("maelstrom-{node_id}")));
+    roots.into_iter().find(|root| root.exists())
 }
 
 pub async fn settings_are_variables_and_files_in_memory_that_are_removed_with_their_instance(
@@ -586,10 +591,9 @@ pub async fn settings_are_variables_and_files_in_memory_that_are_removed_with_th
         "a file is on the disk"
     );
     node.end(&spec.id).await;
-    assert!(
-        !files.exists() && !files.parent().expect("a root").exists(),
-        "{files:?}"
-    );
+    assert!(!files.exists(), "{files:?}");
+    // Another user could otherwise create it.
+    assert!(files.parent().expect("a root").exists(), "{files:?}");
 }
 
 pub async fn settings_survive_a_daemon_crash_and_orphaned_ones_are_removed(

@@ -199,30 +199,22 @@ fn secret_replicates_and_rotates_without_failed_requests_or_leaks() {
         "a value that is no secret is in the store of every node"
     );
 
-    let root = |node: &Daemon| {
-        let id = node.get_json("/v1/version")["node_id"]
-            .as_str()
-            .expect("an id")
-            .to_owned();
-        Path::new("/dev/shm").join(format!("maelstrom-{id}"))
+    let id = |node: &Daemon| node.get_json("/v1/version")["node_id"].clone();
+    let ids: Vec<_> = cluster.nodes.iter().map(id).collect();
+    let has_files = |id: &Value| {
+        let root = crate::support::contract::files_root(id.as_str().expect("an id"));
+        root.is_some_and(|root| root.read_dir().expect("a directory").count() > 0)
     };
-    let roots: Vec<PathBuf> = cluster.nodes.iter().map(root).collect();
     // Look up the hosting node again, because the replacement instance may run on a different node.
     assert!(
-        roots[hosting_node(&cluster)].exists(),
+        has_files(&ids[hosting_node(&cluster)]),
         "its file is in memory"
     );
     // Stop the nodes gracefully one after the other. The instance moves until no node is left.
     for dir in cluster.nodes.drain(..).map(Daemon::stop) {
         std::fs::remove_dir_all(&dir).expect("a data directory");
     }
-    assert_eq!(
-        roots
-            .iter()
-            .filter(|root| root.exists())
-            .collect::<Vec<_>>(),
-        Vec::<&PathBuf>::new()
-    );
+    assert!(!ids.iter().any(has_files));
 }
 
 #[test]

@@ -416,7 +416,8 @@ fn a_caller_that_makes_its_sockets_block_delays_nobody_else() {
     // flag.
     let script = r#"
 import glob, os, socket, time
-directory = glob.glob(f"/dev/shm/maelstrom-*/{os.environ['MAELSTROM_INSTANCE_ID']}/calls")[0]
+calls = f"maelstrom-*/{os.environ['MAELSTROM_INSTANCE_ID']}/calls"
+directory = (glob.glob(f"/run/{calls}") + glob.glob(f"/dev/shm/{calls}"))[0]
 for path in glob.glob("/proc/[0-9]*/cmdline"):
     try:
         if open(path).read() == f"maelstrom-keeper\0{directory}\0":

@@ -416,7 +416,7 @@ async fn a_setting_is_a_file_at_the_path_that_the_definition_names_and_in_no_lab
     );
     let source = std::path::PathBuf::from(mount["Source"].as_str().expect("a path"));
     assert!(
-        source.starts_with("/dev/shm") && source.exists(),
+        (source.starts_with("/run") || source.starts_with("/dev/shm")) && source.exists(),
         "{source:?}"
     );
     node.stop(&spec).await;
