@@ -56,10 +56,13 @@ const SETTINGS_MOUNT_PATH: &str = "/run/maelstrom/cfg";
 pub(super) const EXTENSIONS: &str = "/opt/extensions";
 
 /// In-container mount path of the supervisor binary for jobs and functions.
-pub(super) const SUPERVISOR: &str = "/run/maelstrom/supervisor";
+const SUPERVISOR: &str = "/run/maelstrom/supervisor";
 
 /// Its mount path in a container that needs it only while parked; see [`GATE_DIR`].
 const GATE_SUPERVISOR: &str = "/dev/.maelstrom/supervisor";
+
+/// Its path for `exec`, in the root directory because any other may be a mount.
+pub(super) const EXEC_SUPERVISOR: &str = "/.maelstrom-exec";
 
 /// In-container mount point of the directory with the daemon's service mesh socket, to which the
 /// supervisor connects.
@@ -402,7 +405,7 @@ pub(super) fn add_supervisor(
             .get_or_insert_default()
             .extend(names);
     }
-    mount_supervisor(body, binary);
+    mounts_of(body).push(read_only(binary, SUPERVISOR));
 }
 
 /// Makes `wrapper` the entrypoint, with the container's full command line as its arguments.
@@ -459,15 +462,8 @@ pub(super) fn mounts_of(body: &mut ContainerCreateBody) -> &mut Vec<Mount> {
     host_config.mounts.get_or_insert_default()
 }
 
-/// Mounts the supervisor, unless it is mounted already.
-pub(super) fn mount_supervisor(body: &mut ContainerCreateBody, binary: &Path) {
-    let mounts = mounts_of(body);
-    if mounts
-        .iter()
-        .all(|mount| mount.target.as_deref() != Some(SUPERVISOR))
-    {
-        mounts.push(read_only(binary, SUPERVISOR));
-    }
+pub(super) fn add_exec_supervisor(body: &mut ContainerCreateBody, binary: &Path) {
+    mounts_of(body).push(read_only(binary, EXEC_SUPERVISOR));
 }
 
 /// Mounts an instance's settings files. Files without an explicit path share one directory.

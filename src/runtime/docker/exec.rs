@@ -1,5 +1,6 @@
-//! Starts an exec session's supervisor in a container. The binary is copied in first, so any image
-//! works; read-only containers have it mounted instead.
+//! Starts an exec session's supervisor in a container. The binary is mounted, so any image works.
+//! It is copied in only if the engine is remote: what runs in a container can race Docker's archive
+//! API (CVE-2026-42306).
 //!
 //! Docker's own TTYs are not used, because Docker leaves the process running after its client
 //! disconnects.
@@ -18,13 +19,9 @@ use tokio_util::io::StreamReader;
 
 use super::Shared;
 use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
-use super::create::SUPERVISOR;
+use super::create::EXEC_SUPERVISOR;
 use crate::exec::{Pipes, arguments, static_supervisor};
 use crate::{ExecError, InstanceSpec, RuntimeError};
-
-/// File name of the supervisor binary, which is copied to the container's root directory because
-/// any other directory may be a mount.
-const SUPERVISOR_FILE_NAME: &str = ".maelstrom-exec";
 
 pub(super) async fn start(
     shared: &Shared,
@@ -34,11 +31,14 @@ pub(super) async fn start(
     let instance = shared.table.get(&spec.id).ok_or(ExecError::ContainerGone)?;
     let container = instance.container().ok_or(ExecError::ContainerGone)?;
     instance.wait_for_snapshot().await;
-    let copied = instance
-        .supervisor
-        .get_or_try_init(|| copy_supervisor(shared, container));
+    if shared.client.is_local() {
+        try_on_disk(static_supervisor).await?;
+    } else {
+        let copy = || copy_supervisor(shared, container);
+        instance.has_supervisor.get_or_try_init(copy).await?;
+    }
     let config = ExecConfig {
-        cmd: Some(arguments(copied.await?, exec)),
+        cmd: Some(arguments(EXEC_SUPERVISOR, exec)),
         user: exec.user.clone().or_else(|| {
             (exec.copy.is_some() && root_overrides_permissions(spec)).then(|| "0:0".to_owned())
         }),
@@ -78,9 +78,7 @@ fn root_overrides_permissions(spec: &InstanceSpec) -> bool {
     !lists(&image.container.cap_drop) || lists(&image.container.cap_add)
 }
 
-/// Copies the supervisor binary into the container, unless its file system is read-only, and
-/// returns the in-container path.
-async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, ExecError> {
+async fn copy_supervisor(shared: &Shared, container: &str) -> Result<(), ExecError> {
     let read = try_on_disk(|| {
         let path = static_supervisor()?;
         std::fs::read(&path).map_err(|error| ExecError::SupervisorUnreadable(path, error))
@@ -91,11 +89,7 @@ async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, Exe
         let body = bollard::body_full(archive.into());
         (docker.upload_to_container(container, Some(options), body)).await
     });
-    match copied.await {
-        Ok(()) => Ok(format!("/{SUPERVISOR_FILE_NAME}")),
-        Err(error) if error.message.contains("marked read-only") => Ok(SUPERVISOR.to_owned()),
-        Err(error) => Err(ExecError::Runtime(error.into())),
-    }
+    Ok(copied.await.map_err(RuntimeError::from)?)
 }
 
 /// Builds a tar archive containing `program` as a world-executable file.
@@ -107,6 +101,10 @@ fn archive(program: &[u8]) -> io::Result<Vec<u8>> {
     header.set_gid(0);
     header.set_mtime(0);
     header.set_size(program.len() as u64);
-    archive.append_data(&mut header, SUPERVISOR_FILE_NAME, program)?;
+    archive.append_data(
+        &mut header,
+        EXEC_SUPERVISOR.trim_start_matches('/'),
+        program,
+    )?;
     archive.into_inner()
 }

@@ -41,8 +41,8 @@ pub(super) struct Instance {
     pub(super) check: OnceLock<super::image::ImageCheck>,
     /// Image and host CPU architectures, if they differ.
     pub(super) architectures: OnceLock<(String, String)>,
-    /// In-container path of the exec supervisor, set by the first session.
-    pub(super) supervisor: tokio::sync::OnceCell<String>,
+    /// Set once the exec supervisor was copied to a remote engine.
+    pub(super) has_supervisor: tokio::sync::OnceCell<()>,
     /// Whether a task is waiting to see if the container survives an OOM kill.
     pub(super) is_oom_pending: AtomicBool,
     state: Mutex<LifecycleState>,
@@ -81,7 +81,7 @@ impl Instance {
             host_port: OnceLock::new(),
             check: OnceLock::new(),
             architectures: OnceLock::new(),
-            supervisor: tokio::sync::OnceCell::new(),
+            has_supervisor: tokio::sync::OnceCell::new(),
             is_oom_pending: AtomicBool::new(false),
             state: Mutex::default(),
             ended: CancellationToken::new(),

@@ -385,11 +385,9 @@ pub(super) async fn prepare(
             launch_options,
             mesh_config,
         );
-    } else if image.container.read_only
-        && let Ok(binary) = find_supervisor(shared, spec)
-    {
-        // Mount the supervisor for `maelctl exec`, which cannot copy it into a read-only container.
-        create::mount_supervisor(&mut body, &binary);
+    }
+    if let Ok(binary) = find_supervisor(shared, spec) {
+        create::add_exec_supervisor(&mut body, &binary);
     }
     Ok(ContainerPlan {
         body,

@@ -197,10 +197,9 @@ fn the_data_of_an_image_stay_with_its_component_until_their_volume_is_removed() 
             container["Image"] == *image.name && container["State"] == "running"
         });
         let found = ours.map(|container| {
-            (
-                text(&container["Id"]),
-                text(&container["Mounts"][0]["Name"]),
-            )
+            let mounts = container["Mounts"].as_array().into_iter().flatten();
+            let volume = mounts.map(|mount| text(&mount["Name"])).collect::<String>();
+            (text(&container["Id"]), volume)
         });
         found.collect::<Vec<_>>()
     };

@@ -375,7 +375,7 @@ async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
         .map(|mount| &mount["Destination"])
         .collect();
     mounts.sort_by_key(|mount| mount.to_string());
-    assert_eq!(mounts, ["/data", "/scratch"]);
+    assert_eq!(mounts, ["/.maelstrom-exec", "/data", "/scratch"]);
     node.stop(&spec).await;
 }
 
