@@ -22,7 +22,8 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use maelstrom_io::connections::{
-    ConnectionActivity, ConnectionSlots, Connections, DescriptorClass, Limits, Server,
+    Admission, Admitted, ClientKey, ConnectionSlots, Connections, DescriptorClass, Limits,
+    SLOT_BYTES, Server, proxied_connections_max,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -55,12 +56,21 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Connection limit per socket. Over TCP, a new connection evicts an idle one; otherwise it waits
-/// in the listen backlog. Kept low because each can buffer a 6 MiB body and typical use needs few.
-const CONNECTIONS_MAX: usize = 64;
+/// in the listen backlog. Enough that a hundred hostile addresses each hold more than a client needs.
+const CONNECTIONS_MAX: usize = 1024;
+
+/// The connections to the admin API that are allowed however low the limit on open files is.
+const CONNECTIONS_MIN: usize = 64;
+
+/// Limit on a connection's read buffer, and so on a request head, in bytes.
+const BUFFER_MAX: usize = 64 << 10;
+
+/// Limit on all request bodies that are being read into memory, in bytes.
+const BODIES_MAX: usize = 128 << 20;
 
 /// Limit on concurrent long-running requests: `invoke`, `exec`, port forwarding, and log and event
-/// streams. Leaves a quarter of the connections for troubleshooting.
-const MAX_STREAMS: usize = CONNECTIONS_MAX / 4 * 3;
+/// streams. Leaves at least a quarter of the connections for troubleshooting.
+const MAX_STREAMS: usize = CONNECTIONS_MIN / 4 * 3;
 
 /// Server configuration.
 #[derive(Debug, Clone)]
@@ -75,11 +85,12 @@ pub struct Options {
 impl Options {
     /// Options for the admin API. The drain timeout is short because requests take milliseconds;
     /// only an `invoke` may be cut off.
-    pub const fn admin(tls: Option<Arc<rustls::ServerConfig>>) -> Self {
+    pub fn admin(tls: Option<Arc<rustls::ServerConfig>>) -> Self {
         Self {
             limits: Limits {
                 name: "admin API",
-                connections: CONNECTIONS_MAX,
+                connections: (proxied_connections_max() / 4)
+                    .clamp(CONNECTIONS_MIN, CONNECTIONS_MAX),
                 linger: Duration::from_millis(100),
                 drain: Duration::from_secs(5),
             },
@@ -96,7 +107,7 @@ impl Options {
         Self {
             limits: Limits {
                 name,
-                connections: 256,
+                connections: CONNECTIONS_MAX,
                 // Keep idle connections open during shutdown for as long as the HTTP proxy does.
                 linger: Duration::from_secs(1),
                 drain,
@@ -122,6 +133,7 @@ pub fn serve(
     };
     let connections = Connections::new(limits, stop.clone());
     let shared = ServerContext {
+        admission: admission(options.limits.name, options.limits.connections),
         options,
         router: router.layer(Extension(StreamLimit::new(stop))),
         connections: Arc::clone(&connections),
@@ -129,35 +141,44 @@ pub fn serve(
     Server::spawn(connections, run(Arc::new(shared), tcp, unix))
 }
 
-/// Serves one connection with [`Options::public`]. The connection closes when `connections` shuts
-/// down.
-pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Connections>) {
+/// Creates the client limits of a server.
+pub fn admission(server: &'static str, connections: usize) -> Arc<Admission> {
+    let log = move |client: ClientKey, what| tracing::debug!(server, "client {client} {what}");
+    Admission::new(connections, BODIES_MAX / SLOT_BYTES, log)
+}
+
+/// Serves one connection of `client` with [`Options::public`]. The connection closes when
+/// `connections` shuts down.
+pub async fn serve_public(
+    stream: TcpStream,
+    client: ClientKey,
+    router: Router,
+    admission: Arc<Admission>,
+    connections: Arc<Connections>,
+) {
+    let admitted = admission.admit(client, false, &Arc::default());
     let shared = ServerContext {
         options: Options::public("API", Duration::ZERO),
         router,
+        admission,
         connections,
     };
-    tcp_connection(Arc::new(shared), stream, Arc::default()).await;
+    tcp_connection(Arc::new(shared), stream, admitted).await;
 }
 
 async fn run(shared: Arc<ServerContext>, tcp: Option<TcpListener>, unix: Option<UnixListener>) {
     // Close each listener on shutdown, without waiting for its requests to drain.
     let tcp = async {
         if let Some(tcp) = tcp {
-            let slots = ConnectionSlots::new(shared.options.limits.connections);
             let serve = |(stream, peer): (TcpStream, SocketAddr)| {
                 // Disable Nagle's algorithm: terminals send single keystrokes.
                 let _ = stream.set_nodelay(true);
-                let activity = Arc::<ConnectionActivity>::default();
                 // All local users share the loopback address, so treat it as a proxy address, whose
                 // active requests are never evicted.
                 let is_proxy = peer.ip().to_canonical().is_loopback();
-                let slot = slots.take(peer.ip().into(), is_proxy, &activity);
-                let served = tcp_connection(Arc::clone(&shared), stream, Arc::clone(&activity));
-                async move {
-                    activity.unless_closed(pin!(served)).await;
-                    drop(slot);
-                }
+                let admitted =
+                    (shared.admission).admit(peer.ip().into(), is_proxy, &Arc::default());
+                tcp_connection(Arc::clone(&shared), stream, admitted)
             };
             let class = if shared.options.is_public {
                 DescriptorClass::Client
@@ -174,7 +195,7 @@ async fn run(shared: Arc<ServerContext>, tcp: Option<TcpListener>, unix: Option<
         if let Some(unix) = unix {
             let serve = |(stream, _): (UnixStream, _)| {
                 let origin = Origin::Socket(stream.peer_cred().ok().map(|peer| peer.uid()));
-                connection(Arc::clone(&shared), stream, origin, Arc::default())
+                connection(Arc::clone(&shared), stream, origin, None)
             };
             shared.connections.accept(|| unix.accept(), serve).await;
         }
@@ -187,19 +208,27 @@ async fn run(shared: Arc<ServerContext>, tcp: Option<TcpListener>, unix: Option<
 struct ServerContext {
     options: Options,
     router: Router,
+    admission: Arc<Admission>,
     connections: Arc<Connections>,
 }
 
-async fn tcp_connection(
+/// Serves a connection until it closes or is evicted.
+async fn tcp_connection(shared: Arc<ServerContext>, stream: TcpStream, admitted: Admitted) {
+    let activity = Arc::clone(&admitted.activity);
+    let served = handshake_and_serve(shared, stream, Arc::new(admitted));
+    activity.unless_closed(pin!(served)).await;
+}
+
+async fn handshake_and_serve(
     shared: Arc<ServerContext>,
     stream: TcpStream,
-    activity: Arc<ConnectionActivity>,
+    admitted: Arc<Admitted>,
 ) {
     let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
         return;
     };
     let Some(tls) = shared.options.tls.clone() else {
-        return connection(shared, stream, Origin::Tcp { peer, local }, activity).await;
+        return connection(shared, stream, Origin::Tcp { peer, local }, Some(admitted)).await;
     };
     let handshake = tokio::time::timeout(
         HEAD_TIMEOUT,
@@ -211,15 +240,16 @@ async fn tcp_connection(
         .run_until_cancelled(handshake)
         .await
     {
-        connection(shared, stream, Origin::Tls(peer), activity).await;
+        connection(shared, stream, Origin::Tls(peer), Some(admitted)).await;
     }
 }
 
+/// `admitted` is `None` for the Unix socket, which only administrators can open.
 async fn connection<S>(
     shared: Arc<ServerContext>,
     stream: S,
     origin: Origin,
-    activity: Arc<ConnectionActivity>,
+    admitted: Option<Arc<Admitted>>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -232,8 +262,11 @@ async fn connection<S>(
     let is_public = shared.options.is_public || matches!(origin, Origin::Tls(_));
     let service = service_fn(|mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(remote.clone());
+        let active = admitted.as_ref().map(|admitted| {
+            request.extensions_mut().insert(Arc::downgrade(admitted));
+            admitted.activity.begin()
+        });
         let outcome = handle_request(request, router.clone(), is_public);
-        let active = activity.begin();
         async {
             let mut response = outcome.await;
             let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
@@ -252,7 +285,8 @@ async fn connection<S>(
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT);
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(BUFFER_MAX);
     let serving = http.serve_connection(TokioIo::new(stream), service);
     let mut serving = pin!(serving.with_upgrades());
     let ended = tokio::select! {

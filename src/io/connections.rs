@@ -5,6 +5,7 @@
 //! close themselves when [`Connections::lingered`] resolves. See `admin::server::serve` for an
 //! example.
 
+mod admission;
 mod descriptors;
 mod quota;
 mod slots;
@@ -22,6 +23,7 @@ use tokio_util::task::TaskTracker;
 use crate::clock::Clock;
 use crate::wake::poll_on_wake;
 use crate::{telemetry, workers};
+pub use admission::{Admission, Admitted, SLOT_BYTES};
 pub use descriptors::{DescriptorClass, proxied_connections_max};
 pub use quota::{ClientKey, Quota, QuotaPermit};
 pub use slots::{ActiveRequest, ConnectionActivity, ConnectionSlot, ConnectionSlots};

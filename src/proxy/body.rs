@@ -24,6 +24,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use crate::admission::Permit;
 use crate::headers;
 use crate::hop::body::PeerBody;
+use crate::ingress::meter::Unread;
 use crate::long_lived::LongLivedGuard;
 use crate::upstream::{ResponseHold, UpstreamHandle};
 
@@ -180,6 +181,8 @@ struct Upload {
     /// The client's body stream; `None` once it has ended.
     body: Option<Incoming>,
     is_http2: bool,
+    /// The account of an HTTP/2 connection, from which what is read is deducted.
+    unread: Option<Arc<Unread>>,
     /// Whether an unread remainder is drained on drop, for up to [`LINGER`].
     drains_on_drop: bool,
     /// Timer that delays reporting the end of the body, in case a stream reset follows.
@@ -217,7 +220,12 @@ impl Upload {
             return Poll::Ready(None);
         }
         match std::task::ready!(Pin::new(&mut *body).poll_frame(cx)) {
-            Some(frame) => Poll::Ready(Some(frame.map_err(BodyError::Broken))),
+            Some(frame) => {
+                if let (Some(unread), Ok(frame)) = (&self.unread, &frame) {
+                    unread.consume(frame);
+                }
+                Poll::Ready(Some(frame.map_err(BodyError::Broken)))
+            }
             None if !self.is_http2 => {
                 self.body = None;
                 Poll::Ready(None)
@@ -248,8 +256,13 @@ impl Drop for Upload {
             return;
         };
         if tokio::runtime::Handle::try_current().is_ok() {
+            let unread = self.unread.take();
             telemetry::spawn("upload drain", async move {
-                let read = async { while let Some(Ok(_)) = rest.frame().await {} };
+                let read = async {
+                    while let Some(Ok(frame)) = rest.frame().await {
+                        unread.iter().for_each(|unread| unread.consume(&frame));
+                    }
+                };
                 // Anything left after the timeout is dropped.
                 let _ = tokio::time::timeout(LINGER, read).await;
             });
@@ -283,7 +296,11 @@ impl From<Bytes> for Payload {
 impl Payload {
     /// Wraps the body of an incoming client request. `head` holds the request's HTTP version and
     /// headers.
-    pub(crate) fn incoming(body: Incoming, head: &http::request::Parts) -> Self {
+    pub(crate) fn incoming(
+        body: Incoming,
+        head: &http::request::Parts,
+        unread: &Arc<Unread>,
+    ) -> Self {
         if body.is_end_stream() {
             return Self::default();
         }
@@ -293,6 +310,7 @@ impl Payload {
             source: BodySource::Upload(Upload {
                 delays_end: is_http2 && !is_grpc && body.size_hint().exact().is_none(),
                 is_http2,
+                unread: is_http2.then(|| Arc::clone(unread)),
                 drains_on_drop: is_http2 || !headers::expects_continue(&head.headers),
                 body: Some(body),
                 end: None,

@@ -18,6 +18,7 @@ mod forward_auth;
 pub mod fuzz;
 mod htpasswd;
 pub mod log_sink;
+pub(crate) mod meter;
 mod policy;
 mod redirect;
 mod request;
@@ -37,7 +38,7 @@ use maelstrom_base::hash::hash64;
 use maelstrom_base::id::NodeId;
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_io::connections::{
-    self, ClientKey, ConnectionActivity, ConnectionSlot, ConnectionSlots, Connections,
+    self, Admission, Admitted, ClientKey, ConnectionActivity, ConnectionSlots, Connections,
     DescriptorClass, Limits,
 };
 use maelstrom_io::workers::WorkerStream;
@@ -73,9 +74,8 @@ pub struct Options {
     /// Maximum open connections. At the limit, a new connection evicts an idle one. At about 20 KiB
     /// per idle connection, the default takes 200 MiB.
     pub connections: usize,
-    /// Slots for HTTP/2 streams and large request heads, of about 20 KiB each. At the limit, the
-    /// client with the most loses a connection. They are separate from `connections`, so that
-    /// neither idle connections nor a low file limit can cost a busy client its requests.
+    /// Slots of about 20 KiB each for HTTP/2 streams, large request heads and unread bodies. At the
+    /// limit, the client with the most loses a connection.
     pub request_slots: usize,
     /// Timeout for reading a request head, from its first byte. A head is a few packets at most; 10
     /// s allows for very slow links.
@@ -142,6 +142,18 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    /// Creates the client limits of a server with these options.
+    pub fn admission(&self) -> Arc<Admission> {
+        let logs = self.logs.clone();
+        Admission::new(self.connections, self.request_slots, move |client, what| {
+            if let Some(logs) = &logs {
+                logs.limited(client, what);
+            }
+        })
+    }
+}
+
 /// The role of a listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListenerRole {
@@ -177,9 +189,8 @@ impl HttpSource {
         let connections = Connections::data_plane(limits, shutdown);
         let shared = Arc::new(Server {
             routes: Routes::Table(table),
+            admission: options.admission(),
             edge: Some(ClientLimits {
-                slots: ConnectionSlots::new(options.connections),
-                request_slots: ConnectionSlots::for_requests(options.request_slots),
                 buffers: BodyBuffers::new(&options),
                 rates: RateLimiter::default(),
                 passwords: htpasswd::Verifier::default(),
@@ -208,6 +219,8 @@ impl HttpSource {
 #[derive(Debug)]
 pub struct MeshRoute {
     pub caller: ComponentName,
+    /// The calling instance.
+    pub client: ClientKey,
     pub callee: ComponentName,
     /// The replica that the caller addressed.
     pub instance: Option<InstanceId>,
@@ -223,10 +236,12 @@ impl MeshRoute {
         connection_info: ConnectionInfo,
         forwarder: Arc<Forwarder>,
         options: Options,
+        admission: Arc<Admission>,
         connections: Arc<Connections>,
     ) {
         let server = Arc::new(Server {
             routes: Routes::Mesh(self),
+            admission,
             edge: None,
             forwarder,
             options,
@@ -273,8 +288,8 @@ impl Routes {
 #[derive(Debug)]
 struct Server {
     routes: Routes,
-    /// Per-client limits. `None` for service mesh calls, which are unrestricted as on a Docker
-    /// network.
+    admission: Arc<Admission>,
+    /// `None` for service mesh calls, to which no route's policy applies.
     edge: Option<ClientLimits>,
     forwarder: Arc<Forwarder>,
     options: Options,
@@ -284,8 +299,6 @@ struct Server {
 /// Limits that isolate external clients from each other.
 #[derive(Debug)]
 struct ClientLimits {
-    slots: Arc<ConnectionSlots>,
-    request_slots: Arc<ConnectionSlots>,
     buffers: BodyBuffers,
     rates: RateLimiter,
     passwords: htpasswd::Verifier,
@@ -293,21 +306,17 @@ struct ClientLimits {
 }
 
 impl Server {
-    fn acquire_slot(
-        &self,
-        address: IpAddr,
-        usage: &Arc<ConnectionActivity>,
-    ) -> Option<ConnectionSlot> {
-        let is_proxy = self.options.trusted_proxies.contains(address);
-        let slot = self
-            .edge
-            .as_ref()?
-            .slots
-            .take(address.into(), is_proxy, usage);
-        if let Some(client) = slot.displaced {
-            self.limited(client, "has the most open connections, and the node is at its connection limit; closing this client's oldest idle connections");
-        }
-        Some(slot)
+    /// Whether a peer is a trusted proxy. An instance is not, although it has a loopback address.
+    fn is_proxy(&self, address: IpAddr) -> bool {
+        matches!(self.routes, Routes::Table(_)) && self.options.trusted_proxies.contains(address)
+    }
+
+    fn admit(&self, address: IpAddr, usage: &Arc<ConnectionActivity>) -> Admitted {
+        let client = match &self.routes {
+            Routes::Table(_) => address.into(),
+            Routes::Mesh(call) => call.client,
+        };
+        self.admission.admit(client, self.is_proxy(address), usage)
     }
 
     fn limited(&self, client: ClientKey, what: &'static str) {

@@ -5,5 +5,6 @@ mod callers;
 mod calls;
 mod compose;
 mod images;
+mod listeners;
 mod paths;
 mod runtime;

@@ -4,16 +4,20 @@
 
 use std::fmt::Display;
 use std::str::FromStr;
+use std::sync::Weak;
 
+use axum::BoxError;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request};
 use bytes::Bytes;
 use http::header::{IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use maelstrom_io::connections::Admitted;
 use serde_json::Value;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::{IntoParams, PartialSchema as _};
 
+use super::REQUEST_TIMEOUT;
 use crate::api::{ApiError, BODY_MAX, ErrorCode, VersionPrecondition};
 
 /// Extractor that parses the `{name}` path parameter.
@@ -45,8 +49,23 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for LimitedBody<MAX> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
-        match Limited::new(request.into_body(), MAX).collect().await {
-            Ok(whole) => Ok(Self(whole.to_bytes())),
+        let admitted = request.extensions().get::<Weak<Admitted>>();
+        let admitted = admitted.and_then(Weak::upgrade);
+        let mut body = Limited::new(request.into_body(), MAX);
+        let mut whole = Vec::new();
+        let mut held = Vec::new();
+        let read = async {
+            while let Some(frame) = body.frame().await {
+                whole.extend_from_slice(&frame?.into_data().unwrap_or_default());
+                if let Some(admitted) = &admitted {
+                    admitted.hold(&mut held, whole.len());
+                }
+            }
+            Ok::<_, BoxError>(())
+        };
+        let read = tokio::time::timeout(REQUEST_TIMEOUT, read).await;
+        match read.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(()) => Ok(Self(whole.into())),
             Err(error) if error.is::<LengthLimitError>() => Err(ApiError::new(
                 ErrorCode::TooLarge,
                 format!("the request body exceeds the limit of {MAX} bytes"),

@@ -25,7 +25,7 @@ use axum::{Extension, Router};
 use maelstrom_admin::server as admin;
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_io::clock::Clock;
-use maelstrom_io::connections::{Connections, Limits, Server};
+use maelstrom_io::connections::{Admission, ClientKey, Connections, Limits, Server};
 use maelstrom_io::{tcp_peer, workers};
 use maelstrom_model::component::Kind;
 use maelstrom_proxy::components::ComponentLookup as _;
@@ -48,6 +48,9 @@ const CONNECTIONS_MAX: usize = 30_000;
 /// Maximum open mesh connections per instance; further ones are reset.
 const INSTANCE_CONNECTIONS_MAX: usize = 8192;
 
+/// Maximum open connections of all instances to the Invoke API.
+const INVOKE_CONNECTIONS_MAX: usize = 1024;
+
 /// Retry interval after an instance's thread fails to spawn.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -68,6 +71,9 @@ struct MeshState {
     runtime: Handle,
     invoke_api: Router,
     options: ingress::Options,
+    /// The limits on HTTP between components, and on the Invoke API. Each instance is a client.
+    call_admission: Arc<Admission>,
+    invoke_admission: Arc<Admission>,
     connection_limit: Arc<Semaphore>,
     requests: Arc<Connections>,
     /// Canceled to stop accepting connections. New connections then wait in the listen backlog for
@@ -112,6 +118,8 @@ impl MeshServer {
             agent,
             runtime: Handle::current(),
             invoke_api,
+            call_admission: options.admission(),
+            invoke_admission: admin::admission("Invoke API", INVOKE_CONNECTIONS_MAX),
             options,
             connection_limit: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             requests: Arc::clone(&requests),
@@ -255,6 +263,7 @@ impl MeshState {
     ) {
         let this = Arc::clone(self);
         let requests = Arc::clone(&self.requests);
+        let client = ClientKey::of_instance(caller);
         let MeshDestination::Component {
             callee,
             instance,
@@ -262,8 +271,9 @@ impl MeshState {
         } = target
         else {
             return self.requests.serve(async move {
-                let caller = Extension(identity);
-                admin::serve_public(stream, this.invoke_api.clone().layer(caller), requests).await;
+                let router = this.invoke_api.clone().layer(Extension(identity));
+                let admission = Arc::clone(&this.invoke_admission);
+                admin::serve_public(stream, client, router, admission, requests).await;
                 drop(permit);
             });
         };
@@ -284,6 +294,7 @@ impl MeshState {
         if port.is_none() && live.0.speaks_http() {
             let call = MeshRoute {
                 caller: caller.component(),
+                client,
                 callee: callee.clone(),
                 instance,
                 components: Arc::clone(&self.agent.context.catalog) as Arc<_>,
@@ -295,6 +306,7 @@ impl MeshState {
                     connection_info,
                     forwarder,
                     this.options.clone(),
+                    Arc::clone(&this.call_admission),
                     requests,
                 ))
                 .await;

@@ -5,6 +5,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::InstanceId;
 use parking_lot::Mutex;
 
 /// The key for per-client limits: an IPv4 address or an IPv6 /64 prefix, since one subscriber
@@ -13,6 +15,13 @@ use parking_lot::Mutex;
 pub struct ClientKey(IpAddr);
 
 impl ClientKey {
+    /// The key of an instance in the service mesh, where all have the same address. It is outside the
+    /// keys of addresses, whose last 64 bits are zero.
+    pub fn of_instance(id: &InstanceId) -> Self {
+        let hash = hash64(id.as_str().as_bytes());
+        Self(Ipv6Addr::from_bits(u128::from(hash) << 64 | 1).into())
+    }
+
     /// The IPv4 address or IPv6 network address.
     pub fn address(self) -> IpAddr {
         self.0

@@ -59,10 +59,17 @@ impl ConnectionActivity {
                 registered.clone_from(cx.waker());
                 self.waker.register(cx.waker());
             }
+            if !self.is_closed()
+                && let Poll::Ready(output) = work.as_mut().poll(cx)
+            {
+                return Poll::Ready(Some(output));
+            }
+            // Checked again, because the work may have evicted its own connection. Its memory would
+            // otherwise wait behind every other task of an overloaded thread.
             if self.is_closed() {
                 Poll::Ready(None)
             } else {
-                work.as_mut().poll(cx).map(Some)
+                Poll::Pending
             }
         })
         .await
@@ -144,6 +151,10 @@ impl ConnectionSlots {
         limit + limit / 16 + 1
     }
 
+    pub(super) fn is_half_full(&self) -> bool {
+        self.state.lock().taken > self.limit / 2
+    }
+
     /// Acquires a slot, evicting another connection if at the limit. With `is_proxy`, the address
     /// may represent many clients, so its active requests are never aborted.
     pub fn take(
@@ -155,9 +166,8 @@ impl ConnectionSlots {
         let mut state = self.state.lock();
         let displaced = (state.taken >= self.limit).then(|| state.close_one(self.protected));
         // An overloaded thread can accept work faster than it drops what was evicted.
-        if displaced == Some(Some(client))
-            && state.held > self.limit + (self.limit / 4).max(BACKLOG_MIN)
-        {
+        let is_greediest = || state.by_count.last().is_some_and(|(_, key)| *key == client);
+        if state.held > self.limit + (self.limit / 4).max(BACKLOG_MIN) && is_greediest() {
             activity.close();
         }
         state.held += 1;

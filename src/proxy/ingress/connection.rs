@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::{HttpService, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use maelstrom_io::connections::{ConnectionActivity, ConnectionSlot};
+use maelstrom_io::connections::{ConnectionActivity, SLOT_BYTES};
 use maelstrom_io::telemetry;
 use maelstrom_io::wake::poll_on_wake;
 use tokio::io::AsyncReadExt as _;
@@ -21,8 +21,9 @@ use tokio::time::timeout;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
+use super::meter::Meter;
 use super::stream::{self, ClientStream, ClientStreamState, Stream};
-use super::{ListenerRole, Routes, Server, request};
+use super::{ListenerRole, Options, Routes, Server, request};
 use crate::headers::FIELDS_MAX;
 use crate::{Body, ConnectionInfo, Origin};
 
@@ -36,9 +37,6 @@ const CHECK_MIN: Duration = Duration::from_millis(10);
 /// buffer or an instance consumes data. The connection window is larger, so that one blocked stream
 /// does not stall the others.
 const FLOW_CONTROL_WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
-
-/// The bytes of a request head that take one request slot. Ordinary heads are smaller and take none.
-const HEAD_BYTES_PER_SLOT: usize = 16 << 10;
 
 /// The bytes that a header map needs for a field, which HTTP/2 can encode in a single byte.
 const FIELD_OVERHEAD: usize = 128;
@@ -55,38 +53,17 @@ pub(super) struct Connection {
     pub(super) redirects: bool,
     /// Stream state that records raw HTTP/1 request heads; `None` for HTTP/2.
     pub(super) head: Option<Arc<ClientStreamState>>,
+    pub(super) meter: Arc<Meter>,
     /// A child of the server's token, whose lock all workers would contend for.
     closing: CancellationToken,
 }
 
 impl Connection {
-    /// Takes slots for the memory that a request needs in addition to its connection. A trusted
-    /// proxy takes none, because closing its connection would abort the requests of other clients.
-    fn acquire_request_slots(
-        &self,
-        request: &Request<Incoming>,
-        usage: &Arc<ConnectionActivity>,
-    ) -> Option<Arc<[ConnectionSlot]>> {
-        let edge = self.server.edge.as_ref().filter(|_| !self.is_trusted)?;
-        let is_stream = self.head.is_none();
-        let count = usize::from(is_stream) + head_size(request) / HEAD_BYTES_PER_SLOT;
-        let take = |_| {
-            let slot = edge
-                .request_slots
-                .take(self.info.client.ip().into(), false, usage);
-            if let Some(client) = slot.displaced {
-                self.server.limited(client, "has the most requests in progress, and the node is at its request limit; closing this client's connections");
-            }
-            slot
-        };
-        (count > 0).then(|| (0..count).map(take).collect())
-    }
-
     /// Marks the last response of an HTTP/1 connection.
     fn announce_close(&self, response: &mut Response<Body>) {
         if let Some(head) = &self.head
             && response.status() != StatusCode::SWITCHING_PROTOCOLS
-            && (self.closing.is_cancelled() || head.should_end())
+            && (self.closing.is_cancelled() || head.should_end() || self.meter.should_end())
         {
             response
                 .headers_mut()
@@ -119,25 +96,22 @@ pub(super) async fn serve<S: Stream>(
 ) {
     let usage = Arc::<ConnectionActivity>::default();
     let peer = info.client;
-    let mut slot = server.acquire_slot(peer.ip(), &usage);
+    let mut admitted = server.admit(peer.ip(), &usage);
     let first = usage
         .unless_closed(pin!(first_bytes(server, &mut stream, &mut info)))
         .await;
     let Some(Some(mut read)) = first else { return };
     if info.client != peer {
-        drop(slot);
-        slot = server.acquire_slot(info.client.ip(), &usage);
+        drop(admitted);
+        admitted = server.admit(info.client.ip(), &usage);
     }
     let options = &server.options;
-    let is_trusted = options.trusted_proxies.contains(info.client.ip());
+    let is_trusted = server.is_proxy(info.client.ip());
     let begin = async {
         let mut stream = match options.tls.as_ref().filter(|_| port == ListenerRole::Https) {
             None => Either::Left(stream),
             Some(tls) => {
-                let handshake_lock = slot
-                    .as_ref()
-                    .filter(|_| !is_trusted)
-                    .map(|slot| &*slot.turn);
+                let handshake_lock = (!is_trusted).then_some(&*admitted.slot.turn);
                 // Box the large handshake future and TLS stream to keep plaintext connections
                 // small.
                 let handshake =
@@ -169,7 +143,8 @@ pub(super) async fn serve<S: Stream>(
     };
     let activity = ClientStreamState::new(Arc::clone(&usage), options.head_max);
     let head = (!is_http2).then(|| Arc::clone(&activity));
-    let io = TokioIo::new(ClientStream::new(stream, read, head.clone()));
+    let meter = Meter::new(admitted, !is_trusted, options.head_max);
+    let io = TokioIo::new(ClientStream::new(stream, read, head.clone(), &meter));
     let connection = Arc::new(Connection {
         server: Arc::clone(server),
         origin: match &server.routes {
@@ -180,12 +155,14 @@ pub(super) async fn serve<S: Stream>(
         is_trusted,
         redirects: port == ListenerRole::Redirect,
         head,
+        meter: Arc::clone(&meter),
         closing: server.connections.closing().child_token(),
     });
     let service = service_fn(|request| {
         let active = usage.begin();
         let connection = Arc::clone(&connection);
-        let slots = connection.acquire_request_slots(&request, &usage);
+        let stream_size = usize::from(is_http2) * SLOT_BYTES;
+        let slots = meter.charge_request(stream_size + head_size(&request));
         async move {
             let mut response = request::handle_request(&connection, request).await;
             connection.announce_close(&mut response);
@@ -194,7 +171,7 @@ pub(super) async fn serve<S: Stream>(
     });
     let result = if is_http2 {
         usage
-            .unless_closed(pin!(serve_http2(server, &usage, &activity, io, service)))
+            .unless_closed(pin!(serve_http2(server, &activity, &meter, io, service)))
             .await
     } else {
         usage
@@ -242,13 +219,13 @@ async fn first_bytes(
 
 async fn serve_http2(
     server: &Server,
-    usage: &Arc<ConnectionActivity>,
     activity: &ClientStreamState,
+    meter: &Meter,
     io: TokioIo<impl Stream>,
     service: impl HttpService<Incoming, ResBody = Body, Error = Infallible, Future: Send + 'static>,
 ) -> hyper::Result<()> {
     let options = &server.options;
-    let connection = http2::Builder::new(Http2Executor(Arc::clone(usage)))
+    let connection = http2::Builder::new(Http2Executor(Arc::clone(&activity.usage)))
         .timer(TokioTimer::new())
         .max_concurrent_streams(options.streams)
         .max_header_list_size(u32::try_from(options.head_max).unwrap_or(u32::MAX))
@@ -264,14 +241,39 @@ async fn serve_http2(
         }
         wait_for_shutdown_or_timeout(server, activity).await;
     };
+    let served = async {
+        tokio::select! {
+            biased;
+            result = connection.as_mut() => result,
+            () = poll_on_wake(end) => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        }
+    };
     tokio::select! {
         biased;
-        result = connection.as_mut() => result,
-        () = poll_on_wake(end) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
+        result = served => result,
+        () = poll_on_wake(wait_for_slow_head(options, meter)) => Ok(()),
     }
+}
+
+/// Returns when an HTTP/2 header block, which blocks all streams, has taken too long.
+async fn wait_for_slow_head(options: &Options, meter: &Meter) {
+    let mut before = None;
+    let mut checks = 0;
+    while checks < CHECKS_PER_TIMEOUT {
+        tokio::time::sleep(check_interval(options)).await;
+        meter.refresh();
+        let head = meter.unfinished_head();
+        let is_stalled = head.is_some() && head == before;
+        checks = if is_stalled { checks + 1 } else { 0 };
+        before = head;
+    }
+}
+
+fn check_interval(options: &Options) -> Duration {
+    (options.head_timeout / CHECKS_PER_TIMEOUT).max(CHECK_MIN)
 }
 
 async fn serve_http1(
@@ -317,7 +319,7 @@ async fn serve_http1(
 /// Returns `false` on shutdown, or `true` on an idle or header read timeout.
 async fn wait_for_shutdown_or_timeout(server: &Server, activity: &ClientStreamState) -> bool {
     let options = &server.options;
-    let step = (options.head_timeout / CHECKS_PER_TIMEOUT).max(CHECK_MIN);
+    let step = check_interval(options);
     let mut tick = tokio::time::interval(step);
     let mut before = activity.state();
     let mut idle = Duration::ZERO;

@@ -43,7 +43,7 @@ pub(super) async fn handle_request(
     let server = &*connection.server;
     let head = connection.head.as_deref();
     let format = ErrorFormat::of(request.headers());
-    let mut request = track_upload(request, head);
+    let mut request = track_upload(request, connection);
     let host = match check(&request, head) {
         Ok(host) => host,
         Err(rejection) => return error_response::rejected(rejection, &format, head.is_some()),
@@ -116,10 +116,10 @@ pub(super) async fn handle_request(
 }
 
 /// Wraps the body, so that an HTTP/1 connection knows whether all of it was read.
-fn track_upload(request: Request<Incoming>, head: Option<&ClientStreamState>) -> Request<Payload> {
+fn track_upload(request: Request<Incoming>, connection: &Connection) -> Request<Payload> {
     let (parts, body) = request.into_parts();
-    let payload = Payload::incoming(body, &parts);
-    if let Some(activity) = head {
+    let payload = Payload::incoming(body, &parts, &connection.meter.unread);
+    if let Some(activity) = &connection.head {
         let length = payload.size_hint().exact();
         let length = length.filter(|_| !headers::expects_continue(&parts.headers));
         activity.uploads(payload.progress(), length);

@@ -5,8 +5,8 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use ppp::{HeaderResult, PartialResult as _, v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
+use super::meter::Meter;
 use crate::body::UploadProgress;
 
 /// A client byte stream: TCP, TLS or Unix socket.
@@ -135,6 +136,12 @@ const LINGER: Duration = Duration::from_secs(10);
 /// Maximum request body size in bytes that is drained to keep the connection alive.
 const DRAIN_MAX: u64 = 1024 * 1024;
 
+/// The size of hyper's first read buffer, in bytes.
+const INITIAL_BUFFER: usize = 8 << 10;
+
+/// The further cost of each byte of a head beyond that, because buffers grow by doubling.
+const GROWTH_FACTOR: usize = 3;
+
 /// The state of a connection, shared between its stream, its requests and the check for slow
 /// clients.
 #[derive(Debug)]
@@ -244,9 +251,10 @@ impl ClientStreamState {
         self.hints.waker.wake();
     }
 
-    fn record(&self, bytes: &[u8]) {
+    /// Returns the length of the head so far.
+    fn record(&self, bytes: &[u8]) -> usize {
         if self.usage.active.load(Ordering::Acquire) > 0 {
-            return;
+            return 0;
         }
         let mut head = self.head.lock();
         if head.is_empty() {
@@ -254,6 +262,7 @@ impl ClientStreamState {
         }
         let remaining = self.head_max.saturating_sub(head.len());
         head.extend_from_slice(&bytes[..bytes.len().min(remaining)]);
+        head.len()
     }
 }
 
@@ -281,6 +290,10 @@ pub(super) struct ClientStream<S> {
     stream: S,
     first: Vec<u8>,
     activity: Option<Arc<ClientStreamState>>,
+    /// Ends with HTTP, while an upgraded stream lives on.
+    meter: Weak<Meter>,
+    /// The estimated size of HTTP/1's buffers, in bytes.
+    charged: usize,
     /// The unsent remainder of an Early Hints response.
     hints: Vec<u8>,
     /// Lingering close timer.
@@ -290,13 +303,38 @@ pub(super) struct ClientStream<S> {
 impl<S: Stream> ClientStream<S> {
     /// Wraps a client stream, replaying the bytes in `first`. `activity` records request heads and
     /// is set only for HTTP/1.
-    pub(super) fn new(stream: S, first: Vec<u8>, activity: Option<Arc<ClientStreamState>>) -> Self {
+    pub(super) fn new(
+        stream: S,
+        first: Vec<u8>,
+        activity: Option<Arc<ClientStreamState>>,
+        meter: &Arc<Meter>,
+    ) -> Self {
         Self {
             stream,
             first,
             activity,
+            meter: Arc::downgrade(meter),
+            charged: 0,
             hints: Vec::new(),
             linger: None,
+        }
+    }
+
+    fn record(&mut self, bytes: &[u8]) {
+        let Some(activity) = &self.activity else {
+            if let Some(meter) = self.meter.upgrade() {
+                meter.read_frames(bytes);
+            }
+            return;
+        };
+        let head = activity.record(bytes);
+        // A head is in two buffers. Of a body, the last chunk is held while the next one is read.
+        let size = 2 * head.max(bytes.len()) + GROWTH_FACTOR * head.saturating_sub(INITIAL_BUFFER);
+        if size > self.charged
+            && let Some(meter) = self.meter.upgrade()
+        {
+            self.charged = size;
+            meter.grow(size);
         }
     }
 
@@ -343,8 +381,8 @@ impl<S: Stream> AsyncRead for ClientStream<S> {
             self.first.drain(..count);
         }
         let new = &buf.filled()[before..];
-        if let (Some(activity), false) = (&self.activity, new.is_empty()) {
-            activity.record(new);
+        if !new.is_empty() {
+            self.record(new);
         }
         Poll::Ready(Ok(()))
     }

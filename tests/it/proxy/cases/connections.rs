@@ -281,7 +281,7 @@ async fn unread_http2_responses_close_only_the_connection_of_the_greediest_clien
 async fn large_request_heads_count_toward_the_request_limit() {
     let (instance, counters) = well_behaved().await;
     let options = Options {
-        request_slots: 4,
+        request_slots: 30,
         trusted_proxies: "none".parse().expect("a list"),
         ..Options::default()
     };
@@ -296,8 +296,32 @@ async fn large_request_heads_count_toward_the_request_limit() {
         counters.requests.load(Ordering::SeqCst) == 1
     })
     .await;
-    has(&harness.ask(&large("/count")).await, "HTTP/1.1 200");
-    assert_eq!(first.rest().await, "");
+    // Of a client's connections, one without a request in progress goes first.
+    let mut second = harness.connect().await;
+    second.send(large("/count")).await;
+    assert_eq!(second.rest().await, "");
+    has(&harness.ask(GET).await, "HTTP/1.1 200");
+}
+
+#[tokio::test]
+async fn unfinished_http2_head_times_out() {
+    let (instance, _) = well_behaved().await;
+    let options = Options {
+        head_timeout: Duration::from_millis(200),
+        idle_timeout: Duration::from_secs(3600),
+        ..Options::default()
+    };
+    let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    // A HEADERS frame without END_HEADERS, and one that lacks its last byte.
+    for head in [
+        b"\0\0\x01\x01\0\0\0\0\x01\x82",
+        b"\0\0\x02\x01\x04\0\0\0\x01\x82",
+    ] {
+        let mut client = harness.connect().await;
+        client.send([&preface[..], head].concat()).await;
+        client.rest().await;
+    }
 }
 
 #[tokio::test]
