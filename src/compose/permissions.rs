@@ -42,6 +42,8 @@ pub enum PermissionKind {
     VolumeDrivers,
     /// Publishing a well-known database port to other machines.
     DatabasePorts,
+    /// Using another project's volume, network, component or component name, or a shared secret.
+    OtherProjects,
 }
 
 impl PermissionKind {
@@ -69,6 +71,8 @@ impl fmt::Display for Permission {
         write!(f, "={}", self.value.escape_debug())?;
         if self.kind == PermissionKind::HostPaths {
             f.write_str(" (bind mount from the node)")?;
+        } else if self.value.starts_with("component:") && !self.value.contains('@') {
+            f.write_str(" (which does not exist)")?;
         }
         Ok(())
     }

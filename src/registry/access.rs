@@ -6,6 +6,7 @@
 //!
 //! - `policy`: a token changes only the unprivileged projects that it covers, and a project that an
 //!   ordinary token could change gains no privileges.
+//! - `ownership`: the project of each volume, network and component name is recorded.
 //! - `references`: a token or a preview adds no reference to anything outside its projects. Any
 //!   such reference that a project has was therefore written by an admin, who thereby shared it.
 //! - `calls`: what an instance may call, whoever deployed it.
@@ -16,9 +17,11 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
 
 use super::rows::Definitions;
+use super::rows::projects::ReleaseOwner;
 
 mod calls;
 mod change;
+mod ownership;
 mod policy;
 mod references;
 #[cfg(test)]
@@ -76,17 +79,11 @@ impl Definitions {
         project.map_or(name.as_str(), |(project, _)| project.as_str())
     }
 
-    /// The project that a volume or network is named after. Compose names both `PROJECT_NAME`, and
-    /// a project's name can contain `_` too.
-    pub fn project_named_in<'a>(&self, name: &'a str, own: Option<&str>) -> &'a str {
-        let exists = |project: &str| {
-            own == Some(project)
-                || self.projects.keys().any(|name| name.as_str() == project)
-                || self.members(project).next().is_some()
-        };
-        let prefixes = || name.match_indices('_').map(|(end, _)| &name[..end]);
-        let longest = prefixes().rfind(|prefix| exists(prefix));
-        longest.or_else(|| prefixes().next()).unwrap_or(name)
+    fn project_released_by<'a>(&'a self, owner: &'a ReleaseOwner) -> &'a str {
+        match owner {
+            ReleaseOwner::Project(name) => name.as_str(),
+            ReleaseOwner::Component(name) => self.project_of(name),
+        }
     }
 
     /// The existing components of a project.

@@ -38,14 +38,18 @@ impl Edit {
         })
     }
 
-    /// Validates and authorizes the edit. Only the result of this may be written.
+    /// Validates and authorizes the edit, and adds the owners of what it takes into use. Only the result of this may be written.
     pub(super) fn authorized(
         self,
         definitions: &Definitions,
         now: Wall,
     ) -> Result<EditOutcome, EditError> {
-        let outcome = self.check(definitions, now)?;
-        Change::of_writes(definitions, &outcome.writes)?.check(&outcome.principal, now)?;
+        let mut outcome = self.check(definitions, now)?;
+        let change = Change::of_writes(definitions, &outcome.writes)?;
+        change.check(&outcome.principal, now)?;
+        // The last row gives the outcome its version.
+        let records = change.record_owners(&outcome.principal)?;
+        outcome.writes.splice(..0, records);
         Ok(outcome)
     }
 

@@ -32,6 +32,7 @@ pub mod notification_logs;
 pub mod observations;
 pub mod offsite;
 pub mod overrides;
+pub mod owners;
 pub mod previews;
 pub mod project_nodes;
 pub mod projects;
@@ -191,6 +192,7 @@ kinds! {
     snapshots: SnapshotRows,
     snapshot_keys: SnapshotKeyRows,
     snapshot_policies: SnapshotPolicyRows,
+    owners: OwnerRows,
     previews: PreviewRows,
     projects: ProjectRows,
     project_nodes: ProjectNodeRows,

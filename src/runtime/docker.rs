@@ -298,6 +298,13 @@ impl Runtime for DockerRuntime {
         })
     }
 
+    fn is_foreign_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool, RuntimeError>> {
+        Box::pin(async move {
+            let is_foreign = marker::is_foreign(&self.0.client, name).await;
+            is_foreign.map_err(|error| error.at(Phase::Start))
+        })
+    }
+
     fn mark_volume<'a>(
         &'a self,
         name: &'a str,

@@ -429,6 +429,13 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(VolumeState::Absent) })
     }
 
+    /// Whether a volume could be any directory of the node, or another program's data: it has a driver
+    /// or driver options, or Maelstrom has neither created nor adopted it.
+    fn is_foreign_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool, RuntimeError>> {
+        let _ = name;
+        Box::pin(async { Ok(false) })
+    }
+
     /// Adds the ownership marker to a volume, if it exists and supports one. Returns the volume's
     /// new state.
     fn mark_volume<'a>(

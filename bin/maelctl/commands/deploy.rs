@@ -110,7 +110,8 @@ pub(crate) struct DeployArgs {
     /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
     /// host-process), host-process, host-access, privileged, network, capabilities, devices,
     /// security-options, ulimits, sysctls, logging, host-namespaces, priority, runtime,
-    /// volume-drivers, database-ports, or all. Adds to those in `MAEL_ALLOW`. `--yes` grants none
+    /// volume-drivers, database-ports, other-projects, or all. Adds to those in `MAEL_ALLOW`. `--yes`
+    /// grants none
     #[arg(long, value_name = "KIND[=VALUE]", value_delimiter = ',')]
     allow: Vec<AllowRule>,
     #[command(flatten)]
@@ -137,7 +138,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         return Ok(());
     };
     let mut notes = Notes::default();
-    let (files, project) = args.load(&source, &mut notes, context).await?;
+    let (mut files, project) = args.load(&source, &mut notes, context).await?;
     let builds = if args.dry_run {
         args.build
     } else {
@@ -156,8 +157,16 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         ..ReleaseQuery::default()
     };
     let plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
+    let outside = consent::outside(&plan);
     if args.dry_run {
+        artifacts.permissions.extend(outside);
         return show_dry_run(&plan, &artifacts, context);
+    }
+    let obtained = consent::obtain(&outside, &mut files.consent, context).await;
+    // A warning may show that what needs consent is a typo.
+    obtained.inspect_err(|_| context.warn_all(&plan.warnings))?;
+    for permission in &outside {
+        context.print_status(&format!("allowed: {permission}"));
     }
 
     artifacts.spec.notes = notes.seen;

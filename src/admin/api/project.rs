@@ -117,6 +117,11 @@ pub struct ProjectPlan {
     #[serde(default)]
     pub mesh: Vec<String>,
     pub warnings: Vec<String>,
+    /// What the project newly gets from outside, as `KIND:NAME`, followed by `@PROJECT` if it has an
+    /// owner. The kinds are `volume`, `network`, `secret`, `component` for calls, and `name` for the
+    /// logs and image volumes of a removed component.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outside: Vec<String>,
     /// Images not found in any image registry.
     pub unresolved: Vec<String>,
     /// A token that identifies this plan and the cluster state it was computed from.

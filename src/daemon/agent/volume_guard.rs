@@ -41,6 +41,11 @@ pub(crate) enum MountError {
         node: String,
         container: String,
     },
+    #[error(
+        "volume {volume} on node {node} has driver options or was not created by Maelstrom, and only \
+         a token asked for it; use another name, or remove the mount and have an admin add it"
+    )]
+    Foreign { volume: String, node: String },
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
 }
@@ -74,13 +79,34 @@ impl VolumeGuard {
     pub(super) async fn check(&self, component: &Component) -> Result<(), MountError> {
         // Skip the missing-volume check for components without a node binding, which start with an
         // empty volume on every new node anyway.
-        if component.home.is_some() || !component.kept_volumes().is_empty() {
-            for volume in component.named_volumes() {
+        let is_bound = component.home.is_some() || !component.kept_volumes().is_empty();
+        for volume in component.named_volumes() {
+            if is_bound {
                 self.check_not_missing(&volume.source).await?;
             }
+            self.check_not_foreign(&volume.source).await?;
         }
         self.check_writers(&component.name, &component.writable_volumes())
             .await
+    }
+
+    /// Checks a volume before its data is copied or changed.
+    pub(crate) async fn check_data(&self, volume: &str) -> Result<(), MountError> {
+        self.check_not_missing(volume).await?;
+        self.check_not_foreign(volume).await
+    }
+
+    /// Fails if a token named a volume that is foreign. Docker keeps a volume's options whatever
+    /// the definition says, and anybody on the node can create a volume after it was named.
+    async fn check_not_foreign(&self, volume: &str) -> Result<(), MountError> {
+        let is_unconfirmed = self.0.catalog.read().is_only_named_by_token(volume);
+        if is_unconfirmed && self.0.runtime.is_foreign_volume(volume).await? {
+            return Err(MountError::Foreign {
+                volume: volume.to_owned(),
+                node: self.0.name.to_string(),
+            });
+        }
+        Ok(())
     }
 
     /// Fails if a container not managed by this node writes to a volume that `component` would take

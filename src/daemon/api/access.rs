@@ -16,8 +16,8 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use http::HeaderMap;
 use http::header::AUTHORIZATION;
+use http::{HeaderMap, Method};
 use maelstrom_admin::api::{ApiError, ApiToken, ErrorCode, Role};
 use maelstrom_admin::server::{ConnectionInfo, Origin, StreamOwner};
 use maelstrom_io::clock::Clock;
@@ -76,15 +76,16 @@ impl Caller {
         covers(self.patterns(), name)
     }
 
-    /// Whether a component is in a project within the caller's scope.
+    /// Whether a component is or was in a project within the caller's scope.
     pub(super) fn sees(&self, definitions: &Definitions, component: &str) -> bool {
         self.has_all()
-            || (component.parse()).is_ok_and(|name| self.has(definitions.project_of(&name)))
+            || (component.parse()).is_ok_and(|name| self.has(definitions.owner_of(&name)))
     }
 
-    /// Whether a volume is named after a project within the caller's scope.
+    /// Whether a volume belongs to a project within the caller's scope.
     pub(super) fn sees_volume(&self, definitions: &Definitions, volume: &str) -> bool {
-        self.has(definitions.project_named_in(volume, None))
+        let mut owners = definitions.volume_owners(volume).into_iter();
+        self.has_all() || owners.any(|project| self.has(project))
     }
 
     pub(super) fn has_all(&self) -> bool {
@@ -148,16 +149,24 @@ pub(super) async fn check(
         .find(|endpoint| endpoint.matches(method, uri.path()));
     let action = authorize(&context, &caller, endpoint, method, uri)?;
     if let Some((name, grant)) = caller.token.clone() {
-        request.extensions_mut().insert(StreamOwner(name));
         let context = Arc::clone(&context);
         let end = remote.end.clone();
+        let (caller, endpoints, uri) = (caller.clone(), Arc::clone(&endpoints), uri.clone());
+        let is_read = method == Method::GET;
+        request.extensions_mut().insert(StreamOwner(name));
         let watch = async move {
-            while context
-                .catalog
-                .read()
-                .tokens
-                .is_valid(&grant, Clock::wall())
-            {
+            let get = &Method::GET;
+            let endpoint = endpoints.iter().find(|it| it.matches(get, uri.path()));
+            let is_valid = || {
+                context
+                    .catalog
+                    .read()
+                    .tokens
+                    .is_valid(&grant, Clock::wall())
+            };
+            // The name of a component whose log is followed can go to another project.
+            let may_read = || !is_read || authorize(&context, &caller, endpoint, get, &uri).is_ok();
+            while is_valid() && may_read() {
                 tokio::time::sleep(TOKEN_RECHECK_INTERVAL).await;
             }
             end.cancel();

@@ -82,7 +82,7 @@ impl ApiContext {
     ) -> Result<PlannedRelease, ApiError> {
         let planner = ReleasePlanner::of(self);
         planner.check_names(&owner, &target)?;
-        self.may_release(&owner, &target)?;
+        let outside = self.may_release(&owner, &target)?;
         let takeovers = find_takeovers(self, &owner, &target).await;
         let origin = takeovers.first().map(|takeover| takeover.node);
         let placed = planner.components_to_place(&owner, &target);
@@ -100,6 +100,7 @@ impl ApiContext {
             base,
             components,
         } = planner.plan(&owner, &mut target, options, &events_of)?;
+        plan.outside = outside.into_iter().collect();
         if let Some(node) = origin {
             plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add `-v`, which deletes the volumes", self.cluster.name(node)));
         }

@@ -13,6 +13,7 @@ use maelstrom_base::id::NodeId;
 use maelstrom_model::component::check_volume_name;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_observe::events::Subject;
+use maelstrom_registry::rows::owners;
 
 use super::access::Caller;
 use super::nodes::find_node;
@@ -76,6 +77,14 @@ pub(super) async fn start_restore(
     authorize_step(&context, &step)?;
     let node = parse_node_id(&step.node_id)?;
     await_restart(&context, None).await?;
+    for target in &step.volumes {
+        if let VolumeContent::Snapshot { volume, .. } = &target.content
+            && *volume != target.name
+        {
+            let edit = owners::inherit(target.name.clone(), volume.clone());
+            context.edit(edit).await?;
+        }
+    }
     let options = RestoreOptions { force, no_snapshot };
     let request = StartRestore { step, options };
     let started = context

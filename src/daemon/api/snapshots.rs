@@ -44,15 +44,11 @@ pub(super) async fn list_snapshots(
     let mut found: Vec<(String, Snapshot)> = Vec::new();
     let definitions = context.catalog.read();
     for (volume, history) in definitions.snapshots.iter() {
-        if query.volume.as_ref().is_none_or(|wanted| wanted == volume) {
-            let visible = history.snapshots.iter().filter(|snapshot| {
-                caller.sees_volume(&definitions, volume)
-                    || snapshot
-                        .components
-                        .iter()
-                        .any(|user| caller.sees(&definitions, user.as_str()))
-            });
-            found.extend(visible.map(|snapshot| (volume.clone(), snapshot.clone())));
+        if query.volume.as_ref().is_none_or(|wanted| wanted == volume)
+            && caller.sees_volume(&definitions, volume)
+        {
+            let snapshots = history.snapshots.iter();
+            found.extend(snapshots.map(|snapshot| (volume.clone(), snapshot.clone())));
         }
     }
     drop(definitions);

@@ -7,7 +7,6 @@ use std::time::Duration;
 use maelstrom_model::volume_restore::{BootGate, VolumeEpochs};
 use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::{volume_moves, volume_restores};
-use maelstrom_runtime::VolumeState;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Agent;
@@ -50,8 +49,8 @@ impl Rpc for GetOwnership {
     }
 }
 
-/// Returns the first of these volumes that exists on the node without our ownership marker. A marked
-/// one is a leftover, such as that of a restore that died before its commit.
+/// Returns the first of these volumes that exists on the node with driver options, or without our
+/// ownership marker. Any other is a leftover, such as that of a restore that died before its commit.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FindForeignVolume(pub(crate) BTreeSet<String>);
 
@@ -64,8 +63,8 @@ impl Rpc for FindForeignVolume {
 
     async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
         for volume in self.0 {
-            let state = context.runtime.volume_state(&volume).await;
-            if state.map_err(RpcError::remote)? == VolumeState::Unmarked {
+            let is_foreign = context.runtime.is_foreign_volume(&volume).await;
+            if is_foreign.map_err(RpcError::remote)? {
                 return Ok(Some(volume));
             }
         }

@@ -51,7 +51,10 @@ impl Rpc for ListVolumes {
             match agent.volume_guard.check_not_missing(&name).await {
                 Err(MountError::Missing { volume, .. }) => _ = absent.insert(volume),
                 Err(MountError::Recreated { volume, .. }) => _ = recreated.insert(volume),
-                Ok(()) | Err(MountError::InUse { .. } | MountError::Runtime(_)) => {}
+                Ok(())
+                | Err(
+                    MountError::InUse { .. } | MountError::Foreign { .. } | MountError::Runtime(_),
+                ) => {}
             }
             volumes.entry(name).or_default();
         }

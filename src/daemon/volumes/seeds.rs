@@ -50,7 +50,7 @@ impl Controller for SeedController {
             return Ok(());
         }
         // A lost volume must not be replaced silently.
-        self.0.volume_guard.check_not_missing(volume).await?;
+        self.0.volume_guard.check_data(volume).await?;
         if self.0.copier()?.has(volume).await? {
             let progress: ProgressCallback = Arc::new(|_| {});
             self.0.sync_seed(volume, &progress).await?;

@@ -1,6 +1,7 @@
 //! Who may change a project, and when it may gain privileges.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use maelstrom_admin::api::Role;
 use maelstrom_base::id::{ComponentName, ProjectName};
@@ -11,8 +12,8 @@ use maelstrom_model::component::Workload;
 use super::references::{Reference, Scope};
 use super::{Change, Denied, Principal, Token, covers};
 use crate::rows::Definitions;
-use crate::rows::projects::ReleaseOwner;
 use crate::rows::releases::SnapshotKind;
+use crate::rows::tokens::TokenGrant;
 
 const NEEDS_ROOT: &str = "host privileges need an admin, or a token that was created with --privileged; to deploy the rest with this token, move the component to a project of its own";
 
@@ -58,34 +59,44 @@ impl Token {
 }
 
 impl Definitions {
-    /// The name of a token without privileges that covers a project.
-    fn ordinary_token(&self, project: &str, now: Wall) -> Option<&String> {
-        let found = self.tokens.0.iter().find(|(_, grant)| {
+    /// The tokens without privileges that cover a project.
+    fn ordinary_tokens(
+        &self,
+        project: &str,
+        now: Wall,
+    ) -> impl Iterator<Item = (&String, &Arc<TokenGrant>)> {
+        self.tokens.0.iter().filter(move |(_, grant)| {
             grant.role == Role::Deploy
                 && !grant.is_privileged
                 && covers(&grant.only, project)
                 && self.tokens.is_valid(grant, now)
-        });
-        found.map(|(name, _)| name)
+        })
     }
 
-    /// A privileged component of a project, and its privilege. A release in progress counts with
-    /// both the state that it applies and the state that it would go back to.
-    fn privilege_of(&self, project: &str) -> Option<(ComponentName, &'static str)> {
-        let privilege =
-            |component: &Component| Some((component.name.clone(), component.privilege()?));
-        let is_ours = |owner: &ReleaseOwner| match owner {
-            ReleaseOwner::Project(name) => name.as_str() == project,
-            ReleaseOwner::Component(name) => self.project_of(name) == project,
-        };
-        let open = self.projects.open().filter(|(owner, _)| is_ours(owner));
+    pub(super) fn ordinary_token(&self, project: &str, now: Wall) -> Option<&String> {
+        let (name, _) = self.ordinary_tokens(project, now).next()?;
+        Some(name)
+    }
+
+    /// The definitions that open releases apply or would go back to, of the projects that `is_wanted`.
+    fn planned(&self, is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = Component> {
+        let open = self.projects.open();
+        let open = open.filter(move |(owner, _)| is_wanted(self.project_released_by(owner)));
         let states = open.flat_map(|(owner, row)| {
             [SnapshotKind::Target, SnapshotKind::Before]
                 .map(|side| self.releases.get(&owner, row.release.id, side))
         });
+        let planned = states.flatten().flat_map(|state| &state.components);
+        planned.filter_map(|(name, wanted)| self.wanted(name, wanted).ok())
+    }
+
+    /// A privileged component that a project has or has planned, and its privilege.
+    pub(super) fn privilege_of(&self, project: &str) -> Option<(ComponentName, &'static str)> {
+        let privilege =
+            |component: &Component| Some((component.name.clone(), component.privilege()?));
         self.members(project).find_map(privilege).or_else(|| {
-            let mut planned = states.flatten().flat_map(|state| &state.components);
-            planned.find_map(|(name, wanted)| privilege(&self.wanted(name, wanted).ok()?))
+            let mut planned = self.planned(|other| other == project);
+            planned.find_map(|component| privilege(&component))
         })
     }
 }
@@ -95,9 +106,13 @@ impl Change<'_> {
         match principal {
             Principal::System => {}
             Principal::Rollback => self.check_restored_settings(now)?,
-            Principal::Admin => self.check_previews()?,
+            Principal::Admin => {
+                self.check_reused_names(now)?;
+                self.check_previews()?;
+            }
             Principal::Token(token) => {
                 self.check_token(token)?;
+                self.check_reused_names(now)?;
                 self.check_previews()?;
             }
         }
@@ -131,28 +146,60 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Logs and image volumes are kept by component name, so a release must not take the name of
-    /// another project's service.
+    /// Logs, image volumes, settings and other projects' references go with a component's name.
     fn check_name(&self, token: &Token, name: &ComponentName) -> Result<(), Denied> {
-        let is_prefix = |project: &&ProjectName| {
-            let rest = name.as_str().strip_prefix(project.as_str());
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
+        let before = self.before;
+        let project = self.project_of(name);
+        let deny = |reason: &str| {
+            let what = format!("use the name {name}, which {reason}");
+            let hint = "rename the service, or ask an admin to deploy this change first";
+            Err(token.deny(&what, hint))
         };
-        let Some(project) = &self.project else {
+        let is_outside = |owner: &str| token.may_change(before, owner).is_err();
+        let owner = before.name_owner(name);
+        if let Some(owner) = owner.filter(|owner| is_outside(owner)) {
+            return deny(&format!("belongs to project {owner}"));
+        }
+        if before.project_of(name) == project || covers(&token.only, name.as_str()) {
             return Ok(());
+        }
+        let Some(service) = name.as_str().strip_prefix(&format!("{project}-")) else {
+            return deny(&format!("does not start with {project}-"));
         };
-        let current = self.before.project_of(name);
-        let owner = if self.before.component(name).is_some() || current != name.as_str() {
-            current
-        } else {
-            let projects = self.before.projects.keys().chain([project]);
-            let longest = projects.filter(is_prefix).max();
-            longest.map_or(current, ProjectName::as_str)
-        };
-        token.may_change(self.before, owner).map_err(|_| {
-            let what = format!("use the name {name}, which belongs to project {owner}");
-            token.deny(&what, "rename the service")
-        })
+        if service.contains('-') && before.settings.own(name).next().is_some() {
+            return deny("has settings that may be meant for another project");
+        }
+        // What refers to a name that the project has had before is meant for it.
+        if owner.is_none()
+            && let Some(other) = self.referrers(name).iter().find(|other| is_outside(other))
+        {
+            return deny(&format!("project {other} refers to"));
+        }
+        Ok(())
+    }
+
+    /// A reference was granted for the project that had the name then, and not for the next one.
+    fn check_reused_names(&self, now: Wall) -> Result<(), Denied> {
+        for name in self.components.keys() {
+            let Some(owner) = self.previous_owner(name) else {
+                continue;
+            };
+            for other in self.referrers(name) {
+                let mut tokens = self.before.ordinary_tokens(&other, now);
+                let gains = tokens.find(|(_, grant)| !covers(&grant.only, self.project_of(name)));
+                if let Some((token, _)) = gains {
+                    return Err(Denied {
+                        message: format!(
+                            "the name {name} belonged to project {owner}, and project {other} still refers to it, so token {token} would gain access"
+                        ),
+                        hint: format!(
+                            "use another name, or remove that reference from {other} first"
+                        ),
+                    });
+                }
+            }
+        }
+        Ok(())
     }
 
     /// A preview is deployed from the file that describes production, so this binds admins too.
@@ -185,7 +232,7 @@ impl Change<'_> {
                 && let Some(setting) = self
                     .new_references(project)
                     .iter()
-                    .find(|reference| self.is_shared_setting(reference))
+                    .find(|reference| self.shared_setting(reference).is_some())
             {
                 return Err(Denied {
                     message: format!(
@@ -237,9 +284,7 @@ impl Change<'_> {
         let is_ours = |name: &ComponentName| self.project_of(name) == project;
         let exists = |reference: &Reference<'_>| match reference {
             Reference::Volume { name, .. } => {
-                !before.users(name).is_empty()
-                    || !before.volume_claims.claimants(name).is_empty()
-                    || before.snapshots.get(name).is_some()
+                !before.users(name).is_empty() || before.has_data(name)
             }
             Reference::Network { name, .. } => before.network_members(name).next().is_some(),
             Reference::Component(_)
@@ -258,19 +303,27 @@ impl Change<'_> {
 
     /// Whether settings, image volumes or other projects' references await a new component.
     fn is_prepared(&self, name: &ComponentName) -> bool {
-        let is_other = |user: &ComponentName| self.project_of(user) != self.project_of(name);
-        let components = self
-            .old_components()
-            .filter(|component| is_other(&component.name));
-        let sources = self
-            .old_sources()
-            .filter(|source| is_other(&source.component));
-        let mut references = components
-            .flat_map(|component| self.of_component(component))
-            .chain(sources.flat_map(|source| self.of_source(source)));
         self.before.settings.own(name).next().is_some()
             || !self.before.image_volumes.of(name).is_empty()
-            || references
-                .any(|reference| matches!(reference, Reference::Component(used) if used == *name))
+            || !self.referrers(name).is_empty()
+    }
+
+    /// The other projects that refer to a component, or have begun a release that does.
+    fn referrers(&self, name: &ComponentName) -> BTreeSet<String> {
+        let planned: Vec<_> = self.before.planned(|_| true).collect();
+        let components = self
+            .old_components()
+            .map(|it| (&it.name, self.of_component(it)));
+        let planned = planned.iter().map(|it| (&it.name, self.of_component(it)));
+        let sources = self.old_sources();
+        let sources = sources.map(|it| (&it.component, self.of_source(it)));
+        let is_name = |it: &Reference<'_>| matches!(it, Reference::Component(used) if used == name);
+        components
+            .chain(planned)
+            .chain(sources)
+            .filter(|(_, references)| references.iter().any(is_name))
+            .map(|(user, _)| self.project_of(user).to_owned())
+            .filter(|project| project != self.project_of(name))
+            .collect()
     }
 }

@@ -9,8 +9,8 @@ use maelstrom_model::source::{Http, Sqs, Trigger};
 use maelstrom_model::{Component, Source};
 use maelstrom_runtime::mesh_names::CALL_PORT;
 
-use super::{Change, Denied, Token};
-use crate::rows::node_bindings;
+use super::{Change, Denied, Token, covers};
+use crate::rows::settings::Setting;
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
@@ -18,7 +18,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 const RESERVED_PORTS: [u16; 2] = [8374, CALL_PORT];
 
 /// The prefix of the volumes that nodes name: their own, and those that images declare.
-const NODE_VOLUME_PREFIX: &str = "maelstrom-";
+pub(super) const NODE_VOLUME_PREFIX: &str = "maelstrom-";
 
 /// Something that a definition uses, and that could belong to another project.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub(super) enum Reference<'a> {
 
 impl Reference<'_> {
     /// Whether a project may have this reference because it already has `old`.
-    fn is_granted_by(&self, old: &Self, is_own_network: impl Fn(&str) -> bool) -> bool {
+    fn is_granted_by(&self, old: &Self, may_add_alias: impl Fn(&str, &str) -> bool) -> bool {
         let queue = |sqs: &Sqs| {
             let place = (sqs.queue.clone(), sqs.endpoint.clone(), sqs.region.clone());
             (place, sqs.prefix, sqs.uses_node_credentials())
@@ -66,7 +66,7 @@ impl Reference<'_> {
                     name: had,
                     alias: was,
                 },
-            ) => name == had && (alias == was || is_own_network(name)),
+            ) => name == had && (alias == was || may_add_alias(name, alias)),
             (Self::Component(name), Self::Component(had)) => name == had,
             (
                 Self::Setting { name, queue: new },
@@ -131,23 +131,44 @@ impl Scope<'_> {
     ) -> Result<(), Denied> {
         let before = change.before;
         let deny = |reason: &str| Err(self.deny(&format!("use {reference}, which {reason}")));
-        let users: Vec<ComponentName> = match *reference {
-            Reference::Volume { name, .. } => {
-                let mut users = before.users(name);
-                // The image volumes of a removed component go to the next one of its name.
-                users.retain(|user| {
-                    before.component(user).is_some() || name.starts_with(NODE_VOLUME_PREFIX)
-                });
-                if users.is_empty() && name.starts_with(NODE_VOLUME_PREFIX) {
-                    return deny("has a reserved name");
+        let mut owners = change.owners(reference);
+        let users = match *reference {
+            Reference::Volume { name, .. } | Reference::Network { name, .. }
+                if owners.is_empty() =>
+            {
+                let is_volume = matches!(reference, Reference::Volume { .. });
+                return if is_volume && name.starts_with(NODE_VOLUME_PREFIX) {
+                    deny("has a reserved name")
+                } else if is_volume && before.has_data(name) && !self.has("") {
+                    deny("has data that belongs to no project")
+                } else if !self.may_create(name) {
+                    match project {
+                        Some(project) => deny(&format!("is not named {project}_NAME")),
+                        None => deny("does not start with a project's name and `_`"),
+                    }
+                } else {
+                    Ok(())
+                };
+            }
+            // The name could go to any project.
+            Reference::Component(_) if owners.is_empty() && !self.has("") => {
+                return deny("does not exist");
+            }
+            // What a project could not have created, such as a shared `proxy` network, an admin
+            // can take from it for good.
+            Reference::Volume { name, .. } | Reference::Network { name, .. } => {
+                if let Some(owner) = change
+                    .sole_owner(reference)
+                    .filter(|_| self.may_create(name))
+                {
+                    owners = [owner].into();
                 }
-                users.into_iter().collect()
+                Vec::new()
             }
-            Reference::Network { name, .. } => {
-                let members = before.network_members(name);
-                members.map(|(member, _)| member.clone()).collect()
+            Reference::Component(_) => Vec::new(),
+            Reference::Setting { .. } if change.shared_setting(reference).is_none() => {
+                return deny("does not exist");
             }
-            Reference::Component(ref name) => vec![name.clone()],
             Reference::Setting { .. } => return deny("belongs to no project"),
             Reference::Queue(sqs) if sqs.uses_node_credentials() => {
                 return deny("would be read with the nodes' AWS credentials");
@@ -164,32 +185,29 @@ impl Scope<'_> {
             }
             Reference::Route(http) => change.host_users(http, self),
         };
-        let former = change.former_users(reference);
-        let mut owners: Vec<_> = users.iter().map(|name| change.project_of(name)).collect();
-        if let Reference::Volume { name, .. } | Reference::Network { name, .. } = *reference
-            && owners.is_empty()
-        {
-            let named = before.project_named_in(name, project);
-            owners.push(named);
-            // The volumes of a removed project `shop_eu` look like those of `shop`.
-            let is_member = |user: &String| user == named || user.starts_with(&format!("{named}-"));
-            if !former.iter().any(is_member) {
-                owners.extend(former.iter().map(String::as_str));
-            }
-        }
+        owners.extend(users.iter().map(|name| change.project_of(name)));
         let is_outside = |owner: &&str| match self {
             Self::Token(token) => token.may_change(before, owner).is_err(),
             Self::Preview(name) => *owner != name,
         };
-        match (owners.into_iter().find(is_outside), reference, project) {
-            (None, ..) => Ok(()),
-            (Some(_), Reference::Volume { .. } | Reference::Network { .. }, Some(project))
-                if users.is_empty() && former.is_empty() =>
-            {
-                deny(&format!("is not named {project}_NAME"))
-            }
-            (Some(owner), ..) => deny(&format!("belongs to project {owner}")),
+        match owners.into_iter().find(is_outside) {
+            Some(owner) => deny(&format!("belongs to project {owner}")),
+            None => Ok(()),
         }
+    }
+
+    /// Whether a project is in this scope. The empty name is only in that of all projects.
+    fn has(self, project: &str) -> bool {
+        match self {
+            Self::Token(token) => covers(&token.only, project),
+            Self::Preview(name) => project == name,
+        }
+    }
+
+    /// Whether a new volume or network is named as Compose names those of a project in this scope.
+    fn may_create(self, name: &str) -> bool {
+        let prefixes = name.match_indices('_').map(|(end, _)| &name[..end]);
+        prefixes.chain([name]).any(|project| self.has(project))
     }
 }
 
@@ -202,17 +220,14 @@ impl Change<'_> {
             .try_for_each(|new| scope.check(self, Some(project), new))
     }
 
-    /// Whether a reference is to a shared setting that exists.
-    pub(super) fn is_shared_setting(&self, reference: &Reference<'_>) -> bool {
+    /// The shared setting that a reference is to, if it exists.
+    pub(super) fn shared_setting(&self, reference: &Reference<'_>) -> Option<&Setting> {
         let Reference::Setting { name, .. } = *reference else {
-            return false;
+            return None;
         };
         let component = None;
         let name = name.clone();
-        self.before
-            .settings
-            .get(&CfgKey { component, name })
-            .is_some()
+        self.before.settings.get(&CfgKey { component, name })
     }
 
     /// The references that a project has after the change, and that its old ones do not grant.
@@ -254,18 +269,21 @@ impl Change<'_> {
             .iter()
             .filter(|source| !matches!(self.sources.get(&source.name), Some(None)));
         let remaining = remaining.flat_map(|source| self.of_source(source));
-        wanted.extend(remaining.filter(|reference| self.is_shared_setting(reference)));
+        wanted.extend(remaining.filter(|reference| self.shared_setting(reference).is_some()));
         wanted.extend(self.seeded.iter().map(|name| Reference::Volume {
             name,
             is_written: true,
         }));
 
-        let is_own_network =
-            |name: &str| self.before.project_named_in(name, Some(project)) == project;
+        let may_add_alias = |network: &str, alias: &str| {
+            let mut members = self.before.network_members(network);
+            self.before.network_owner(network) == Some(project)
+                && !members.any(|(member, its)| its.name == alias && !is_ours(member))
+        };
         wanted.retain(|new| {
             !granted
                 .iter()
-                .any(|old| new.is_granted_by(old, is_own_network))
+                .any(|old| new.is_granted_by(old, may_add_alias))
         });
         wanted
     }
@@ -336,23 +354,6 @@ impl Change<'_> {
         };
         let written = self.settings.get(&key).copied();
         written.unwrap_or_else(|| self.before.settings.get(&key).is_some())
-    }
-
-    /// The components that have had a volume's data, whether or not they still exist.
-    fn former_users(&self, reference: &Reference<'_>) -> Vec<String> {
-        let Reference::Volume { name, .. } = *reference else {
-            return Vec::new();
-        };
-        let rows = self.before.node_bindings.having(name).map(|(row, _)| row);
-        let rows = rows.filter(|row| !node_bindings::is_unattached(row));
-        let history = self.before.snapshots.get(name);
-        let snapshots = history.iter().flat_map(|history| &history.snapshots);
-        let saved = snapshots
-            .flat_map(|snapshot| &snapshot.components)
-            .map(ToString::to_string);
-        rows.map(|row| node_bindings::component_of(&row).to_owned())
-            .chain(saved)
-            .collect()
     }
 
     fn port_users(&self, port: u16) -> Vec<ComponentName> {

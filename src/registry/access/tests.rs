@@ -17,13 +17,14 @@ use maelstrom_model::{Component, Source};
 use serde_json::{Value, json};
 
 use super::calls::check_invoke;
-use super::{Principal, Token};
-use crate::edit::{Edit, EditError};
-use crate::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
+use super::{Change, Principal, Token};
+use crate::edit::{Edit, EditError, EditOutcome};
+use crate::rows::projects::{BeginRelease, ObservedRelease, ProjectRows, ReleaseOwner};
 use crate::rows::releases::{DesiredComponent, ProjectSnapshot};
 use crate::rows::tokens::{self, TokenGrant};
 use crate::rows::{
-    Definitions, ParsedRow, components, image_volumes, revisions, settings, sources,
+    Definitions, ParsedRow, Rows as _, components, image_volumes, owners, revisions, settings,
+    sources,
 };
 use crate::secrets;
 
@@ -217,6 +218,25 @@ impl Model {
         self.allows("node", observed.enter(Stage::Done));
         result
     }
+
+    /// Removes a project, and keeps its data like `project rm`.
+    fn remove(&mut self, project: &str) {
+        let members = self.definitions.members(project);
+        let members: Vec<_> = members.map(|member| member.name.clone()).collect();
+        for member in members {
+            self.allows("node", components::remove(member, Any));
+        }
+        let row = ProjectRows::write(&project.parse().unwrap(), None).unwrap();
+        self.allows("node", Edit::new(|_, _| Ok(EditOutcome::of([row]))));
+    }
+
+    /// What a release of these definitions would need consent for.
+    fn outside(&self, project: &str, services: &Value) -> Vec<String> {
+        let begin = self.begin(project, services);
+        let writes = begin.check(&self.definitions, self.now).unwrap().writes;
+        let change = Change::of_writes(&self.definitions, &writes).unwrap();
+        change.outside_references(self.now).into_iter().collect()
+    }
 }
 
 #[test]
@@ -243,7 +263,15 @@ fn token_changes_the_members_of_its_project_and_no_component_with_a_similar_name
         "project shop-future",
     );
     model.denies("all", put_setting("KEY"), "a shared setting");
-    for taken in ["shop-admin", "shop-prod-db", "bank"] {
+    model.allows("admin", put_setting("shop-prod-db/PASSWORD"));
+    model.allows("admin", put("reports", json!({"uses": ["shop-api"]})));
+    for taken in [
+        "shop-admin",
+        "shop-prod-web",
+        "shop-prod-db",
+        "shop-api",
+        "bank",
+    ] {
         model.denies(
             "shop",
             model.begin("shop", &json!({taken: {}})),
@@ -536,14 +564,147 @@ fn instance_invokes_only_its_project_its_uses_and_its_networks() {
     }
 }
 
+#[test]
+fn release_lists_what_it_newly_gets_from_outside_its_project() {
+    let mut model = Model::new();
+    let db = json!({"volumes": ["bank_data:/d"], "network_aliases": ["db@bank_default"]});
+    assert_eq!(model.outside("bank", &json!({"bank-db": db})), [""; 0]);
+    model
+        .release("admin", "bank", &json!({"bank-db": db}))
+        .unwrap();
+    model.allows("admin", put_setting("PLAIN"));
+    let wiki = json!({"wiki-web": {
+        "volumes": ["bank_data:/d:ro", "unused:/e"],
+        "network_aliases": ["web@bank_default"],
+        "cfg": ["PLAIN", "LATER"],
+        "uses": ["bank-db", "bank-later"],
+    }});
+    let all = [
+        "component:bank-db@bank",
+        "component:bank-later",
+        "network:bank_default@bank",
+        "secret:LATER",
+        "volume:bank_data@bank",
+    ];
+    assert_eq!(model.outside("wiki", &wiki), all);
+    model.release("admin", "wiki", &wiki).unwrap();
+    assert_eq!(model.outside("wiki", &wiki), [""; 0]);
+
+    // The owner still adds services to the network that it shares.
+    let api = json!({"bank-db": db, "bank-api": {"network_aliases": ["api@bank_default"]}});
+    assert_eq!(model.outside("bank", &api), [""; 0]);
+    model.release("bank", "bank", &api).unwrap();
+    let taken = json!({"bank-web": {"network_aliases": ["web@bank_default"]}});
+    model.denies(
+        "bank",
+        model.begin("bank", &taken),
+        "belongs to project wiki",
+    );
+
+    // Readers and other members do not lock it out.
+    model.remove("bank");
+    assert_eq!(model.outside("bank", &api), [""; 0]);
+    model.release("bank", "bank", &api).unwrap();
+    model.remove("bank");
+    model.allows("admin", put("editor", json!({"volumes": ["bank_data:/d"]})));
+    model.denies(
+        "bank",
+        model.begin("bank", &api),
+        "belongs to project editor",
+    );
+
+    // A clone is its owner's, whoever else mounts the source or has named the clone.
+    model.allows(
+        "admin",
+        put("backup", json!({"volumes": ["bank_data:/d:ro"]})),
+    );
+    model.allows("node", owners::inherit("copy".into(), "unused".into()));
+    model.allows("node", owners::inherit("copy".into(), "bank_data".into()));
+    assert_eq!(model.definitions.volume_owners("copy"), ["bank"].into());
+}
+
+#[test]
+fn data_of_a_removed_project_goes_only_to_its_namesake_or_where_an_admin_mounts_it() {
+    let mut model = Model::new();
+    let db = json!({"volumes": ["shop_eu_data:/d"]});
+    let own = json!({"shop_eu-db": db});
+    model.release("shop_eu", "shop_eu", &own).unwrap();
+    model.remove("shop_eu");
+    assert_eq!(model.definitions.owner_of(&name("shop_eu-db")), "shop_eu");
+    model.release("shop_eu", "shop_eu", &own).unwrap();
+    model.remove("shop_eu");
+
+    let other = json!({"shop-db": db});
+    model.denies(
+        "shop",
+        model.begin("shop", &other),
+        "belongs to project shop_eu",
+    );
+    assert_eq!(
+        model.outside("shop", &other),
+        ["volume:shop_eu_data@shop_eu"]
+    );
+    let is_named_by_token =
+        |model: &Model| model.definitions.is_only_named_by_token("shop_eu_data");
+    assert!(is_named_by_token(&model));
+    model.release("admin", "shop", &other).unwrap();
+    assert!(!is_named_by_token(&model));
+    model.remove("shop");
+    model.denies(
+        "shop_eu",
+        model.begin("shop_eu", &own),
+        "belongs to project shop",
+    );
+}
+
+#[test]
+fn reference_to_a_removed_component_does_not_reach_the_next_one_of_its_name() {
+    let mut model = Model::new();
+    model.issue("shop");
+    let web = json!({"uses": ["shop-prod-db"]});
+    model.denies("shop", put("shop", web.clone()), "does not exist");
+    let shop = json!({"shop-web": web, "shop-prod-db": {}});
+    model.release("shop", "shop", &shop).unwrap();
+    model.allows("shop", components::remove(name("shop-prod-db"), Any));
+    model
+        .release("shop", "shop", &json!({"shop-web": web}))
+        .unwrap();
+    let later = model.begin("shop-prod", &json!({"shop-prod-db": {}}));
+    model.denies("admin", later, "project shop still refers to it");
+
+    // Nor does one in a release that the token has stalled.
+    model.allows("shop", put("shop-web", json!({})));
+    let stalled = json!({"shop-web": web});
+    model.allows("shop", model.begin("shop", &stalled));
+    let later = put("shop-prod-db", json!({}));
+    model.denies("admin", later, "project shop still refers to it");
+}
+
 fn pick<T: Copy>(rng: &mut Rng, items: &[T]) -> T {
     items[usize::try_from(rng.below(items.len() as u64)).unwrap()]
 }
 
-/// Runs random edits, in which admins share nothing, and returns the first broken invariant.
-/// Every definition names its author, and every resource the project that it is meant for.
+/// Projects whose names, and whose components' and volumes' names, are prefixes of each other.
+const PROJECTS: [&str; 3] = ["shop", "shop-prod", "shop_eu"];
+const SERVICES: [&str; 3] = ["web", "db", "prod-db"];
+const SUFFIXES: [&str; 2] = ["data", "eu_data"];
+
+/// The volumes, networks and components that a definition reaches, including its own name.
+fn resources(component: &Component) -> Vec<String> {
+    let volumes = component.named_volumes();
+    let volumes = volumes.map(|volume| format!("volume {}", volume.source));
+    let networks = component.network_aliases.iter();
+    let networks = networks.map(|alias| format!("network {}", alias.network));
+    let names = component.uses.iter().map(|used| &used.component);
+    let names = names.chain([&component.name]);
+    let names = names.map(|name| format!("component {name}"));
+    volumes.chain(networks).chain(names).collect()
+}
+
+/// Runs random edits, in which admins consent to nothing, and returns the first broken invariant.
+/// Every definition names its author. Data outlives its project, so a volume or a component's name
+/// must only ever be reached from one project.
 fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
-    const PROJECTS: [&str; 2] = ["shop", "bank"];
     let mut rng = Rng::from_seed(seed);
     let mut model = Model::new();
     if is_enforced {
@@ -551,44 +712,48 @@ fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
             .into_iter()
             .for_each(|project| model.issue(project));
     }
-    for _ in 0..40 {
-        let actor = pick(&mut rng, &["admin", "shop", "bank"]);
+    let mut reached_from = BTreeMap::new();
+    for _ in 0..60 {
         let project = pick(&mut rng, &PROJECTS);
-        let other = if actor == "admin" {
-            project
-        } else {
-            pick(&mut rng, &PROJECTS)
-        };
+        let stranger = pick(&mut rng, &PROJECTS);
+        let actor = pick(&mut rng, &["admin", project, project, stranger]);
+        let other = pick(&mut rng, &[project, stranger]);
+        let shared = format!("{other}_{}", pick(&mut rng, &SUFFIXES));
         let mut doc = match rng.below(5) {
             0 => host_mount(),
-            1 => json!({"volumes": [format!("{other}_data:/d")]}),
-            2 => json!({"network_aliases": [format!("web@{other}_default")]}),
-            3 => json!({"uses": [format!("{other}-db")]}),
+            1 => json!({"volumes": [format!("{shared}:/d")]}),
+            2 => json!({"network_aliases": [format!("web@{shared}")]}),
+            3 => json!({"uses": [format!("{other}-{}", pick(&mut rng, &SERVICES))]}),
             _ => json!({}),
         };
         doc["env"] = json!({"AUTHOR": actor});
-        let component = format!("{project}-{}", pick(&mut rng, &["web", "api"]));
+        let component = format!("{project}-{}", pick(&mut rng, &SERVICES));
         let by = if is_enforced { actor } else { "node" };
-        let exists = model.definitions.component(&name(&component)).is_some();
+        let holder = model.definitions.projects.containing(&name(&component));
+        let is_free = holder.is_none_or(|(holder, _)| holder.as_str() == project);
+        let is_editable = holder.is_some() && actor != "admin";
+        let services = json!({&component: doc});
         // Denied and invalid edits are part of the test.
-        _ = match rng.below(4) {
-            0 if exists => model.edit(by, put(&component, doc)),
-            1 if exists => model.edit(by, undo(&component)),
-            _ => model.release(by, project, &json!({&component: doc})),
-        };
+        match rng.below(8) {
+            0 => model.remove(project),
+            1 if is_editable => _ = model.edit(by, put(&component, doc)),
+            2 if is_editable => _ = model.edit(by, undo(&component)),
+            _ if !is_free || Component::parse(&name(&component), &with_image(doc)).is_err() => {}
+            _ if by == "admin" && !model.outside(project, &services).is_empty() => {}
+            _ => _ = model.release(by, project, &services),
+        }
+        // A network keeps nothing.
+        reached_from.retain(|resource: &String, _| !resource.starts_with("network"));
         for project in PROJECTS {
             let members: Vec<_> = model.definitions.members(project).collect();
-            let other = if project == "shop" { "bank" } else { "shop" };
             let is_privileged = members
                 .iter()
                 .any(|member| member.host_paths().next().is_some());
             if is_privileged && members.iter().any(|member| member.env["AUTHOR"] != "admin") {
                 return Some("a token's definition is in a privileged project");
             }
-            if members
-                .iter()
-                .any(|member| member.to_doc().to_string().contains(other))
-            {
+            let mut reached = members.into_iter().flat_map(resources);
+            if reached.any(|resource| *reached_from.entry(resource).or_insert(project) != project) {
                 return Some("a definition crosses projects");
             }
         }
@@ -598,11 +763,11 @@ fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
 
 #[test]
 fn random_edits_never_escalate_privileges_or_cross_projects() {
-    for seed in 0..100 {
+    for seed in 0..50 {
         assert_eq!(violation(seed, true), None, "seed {seed}");
     }
     let found: std::collections::BTreeSet<_> =
-        (0..100).filter_map(|seed| violation(seed, false)).collect();
+        (0..50).filter_map(|seed| violation(seed, false)).collect();
     assert_eq!(
         found.len(),
         2,

@@ -10,6 +10,7 @@ use maelstrom_crdt::{Kind, Register, Write};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Volume, VolumeKind};
 
+use super::owners::{self, Resource};
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
 use crate::catalog::Catalog;
@@ -90,7 +91,7 @@ pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
 }
 
 /// Removes a volume from image declarations and from bindings to `node`, after its last known copy
-/// was deleted there.
+/// was deleted there. It keeps its owner if it can still be restored.
 pub fn forget(volume: String, node: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let mut writes = definitions.node_bindings.without(&volume, node)?;
@@ -99,6 +100,12 @@ pub fn forget(volume: String, node: NodeId) -> Edit {
         for (name, _) in all.iter().filter(|(_, mount)| mount.source == volume) {
             let others = all.of(name).iter().filter(|mount| mount.source != volume);
             writes.push(write(name, others)?);
+        }
+        if definitions.snapshots.get(&volume).is_none()
+            && definitions.users(&volume).is_empty()
+            && definitions.owners.of_volume(&volume).is_some()
+        {
+            writes.push(owners::write(&Resource::Volume(volume), None)?);
         }
         Ok(EditOutcome::of(writes))
     })

@@ -230,6 +230,14 @@ impl NodeBindingRows {
         rows.filter_map(|row| Some((row.clone(), Arc::clone(self.all.get(row)?))))
     }
 
+    /// The components whose definitions mount `volume`.
+    pub(crate) fn mounting<'a>(
+        &'a self,
+        volume: &str,
+    ) -> impl Iterator<Item = &'a ComponentName> + use<'a> {
+        self.mounting.get(volume).into_iter().flatten()
+    }
+
     /// Whether any component mounts `volume` or has it in its binding.
     pub fn has_users(&self, volume: &str) -> bool {
         self.having.contains_key(volume) || self.mounting.contains_key(volume)

@@ -599,8 +599,8 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
             propagation: flag.parse().ok(),
             ..MountBindOptions::default()
         }),
-        volume_options: (volume.kind == VolumeKind::Volume && !volume.read_only)
-            .then(marker::label),
+        volume_options: (volume.kind == VolumeKind::Volume)
+            .then(|| marker::label(volume.read_only)),
         ..Mount::default()
     };
     if volume.is_single_file() {

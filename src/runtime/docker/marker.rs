@@ -21,13 +21,27 @@ use crate::VolumeState;
 /// The name of both the label and the file.
 const MARKER: &str = "maelstrom.claimed";
 
-/// Returns mount options that add the ownership label if the mount creates the volume. Not used for
-/// read-only mounts, since a volume that they create holds no data.
-pub(super) fn label() -> MountVolumeOptions {
+/// The label of a volume that a read-only mount created. It is no marker, since it holds no data.
+const CREATED_EMPTY: &str = "maelstrom.empty";
+
+/// Returns mount options that label the volume if the mount creates it.
+pub(super) fn label(is_read_only: bool) -> MountVolumeOptions {
+    let label = if is_read_only { CREATED_EMPTY } else { MARKER };
     MountVolumeOptions {
-        labels: Some([(MARKER.to_owned(), "true".to_owned())].into()),
+        labels: Some([(label.to_owned(), "true".to_owned())].into()),
         ..MountVolumeOptions::default()
     }
+}
+
+/// See [`crate::Runtime::is_foreign_volume`].
+pub(super) async fn is_foreign(client: &Client, name: &str) -> Result<bool, CallError> {
+    let volume = match client.inspect_volume(name).await {
+        Err(error) if error.is_missing() => return Ok(false),
+        result => result?,
+    };
+    let is_ours =
+        volume.labels.contains_key(CREATED_EMPTY) || is_marked(client, &volume, Path::exists).await;
+    Ok(!is_ours || volume.driver != "local" || !volume.options.is_empty())
 }
 
 pub(super) async fn state(client: &Client, name: &str) -> Result<VolumeState, CallError> {
@@ -55,15 +69,19 @@ async fn inspect(
         Err(error) if error.is_missing() => return Ok(VolumeState::Absent),
         result => result?,
     };
-    let has_file = match file_path(&volume).filter(|_| client.is_local()) {
-        Some(path) => on_disk(move || has_file(&path)).await == Some(true),
-        None => false,
-    };
-    Ok(if has_file || volume.labels.contains_key(MARKER) {
+    Ok(if is_marked(client, &volume, has_file).await {
         VolumeState::Marked
     } else {
         VolumeState::Unmarked
     })
+}
+
+async fn is_marked(client: &Client, volume: &Volume, has_file: fn(&Path) -> bool) -> bool {
+    let has_file = match file_path(volume).filter(|_| client.is_local()) {
+        Some(path) => on_disk(move || has_file(&path)).await == Some(true),
+        None => false,
+    };
+    has_file || volume.labels.contains_key(MARKER)
 }
 
 /// Returns the path of a volume's marker file. `None` unless the volume has the `local` driver's

@@ -13,7 +13,7 @@ networks: {outer: {external: true, name: shared}}
 END
 (cd edge && up)
 cd blog
-up
+up --allow other-projects
 observe fetch site gateway
 observe fetch site store
 cd ../edge

@@ -205,7 +205,7 @@ fn projects_that_share_a_network_name_meet_in_the_mesh() {
         let networks = json!({"default": {"external": true, "name": "proxy"}});
         let file = json!({"name": project, "services": {name: service}, "networks": networks});
         laptop.write("compose.yaml", &file.to_string());
-        laptop.expect(0, node, "deploy");
+        laptop.expect(0, node, "deploy --allow other-projects");
         instances(node, project).remove(0)
     };
     let web = apply(

@@ -411,7 +411,7 @@ fn apply_runs_the_before_job_ahead_of_each_new_version() {
     assert_has(&laptop.expect(1, node, "deploy"), &["does not exist"]);
     laptop.expect(0, node, "comp put external --kind job --command false");
     assert_has(
-        &laptop.expect(1, node, "deploy"),
+        &laptop.expect(1, node, "deploy --allow other-projects"),
         &["external: the job exited with code 1"],
     );
     assert_eq!(version(node, "shop-web"), "2");

@@ -272,7 +272,7 @@ fn project_token_deploys_and_rolls_back_a_production_file_while_a_node_is_down()
             &cluster.nodes[0],
             "deploy --dry-run -f reader.yaml -p shop",
         ),
-        &["volume shop_host on node n1, which Maelstrom did not create"],
+        &["volume shop_host on node n1, which has driver options or was not created by Maelstrom"],
     );
 
     cluster.kill_9(2);

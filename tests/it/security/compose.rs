@@ -61,6 +61,27 @@ fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
 }
 
 #[test]
+fn a_shared_secret_needs_consent_once() {
+    let node = &Daemon::start("process");
+    let laptop = &Workstation::new();
+    for setting in ["KEY?secret=true", "LEVEL"] {
+        assert!(node.api("PUT", &format!("/v1/cfg/{setting}"), "x").0 < 300);
+    }
+    let job = |cfg: &[&str]| json!({"command": ["true"], "x-maelstrom": {"kind": "job", "run": false, "cfg": cfg}});
+    write(laptop, &json!({"a": job(&["LEVEL"])}));
+    run(0, laptop, node, "deploy --allow host-process");
+
+    write(laptop, &json!({"a": job(&["LEVEL", "KEY"])}));
+    let request = "p requires other-projects=secret:KEY";
+    assert_has(&run(3, laptop, node, "deploy --dry-run"), &[request]);
+    let refusal = run(1, laptop, node, "deploy --yes");
+    assert_has(&refusal, &[request, "`--allow other-projects`"]);
+    run(0, laptop, node, "deploy --allow other-projects=secret:KEY");
+    write(laptop, &json!({"a": job(&["KEY"])}));
+    run(0, laptop, node, "deploy");
+}
+
+#[test]
 fn include_and_extends_read_outside_files_only_with_consent() {
     let node = &Daemon::start("process");
     let job = json!({"command": ["true"], "x-maelstrom": {"kind": "job", "run": false}});

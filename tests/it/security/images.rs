@@ -174,6 +174,31 @@ fn deploy_token_cannot_mount_a_volume_that_maelstrom_did_not_create() {
 
     image::json("DELETE", &format!("/volumes/{volume}"), None);
     for response in responses.into_iter().flatten() {
-        assert_denied(response, "which Maelstrom did not create");
+        assert_denied(response, "was not created by Maelstrom");
+    }
+}
+
+#[test]
+#[ignore = "requires Docker"]
+fn volume_that_a_token_named_is_checked_when_the_container_is_created() {
+    let image = TestImage::get();
+    let node = &Daemon::start("docker");
+    let ci = token(node, "ci", "deploy", &["shop"]);
+    let bound = json!({"type": "none", "o": "bind", "device": "/etc"});
+    // Labels prove nothing about a volume with options.
+    let marked = json!({"DriverOpts": bound, "Labels": {"maelstrom.claimed": "true"}});
+    for (kind, mut request) in [("unmarked", json!({})), ("bound", marked)] {
+        let volume = format!("shop_{kind}{}", std::process::id());
+        let job = json!({
+            "kind": "job", "image": image.name, "pull": "never", "volumes": [format!("{volume}:/data")],
+            "entrypoint": ["/bin/sh", "-c", "echo mounted"],
+        });
+        assert_allowed(call(node, &ci, "PUT components/shop", &job));
+        request["Name"] = volume.as_str().into();
+        image::json("POST", "/volumes/create", Some(&request));
+        let (code, text) = code_and_text(node, &["run", "shop"]);
+        image::json("DELETE", &format!("/volumes/{volume}"), None);
+        assert_ne!(code, 0, "{text}");
+        assert_has(&text, &["only a token asked for it"]);
     }
 }

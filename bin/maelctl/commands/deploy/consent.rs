@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use maelstrom_admin::ErrorCode;
+use maelstrom_admin::api::ProjectPlan;
 use maelstrom_admin::client::ClientError;
-use maelstrom_compose::{Consent, Permission};
+use maelstrom_compose::{Consent, Permission, PermissionKind};
 use maelstrom_model::Component;
 
 use crate::context::Context;
@@ -41,6 +42,16 @@ pub(super) fn remember(dir: &Path, granted: &BTreeSet<Permission>) -> io::Result
     };
     fs::create_dir_all(file.with_file_name(""))?;
     fs::write(file, serde_json::to_vec_pretty(&all)?)
+}
+
+/// The permissions that only the cluster can tell, because they depend on what other projects own.
+pub(super) fn outside(plan: &ProjectPlan) -> BTreeSet<Permission> {
+    let permission = |value: &String| Permission {
+        component: plan.name.clone(),
+        kind: PermissionKind::OtherProjects,
+        value: value.clone(),
+    };
+    plan.outside.iter().map(permission).collect()
 }
 
 async fn deployed(name: &str, context: &Context) -> Result<Vec<Permission>, Failure> {

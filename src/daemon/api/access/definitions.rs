@@ -1,6 +1,7 @@
 //! Connects requests to `registry::access`, which authorizes every edit in the registry writer.
 //! Handlers run the same checks early, for dry runs and before side effects.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use maelstrom_admin::api::{ApiError, Role};
@@ -136,16 +137,18 @@ impl ApiContext {
         Ok(change.check(&principal, Clock::wall())?)
     }
 
-    /// Checks that the registry writer would let this release begin.
+    /// Checks that the registry writer would let this release begin. Returns its
+    /// [`Change::outside_references`].
     pub(in crate::api) fn may_release(
         &self,
         owner: &ReleaseOwner,
         target: &ProjectSnapshot,
-    ) -> Result<(), ApiError> {
+    ) -> Result<BTreeSet<String>, ApiError> {
         let principal = self.principal()?;
         let definitions = self.catalog.read();
         let mut change = Change::new(&definitions);
         change.release(owner, target)?;
-        Ok(change.check(&principal, Clock::wall())?)
+        change.check(&principal, Clock::wall())?;
+        Ok(change.outside_references(Clock::wall()))
     }
 }

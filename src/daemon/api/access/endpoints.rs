@@ -89,7 +89,14 @@ pub(super) fn authorize(
     let component = component_of(&context.catalog, scope, &name, &query);
     if caller.role() != Admin {
         let definitions = context.catalog.read();
-        let project = component.as_ref().map(|name| definitions.project_of(name));
+        let project = component.as_ref().map(|name| {
+            // The settings of a removed component went with it, so these await the next one.
+            if scope == Setting {
+                definitions.project_of(name)
+            } else {
+                definitions.owner_of(name)
+            }
+        });
         match (
             project.or_else(|| (scope == Project).then_some(&*name)),
             scope,

@@ -33,8 +33,8 @@ impl ApiContext {
         Ok(token.may_change_volume(&self.catalog.read(), volume)?)
     }
 
-    /// Checks that a token mounts no Docker volume that Maelstrom did not create, which could be
-    /// any directory of the node. `home` is the node to which the component will be bound.
+    /// Checks that a token mounts no foreign Docker volume, so that it learns before a release what
+    /// the node would refuse during it. `home` is the node to which the component will be bound.
     pub(in crate::api) async fn may_mount(
         &self,
         new: &Component,
@@ -43,6 +43,9 @@ impl ApiContext {
         let Principal::Token(token) = self.principal()? else {
             return Ok(());
         };
+        if token.is_privileged {
+            return Ok(());
+        }
         let all = || &self.cluster.live_nodes() | &self.cluster.down_nodes();
         for node in home.map_or_else(all, |home| [home].into()) {
             let volumes = self.new_mounts(new, node);
@@ -60,8 +63,9 @@ impl ApiContext {
                     .hint("try again when the node is up, or deploy this change as an admin")
             })?;
             if let Some(volume) = found {
-                let what =
-                    format!("use volume {volume} on node {name}, which Maelstrom did not create");
+                let what = format!(
+                    "use volume {volume} on node {name}, which has driver options or was not created by Maelstrom"
+                );
                 let hint = "ask an admin to deploy this change first; this token can then deploy later updates";
                 return Err(token.deny(&what, hint).into());
             }
@@ -69,7 +73,7 @@ impl ApiContext {
         Ok(())
     }
 
-    /// The volumes of `new` that the cluster has not used on `node` so far.
+    /// The volumes of `new` that the cluster does not use on `node` now.
     fn new_mounts(&self, new: &Component, node: NodeId) -> BTreeSet<String> {
         let definitions = self.catalog.read();
         let old = definitions.component(&new.name).map(|entry| &entry.value);
@@ -79,8 +83,9 @@ impl ApiContext {
             .map(|volume| volume.source.clone())
             .collect();
         volumes.retain(|volume| {
-            !definitions.volume_claims.is_bound(node, volume)
-                && old.is_none_or(|old| old.named_volumes().all(|had| had.source != *volume))
+            let is_in_use = definitions.volume_claims.is_bound(node, volume)
+                && !definitions.users(volume).is_empty();
+            !is_in_use && old.is_none_or(|old| old.named_volumes().all(|had| had.source != *volume))
         });
         volumes
     }

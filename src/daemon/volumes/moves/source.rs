@@ -122,7 +122,7 @@ impl VolumeManager {
         copier.check_access().map_err(at_source)?;
         copier.clear().await?;
         for name in &names {
-            self.agent.volume_guard.check_not_missing(name).await?;
+            self.agent.volume_guard.check_data(name).await?;
             // Ignore whether the volume exists: one that was never mounted does not exist yet, and
             // arrives empty on the target.
             copier.has(name).await?;

@@ -44,7 +44,7 @@ async fn stage(
     let mut names = Vec::new();
     let mut skipped = None;
     for volume in &lock.volumes {
-        manager.agent.volume_guard.check_not_missing(volume).await?;
+        manager.agent.volume_guard.check_data(volume).await?;
         match copier.has(volume).await {
             Ok(true) => names.push(volume.clone()),
             Ok(false) => skipped = Some(SnapshotError::NotCreated(volume.clone())),

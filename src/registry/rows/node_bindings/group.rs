@@ -188,12 +188,7 @@ impl Definitions {
         let declared = self.image_volumes.iter();
         let declared =
             declared.filter_map(|(name, mount)| (mount.source == volume).then_some(name));
-        let named = self
-            .node_bindings
-            .mounting
-            .get(volume)
-            .into_iter()
-            .flatten();
+        let named = self.node_bindings.mounting(volume);
         named.chain(declared).cloned().collect()
     }
 

@@ -154,7 +154,9 @@ impl VolumeCopier {
             return Err(CopyError::RemoteEngine);
         }
         let names = [name.to_owned()];
-        let helper = self.create_helper(&names, Some(marker::label())).await?;
+        let helper = self
+            .create_helper(&names, Some(marker::label(false)))
+            .await?;
         // Docker has to write the files if this daemon cannot, or if Docker remaps their owners.
         let live = self.data_dir(name).await.ok();
         if on_disk(move || Some(live?.metadata().ok()?.uid())).await != Some(Some(0)) {

@@ -138,7 +138,7 @@ fn a_name_keeps_its_address_until_its_service_is_scaled() {
 services: {spy: {image: 'sample-web:1', expose: [8080]}}
 networks: {default: {name: shop_default, external: true}}";
     laptop.write("other.yaml", other);
-    laptop.expect(0, node, "deploy -f other.yaml");
+    laptop.expect(0, node, "deploy -f other.yaml --allow other-projects");
     assert_ne!(laptop.run(node, &format!("exec other-spy {fetch}")).0, 0);
     assert!(lookup(&laptop, node, "other-spy", "api").starts_with("127."));
     let intruder = r#"{"image": "sample-web:1", "max": 1, "min": 1, "project": "shop"}"#;

@@ -62,7 +62,7 @@ async fn queue_service_is_reached_by_name_from_every_node_without_the_node_crede
     laptop.expect(0, node, "cfg put KEYS=malformed --secret");
     cluster.until("the malformed secret is reported", || {
         laptop
-            .expect(0, node, "deploy --yes")
+            .expect(0, node, "deploy --yes --allow other-projects")
             .contains("secret KEYS")
     });
     laptop.expect(0, node, "cfg put KEYS=rotated:key --secret");
