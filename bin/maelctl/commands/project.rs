@@ -263,12 +263,13 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
     context.require_confirmation(&prompt, yes)?;
     let volumes = context.client.volumes().await?;
     context.warn_missing(&volumes.missing_nodes);
+    let others = context.client.components().await?.items.into_iter();
+    let others = others.map(|other| other.name);
+    let others: Vec<_> = others.filter(|name| !components.contains(name)).collect();
     let volumes = volumes.items.into_iter();
     let volumes = volumes.filter(|volume| {
-        volume
-            .components
-            .iter()
-            .any(|component| components.contains(component))
+        let is_used = |component: &String| volume.components.contains(component);
+        components.iter().any(is_used) && !others.iter().any(is_used)
     });
     let volumes: BTreeSet<_> = volumes.map(|volume| volume.name).collect();
     let volumes = volumes.into_iter().collect::<Vec<_>>().join(" ");
