@@ -25,7 +25,6 @@ use maelstrom_model::constraint::is_word;
 use maelstrom_model::{ValueError, suggest, units};
 use maelstrom_pki::certificates::CaId;
 use maelstrom_proxy::TrustedProxies;
-use maelstrom_runtime::docker::DEFAULT_POOL;
 use maelstrom_transport::join::AnyToken;
 
 /// The runtime that runs components.
@@ -178,10 +177,11 @@ pub struct Config {
     /// Address of the Docker daemon [default: `$DOCKER_HOST`, otherwise the standard socket]
     #[arg(long, env = docker_variable(), value_name = "HOST")]
     pub docker_host: Option<String>,
-    /// Private IPv4 range from which each Docker network of a project gets a /24 subnet
+    /// Private IPv4 range from which each Docker network of a project gets a /24 subnet [default:
+    /// Docker's `default-address-pools`, otherwise 172.17 to 172.31]
     #[arg(long, env = "MAEL_SUBNET_POOL", value_name = "CIDR")]
-    #[arg(default_value_t = DEFAULT_POOL, value_parser = subnet_pool)]
-    pub subnet_pool: Ipv4Net,
+    #[arg(value_parser = subnet_pool)]
+    pub subnet_pool: Option<Ipv4Net>,
     /// Total memory that instances can reserve on this node. This is a budget for placement, and
     /// does not limit what instances use [default: 80% of system memory]
     #[arg(long, env = "MAEL_MEMORY", value_name = "SIZE")]

@@ -87,8 +87,8 @@ pub(crate) async fn open_runtime(
     let logs = Arc::new(logs.map_err(DaemonError::io("open the log files in the data directory"))?);
     let (sender, events) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
     let runtime = connect(config, owner, &logs, sender).await?;
-    if let Some(networks) = runtime.networks() {
-        networks.set_pool(config.subnet_pool);
+    if let Some((networks, pool)) = runtime.networks().zip(config.subnet_pool) {
+        networks.set_pool(pool);
     }
     let name = runtime.name();
     let failed = move |source| DaemonError::Runtime { name, source };

@@ -1,6 +1,6 @@
 //! The Docker networks of direct services: one bridge for each project and declared network.
 //!
-//! Each is a /24 from the node's own pool, because Docker's default pools end at about 30 networks,
+//! Each is a /24 that the node chooses, because Docker's default pools end at about 30 networks,
 //! and a fixed address needs an explicit subnet. Networks are found by label and attached by ID,
 //! since their names may be taken by Docker Compose or by another node on the engine.
 
@@ -26,8 +26,13 @@ use crate::mesh_names::{SHARED_NETWORK, host_address};
 const LABEL_PROJECT: &str = "maelstrom.project";
 const LABEL_NETWORK: &str = "maelstrom.network";
 
-/// The default pool: the private range that Docker uses too. Its own networks start at 172.17.
-pub const DEFAULT_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 12);
+/// Docker's built-in pools from 172.17 to 172.31. Office networks and VPNs rely on its leaving 172.16 alone.
+const DEFAULT_POOLS: [Ipv4Net; 4] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 17, 0, 0), 16),
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 18, 0, 0), 15),
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 20, 0, 0), 14),
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13),
+];
 
 /// Attempts to create a network. Docker or another node may take the chosen subnet first.
 const CREATE_ATTEMPTS: usize = 5;
@@ -87,7 +92,7 @@ impl NetworkOwner {
 pub struct ProjectNetworks(pub(super) Arc<Shared>);
 
 impl ProjectNetworks {
-    /// Sets the range that subnets are taken from, in place of [`DEFAULT_POOL`].
+    /// Sets the range that subnets are taken from, in place of Docker's address pools.
     pub fn set_pool(&self, pool: Ipv4Net) {
         _ = self.0.network.pool.set(pool);
     }
@@ -249,12 +254,38 @@ fn host_routes() -> Vec<Ipv4Net> {
         .collect()
 }
 
-/// The first /24 of `pool` that overlaps nothing in `taken`.
-fn free_subnet(pool: Ipv4Net, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
-    pool.subnets(24).ok()?.find(|subnet| {
-        !taken
-            .iter()
-            .any(|other| other.contains(subnet) || subnet.contains(other))
+/// The ranges that subnets are taken from. Docker's can change with each restart of the engine.
+async fn pools(shared: &Shared) -> Result<Vec<Ipv4Net>, CallError> {
+    if let Some(pool) = shared.network.pool.get() {
+        return Ok(vec![*pool]);
+    }
+    let call = (shared.client).call("info", LONG_TIMEOUT, async |docker| docker.info().await);
+    let configured = call.await?.default_address_pools.into_iter().flatten();
+    let configured: Vec<_> = configured
+        .filter_map(|pool| pool.base?.parse().ok())
+        .collect();
+    Ok(if configured.is_empty() {
+        DEFAULT_POOLS.into()
+    } else {
+        configured
+    })
+}
+
+/// An interface name has 15 bytes, which leaves three hex digits for the subnet.
+fn bridge_suffix(subnet: Ipv4Net) -> String {
+    format!("{:03x}", (subnet.network().to_bits() >> 8) % 0x1000)
+}
+
+/// The first /24 of `pools` that overlaps nothing in `taken`, and whose bridge is not among `bridges`.
+fn free_subnet(pools: &[Ipv4Net], taken: &[Ipv4Net], bridges: &[&String]) -> Option<Ipv4Net> {
+    let mut subnets = pools
+        .iter()
+        .filter_map(|pool| pool.subnets(24).ok())
+        .flatten();
+    subnets.find(|subnet| {
+        let overlaps = |other: &Ipv4Net| other.contains(subnet) || subnet.contains(other);
+        !taken.iter().any(overlaps)
+            && !bridges.contains(&&format!("{BRIDGE_PREFIX}{}", bridge_suffix(*subnet)))
     })
 }
 
@@ -264,20 +295,20 @@ async fn create(
     owner: &NetworkOwner,
     existing: &[Network],
 ) -> Result<(String, Ipv4Net, String), CallError> {
-    let pool = shared.network.pool.get().copied().unwrap_or(DEFAULT_POOL);
+    let pools = pools(shared).await?;
     let mut taken: Vec<_> = existing.iter().flat_map(subnets).collect();
     if shared.client.is_local() {
         taken.extend(host_routes());
     }
-    let subnet = free_subnet(pool, &taken).ok_or_else(|| {
+    let bridges: Vec<_> = existing.iter().filter_map(bridge).collect();
+    let subnet = free_subnet(&pools, &taken, &bridges).ok_or_else(|| {
         CallError::other(format!(
-            "cannot create network {}: every subnet of {pool} is in use or routed elsewhere; set `subnet_pool` in the node's configuration to a free private range",
+            "cannot create network {}: every /24 of {pools:?} is in use or routed elsewhere; set `subnet_pool` in the node's configuration to a free private range",
             owner.name
         ))
     })?;
-    // An interface name has 15 bytes, which leaves three hex digits for the subnet.
-    let number = (subnet.network().to_bits() >> 8) % 0x1000;
-    let bridge = format!("{BRIDGE_PREFIX}{number:03x}");
+    let suffix = bridge_suffix(subnet);
+    let bridge = format!("{BRIDGE_PREFIX}{suffix}");
     // Labels for a project's own proxy refer to a network by name.
     let is_free = !owner.name.starts_with(SHARED_NETWORK)
         && existing
@@ -294,7 +325,7 @@ async fn create(
         name: if is_free {
             owner.name.clone()
         } else {
-            format!("{}-{number:03x}", owner.name)
+            format!("{}-{suffix}", owner.name)
         },
         driver: Some("bridge".to_owned()),
         internal: Some(owner.is_internal),
@@ -327,7 +358,7 @@ mod tests {
     fn first_free(pool: &str, taken: &[&str]) -> Option<String> {
         let parse = |text: &str| text.parse::<Ipv4Net>().expect("a subnet");
         let taken: Vec<_> = taken.iter().copied().map(parse).collect();
-        free_subnet(parse(pool), &taken).map(|subnet| subnet.to_string())
+        free_subnet(&[parse(pool)], &taken, &[]).map(|subnet| subnet.to_string())
     }
 
     #[test]
@@ -338,5 +369,16 @@ mod tests {
             Some("172.16.3.0/24")
         );
         assert_eq!(first_free("10.9.0.0/16", &taken), None);
+    }
+
+    #[test]
+    fn later_pools_follow_and_no_two_subnets_share_a_bridge() {
+        let pools =
+            ["10.1.0.0/25", "10.2.0.0/24", "10.18.0.0/16"].map(|it| it.parse().expect("a pool"));
+        let first = free_subnet(&pools, &[], &[]).expect("a subnet");
+        assert_eq!(first, pools[1]);
+        let bridge = format!("{BRIDGE_PREFIX}{}", bridge_suffix(first));
+        let second = free_subnet(&pools, &[first], &[&bridge]).expect("a subnet");
+        assert_eq!(second.to_string(), "10.18.1.0/24");
     }
 }

@@ -100,8 +100,8 @@ fn a_release_stops_nothing_in_vain_and_ends() {
 #[ignore = "requires root and dockerd"]
 fn a_name_keeps_its_address_until_its_service_is_scaled() {
     let machines = DockerHosts::start("addresses", 1);
-    // The host reaches the first subnet of the pool through a gateway.
-    let route = ["route", "add", "172.16.0.0/24", "dev", "lo"];
+    // The host reaches the first free subnet of Docker's pools through a gateway.
+    let route = ["route", "add", "172.18.0.0/24", "dev", "lo"];
     let added = machines
         .hosts
         .on(0, || outcome(Command::new("ip").args(route)));
@@ -116,7 +116,7 @@ fn a_name_keeps_its_address_until_its_service_is_scaled() {
     );
     let api = || lookup(&laptop, node, "shop-web", "api");
     let address = api();
-    assert!(address.starts_with("172.16.1."), "{address}");
+    assert!(address.starts_with("172.18.1."), "{address}");
     assert_has(
         &laptop.expect(0, node, "exec shop-api -- hostname -i"),
         &[&address],
@@ -225,7 +225,7 @@ fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
     node.until("the last node serves the published port", || {
         let port = (machines.hosts.site(last).host, 8000);
         std::net::TcpStream::connect(port).is_ok()
-            && lookup(&laptop, node, "shop-web", "api").starts_with("172.16.")
+            && lookup(&laptop, node, "shop-web", "api").starts_with("172.18.")
     });
     assert_eq!(hosts_of(&machines, &[first, last], "shop"), [(last, 2)]);
 }
