@@ -163,10 +163,10 @@ impl Change<'_> {
         if before.project_of(name) == project || covers(&token.only, name.as_str()) {
             return Ok(());
         }
-        let Some(service) = name.as_str().strip_prefix(&format!("{project}-")) else {
+        if !name.as_str().starts_with(&format!("{project}-")) {
             return deny(&format!("does not start with {project}-"));
-        };
-        if service.contains('-') && before.settings.own(name).next().is_some() {
+        }
+        if before.settings.own(name).next().is_some() {
             return deny("has settings that may be meant for another project");
         }
         // What refers to a name that the project has had before is meant for it.

@@ -264,11 +264,13 @@ fn token_changes_the_members_of_its_project_and_no_component_with_a_similar_name
     );
     model.denies("all", put_setting("KEY"), "a shared setting");
     model.allows("admin", put_setting("shop-prod-db/PASSWORD"));
+    model.allows("admin", put_setting("shop-reports/PASSWORD"));
     model.allows("admin", put("reports", json!({"uses": ["shop-api"]})));
     for taken in [
         "shop-admin",
         "shop-prod-web",
         "shop-prod-db",
+        "shop-reports",
         "shop-api",
         "bank",
     ] {
