@@ -152,7 +152,7 @@ pub(super) async fn check(
         let context = Arc::clone(&context);
         let end = remote.end.clone();
         let (caller, endpoints, uri) = (caller.clone(), Arc::clone(&endpoints), uri.clone());
-        let is_read = method == Method::GET;
+        let is_log = method == Method::GET && uri.path().starts_with("/v1/logs");
         request.extensions_mut().insert(StreamOwner(name));
         let watch = async move {
             let get = &Method::GET;
@@ -165,7 +165,7 @@ pub(super) async fn check(
                     .is_valid(&grant, Clock::wall())
             };
             // The name of a component whose log is followed can go to another project.
-            let may_read = || !is_read || authorize(&context, &caller, endpoint, get, &uri).is_ok();
+            let may_read = || !is_log || authorize(&context, &caller, endpoint, get, &uri).is_ok();
             while is_valid() && may_read() {
                 tokio::time::sleep(TOKEN_RECHECK_INTERVAL).await;
             }
