@@ -373,9 +373,11 @@ async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
         .expect("a list")
         .iter()
         .map(|mount| &mount["Destination"])
+        // The runtime adds this one if a supervisor is installed beside the test binary.
+        .filter(|target| *target != "/.maelstrom-exec")
         .collect();
     mounts.sort_by_key(|mount| mount.to_string());
-    assert_eq!(mounts, ["/.maelstrom-exec", "/data", "/scratch"]);
+    assert_eq!(mounts, ["/data", "/scratch"]);
     node.stop(&spec).await;
 }
 
