@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom_model::component::ServiceDependency;
+use maelstrom_model::component::{BRIDGE_NAME_OPTION, Kind, ServiceDependency};
+use serde_json::{Map, Value as Json, json};
 
+use super::mounts::is_external;
 use super::service::Service;
 use super::yaml::Node;
 
 impl Service<'_> {
-    pub(super) fn join_networks(&mut self, project: &str, top: &Node) {
+    pub(super) fn join_networks(&mut self, project: &str, top: &Node, kind: Kind, is_direct: bool) {
         let node = self.node.clone();
         if node.get_text("network_mode").is_some() {
             if let Some(links) = node.get("external_links") {
@@ -45,8 +47,28 @@ impl Service<'_> {
                 name.or_else(|| network.is_on("external").then_some(key.as_str()))
             });
             let name = name.map_or_else(|| format!("{project}_{key}"), str::to_owned);
-            if network.is_some_and(|network| network.is_on("internal")) {
-                self.push("internal_networks", entry, name.clone());
+            let mut options = network.map_or_else(Map::new, |it| self.network_options(it));
+            for key in ["ipv4_address", "ipv6_address"] {
+                match entry.get(key) {
+                    Some(at) if kind == Kind::Job || network.is_some_and(is_external) => {
+                        let text = format!(
+                            "{key} is ignored for a job, and on an external network; connect to the service by name"
+                        );
+                        self.diagnostics.warn(at, text);
+                    }
+                    Some(at) => _ = options.insert(key.to_owned(), at.json()),
+                    None => {}
+                }
+            }
+            if is_direct && !options.is_empty() {
+                options.insert("name".to_owned(), name.as_str().into());
+                self.push("network_options", entry, options);
+            } else if options.keys().any(|key| key != "internal") {
+                let text = format!(
+                    "the subnet, addresses, MTU and other options of network {key} do not apply to {}, which is in the service mesh",
+                    self.name
+                );
+                self.diagnostics.warn(entry, text);
             }
             let aliases = entry.list("aliases").iter().filter_map(Node::text);
             let aliases = aliases
@@ -68,6 +90,32 @@ impl Service<'_> {
                 self.push("network_links", link, text.to_ascii_lowercase());
             }
         }
+    }
+
+    /// The keys of `network_options` that a top-level network sets.
+    fn network_options(&self, network: &Node) -> Map<String, Json> {
+        let mut options = Map::new();
+        for key in ["internal", "enable_ipv6"] {
+            options.extend(network.is_on(key).then(|| (key.to_owned(), true.into())));
+        }
+        if let Some(mut given) = network.get("driver_opts").cloned() {
+            if let Some(at) = given.take(BRIDGE_NAME_OPTION) {
+                let text = "the bridge's name is ignored; in firewall rules, match its subnet";
+                self.diagnostics.warn(&at, text);
+            }
+            options.insert("options".to_owned(), given.json());
+        }
+        if let Some(config) = network.get("ipam.config") {
+            let subnets = config.items().iter().map(|entry| {
+                json!({"subnet": entry.get_text("subnet"), "gateway": entry.get_text("gateway")})
+            });
+            options.insert("subnets".to_owned(), subnets.collect());
+        }
+        if network.is_on("enable_ipv6") {
+            let text = "containers get IPv6, but service names resolve only to IPv4 addresses";
+            self.diagnostics.warn(network, text);
+        }
+        options
     }
 
     /// Reports labels and variables that are meant for a reverse proxy, because the ingress ignores

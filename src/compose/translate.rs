@@ -131,7 +131,7 @@ impl ComposeFiles {
                 ports::route_host(&mut services, &kinds, &host);
             }
             for (index, service) in services.iter_mut().enumerate() {
-                service.join_networks(&self.name, &top);
+                service.join_networks(&self.name, &top, kinds[index], direct[index]);
                 service.set_peers(&peers[index]);
                 service.read_ports(kinds[index], direct[index]);
                 service.apply_defaults(kinds[index]);

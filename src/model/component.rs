@@ -23,6 +23,7 @@ mod document;
 mod engine;
 mod fields;
 mod mesh;
+mod network;
 mod node_binding;
 mod privileges;
 mod publish;
@@ -42,6 +43,7 @@ pub use engine::{DeviceRequest, GPU_LABEL, VolumeDriver, runtime_label};
 pub(crate) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use mesh::{NetworkAlias, NetworkLink, Protocol, ServiceDependency};
+pub use network::{BRIDGE_NAME_OPTION, Endpoint, MTU_OPTION, ProjectNetwork};
 pub use node_binding::NodeBinding;
 pub use privileges::{Privilege, PrivilegeKind};
 pub use publish::PortMapping;
@@ -116,8 +118,8 @@ pub struct Component {
     pub project: Option<ProjectName>,
     /// See [`Component::fixed_host_number`].
     pub host_number: Option<u32>,
-    /// The networks of `network_aliases` that have no outbound connectivity.
-    pub internal_networks: Vec<String>,
+    /// The networks of `network_aliases` that have options; see [`Component::endpoints`].
+    pub network_options: Vec<Endpoint>,
     /// Environment variables. The `MAELSTROM_` prefix is reserved.
     pub env: BTreeMap<String, String>,
     /// The settings that each instance gets. The component's own settings are given to it without

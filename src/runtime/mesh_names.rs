@@ -102,11 +102,6 @@ pub fn dynamic_address(name: &str, taken: &mut BTreeSet<Ipv4Addr>) -> Ipv4Addr {
     }
 }
 
-/// The address with this last byte in a project network.
-pub fn host_address(subnet: Ipv4Addr, number: u8) -> Ipv4Addr {
-    subnet | Ipv4Addr::from_bits(number.into())
-}
-
 /// Replaces the DNS table in an instance's directory.
 ///
 /// # Errors

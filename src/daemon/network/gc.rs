@@ -43,7 +43,7 @@ impl NetworkController {
         members.iter().any(|member| {
             member.home.as_ref().is_none_or(|home| home.node == me)
                 && !member.overrides.is_stopped
-                && NetworkOwner::all_of(member, me).contains(owner)
+                && (member.endpoints().iter()).any(|endpoint| endpoint.network == owner.network)
         })
     }
 }

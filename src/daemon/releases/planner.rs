@@ -7,6 +7,7 @@
 //!
 //! Never shows potentially secret values.
 
+mod addresses;
 mod facts;
 mod networking;
 mod notes;
@@ -262,7 +263,7 @@ impl<'a> ReleasePlanner<'a> {
             for change in changes.filter(|change| change.name == name.as_str()) {
                 change
                     .effect
-                    .push_str("; stops before a volume or port changes hands");
+                    .push_str("; stops before a volume, port, address or name changes hands");
             }
         }
         plan

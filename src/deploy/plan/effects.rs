@@ -1,16 +1,17 @@
 //! How the change of one service affects others, apart from what `depends_on` declares.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
-use maelstrom_model::component::PortMapping;
+use maelstrom_model::component::{PortMapping, ProjectNetwork};
 
 use super::{Service, Services};
 
 /// Something that two services cannot safely use at once, unless a file says that they can.
-#[derive(Debug, Clone, Copy, strum::Display)]
+#[derive(Debug, PartialEq, strum::Display)]
 enum Resource<'a> {
     #[strum(to_string = "volume {0}")]
     Volume(&'a str),
@@ -18,25 +19,49 @@ enum Resource<'a> {
     Path(&'a str),
     #[strum(to_string = "published port {0}")]
     Port(&'a PortMapping),
+    #[strum(to_string = "the name or subnet of a network")]
+    Network(ProjectNetwork),
+    #[strum(to_string = "an address on network {network}")]
+    Address { network: String, address: IpAddr },
 }
 
 impl<'a> Resource<'a> {
-    fn of(component: &'a Component) -> impl Iterator<Item = Self> {
+    fn of(component: &'a Component) -> Vec<Self> {
         let volumes = component.named_volumes();
         let volumes = volumes.map(|volume| Self::Volume(&volume.source));
         let paths = component.kept_paths().into_iter().map(Self::Path);
         let ports = component.workload.published_ports().iter().map(Self::Port);
-        volumes.chain(paths).chain(ports)
+        let mut all: Vec<_> = volumes.chain(paths).chain(ports).collect();
+        for endpoint in component.endpoints() {
+            if let Some(number) = component.fixed_host_number() {
+                let addresses = [IpAddr::V4(endpoint.fixed_address(number))].into_iter();
+                let addresses = addresses.chain(endpoint.ipv6_address.map(IpAddr::V6));
+                all.extend(addresses.map(|address| Self::Address {
+                    network: endpoint.network.name.clone(),
+                    address,
+                }));
+            }
+            all.push(Self::Network(endpoint.network));
+        }
+        all
     }
 
-    fn overlaps(self, other: Self) -> bool {
+    fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Volume(left), Self::Volume(right)) => left == right,
             (Self::Path(left), Self::Path(right)) => {
                 Path::new(left).starts_with(right) || Path::new(right).starts_with(left)
             }
             (Self::Port(left), Self::Port(right)) => left.conflicts_with(right),
-            (Self::Volume(_) | Self::Path(_) | Self::Port(_), _) => false,
+            _ => self == other,
+        }
+    }
+
+    /// Whether the users of this resource must stop before those of `other` start. Services share a
+    /// network, but not with those of the network that replaces it.
+    fn blocks(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Network(old), Self::Network(new)) => old.excludes(new),
+            _ => self.overlaps(other),
         }
     }
 }
@@ -52,7 +77,7 @@ pub(super) fn handovers<'a>(old: &'a Services, new: &'a Services) -> Vec<Handove
     let taken = used_only_in(new, old);
     let mut handovers = Vec::new();
     for (from, given) in used_only_in(old, new) {
-        let takers = taken.iter().filter(|(_, taken)| given.overlaps(*taken));
+        let takers = taken.iter().filter(|(_, taken)| given.blocks(taken));
         handovers.extend(takers.map(|(to, resource)| Handover {
             from,
             to,
@@ -69,12 +94,10 @@ fn used_only_in<'a>(
 ) -> Vec<(&'a ComponentName, Resource<'a>)> {
     let mut all = Vec::new();
     for (name, service) in state {
-        let is_shared = |resource: &Resource<'a>| {
-            let mut there = other.get(name).into_iter();
-            there.any(|service| Resource::of(&service.component).any(|it| resource.overlaps(it)))
-        };
-        let own = Resource::of(&service.component).filter(|resource| !is_shared(resource));
-        all.extend(own.map(|resource| (name, resource)));
+        let kept = other.get(name).map(|it| Resource::of(&it.component));
+        let mut own = Resource::of(&service.component);
+        own.retain(|resource| !kept.iter().flatten().any(|it| resource.overlaps(it)));
+        all.extend(own.into_iter().map(|resource| (name, resource)));
     }
     all
 }
@@ -104,14 +127,15 @@ pub(super) fn stale_callers<'a>(
     stale
 }
 
-/// The fixed addresses at which `caller` reaches `callee`, as network and host number.
-fn addresses<'a>(caller: &'a Component, callee: Option<&Service>) -> BTreeSet<(&'a str, u8)> {
-    let networks = caller.project_networks().into_keys();
-    networks
-        .filter_map(|network| {
-            let callee = &callee?.component;
-            let is_shared = callee.project_networks().contains_key(network);
-            Some((network, callee.fixed_host_number().filter(|_| is_shared)?))
+/// The fixed addresses at which `caller` reaches `callee`, each with its network.
+fn addresses(caller: &Component, callee: Option<&Service>) -> BTreeSet<(ProjectNetwork, Ipv4Addr)> {
+    let networks = caller.project_networks();
+    let endpoints = callee.iter().flat_map(|it| it.component.endpoints());
+    endpoints
+        .filter(|endpoint| networks.contains_key(&*endpoint.network.name))
+        .filter_map(|endpoint| {
+            let address = endpoint.fixed_address(callee?.component.fixed_host_number()?);
+            Some((endpoint.network, address))
         })
         .collect()
 }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use maelstrom_base::id::ProjectName;
 
-use crate::component::{Component, Kind, UpdateOrder};
+use crate::component::{Component, Endpoint, Kind, UpdateOrder};
 use crate::validation::ValueError;
 
-/// The last byte of a fixed address. Each network is a /24 whose gateway is 1, and Docker assigns
-/// the upper half.
+/// The last byte of a fixed address. By default, a network is a /24 whose gateway is 1. Docker assigns
+/// the upper half of every subnet.
 pub const HOST_NUMBERS: RangeInclusive<u32> = 2..=127;
 
 impl Component {
@@ -36,6 +36,21 @@ impl Component {
             }
         }
         networks
+    }
+
+    /// The networks of [`Self::project_networks`] with their options. Internal ones come last,
+    /// because ports are published through the first.
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let endpoint = |name: &str| {
+            let mut all = self.network_options.iter();
+            let given = all.find(|endpoint| endpoint.network.name == name);
+            let mut endpoint = given.cloned().unwrap_or_default();
+            name.clone_into(&mut endpoint.network.name);
+            endpoint
+        };
+        let mut all: Vec<_> = self.project_networks().into_keys().map(endpoint).collect();
+        all.sort_by_key(|endpoint| endpoint.network.internal);
+        all
     }
 
     /// The last byte of the address that every instance has on each of its project's networks.

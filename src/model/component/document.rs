@@ -139,7 +139,7 @@ impl Component {
                 "network_links",
                 "project",
                 "host_number",
-                "internal_networks",
+                "network_options",
                 "port_variable",
                 "restart_policy",
             ] {
@@ -226,7 +226,7 @@ impl Component {
         let networks = self.project_networks();
         if !networks.is_empty() {
             // Docker cannot change a container's addresses or aliases.
-            let endpoints = json!([networks, self.internal_networks, self.fixed_host_number()]);
+            let endpoints = json!([networks, self.network_options, self.fixed_host_number()]);
             doc.insert("project".to_owned(), endpoints);
         }
         if self.kind == Kind::Worker {

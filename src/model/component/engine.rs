@@ -176,7 +176,7 @@ fn device_count(field: &Field<'_>, e: &mut Errors) -> Option<u32> {
     }
 }
 
-fn driver_options(object: &Object<'_>, e: &mut Errors) -> BTreeMap<String, String> {
+pub(super) fn driver_options(object: &Object<'_>, e: &mut Errors) -> BTreeMap<String, String> {
     let options = object
         .get("options")
         .pairs(e, |key| values::key(key, "a name"), |_| Ok(()));

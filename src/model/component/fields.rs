@@ -13,10 +13,10 @@ use serde_json::json;
 
 use crate::blob::Digest;
 use crate::component::{
-    AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
-    HOST_NUMBERS, HealthCheckConfig, HealthPolicy, Image, Kind, LogOptions, PullPolicy,
-    RestartPolicy, RolloutOrder, RolloutStrategy, Singleton, StopConfig, UpdateOrder, Volume,
-    VolumeKind, Workload, container, direct, mesh, settings, values, volumes,
+    AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, Endpoint,
+    EventFormat, HOST_NUMBERS, HealthCheckConfig, HealthPolicy, Image, Kind, LogOptions,
+    PullPolicy, RestartPolicy, RolloutOrder, RolloutStrategy, Singleton, StopConfig, UpdateOrder,
+    Volume, VolumeKind, Workload, direct, mesh, settings, values, volumes,
 };
 use crate::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::{address, source};
@@ -139,8 +139,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     project: live "project" parsed(direct::project_name),
     /// Last byte of a direct service's fixed address on its project's networks. Set by Maelstrom
     host_number: live "host_number" whole(HOST_NUMBERS),
-    /// Networks of a direct service that have no outbound connectivity. Set by `maelctl deploy`
-    internal_networks: live "internal_networks" with(container::words) = Vec::new(),
+    /// Options and static addresses of a direct service's networks. Set by `maelctl deploy`
+    network_options: live "network_options" with(Endpoint::read_all) = Vec::new(),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),

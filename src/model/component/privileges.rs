@@ -305,7 +305,7 @@ impl Component {
             // The registry writer checks that the component belongs to this project.
             project: _,
             host_number: _,
-            internal_networks: _,
+            network_options,
             env: _,
             cfg: _,
             memory_reserve: _,
@@ -372,6 +372,10 @@ impl Component {
                 .filter(|name| *name != "none")
                 .map(|name| Privilege::new(PrivilegeKind::Network, name)),
         );
+        for endpoint in network_options {
+            let options = endpoint.network.privileges();
+            all.extend(options.map(|option| Privilege::new(PrivilegeKind::Network, option)));
+        }
         let driver = driver
             .iter()
             .filter(|name| !HARMLESS_LOG_DRIVERS.contains(&name.as_str()));
@@ -382,6 +386,7 @@ impl Component {
             .filter(|name| !HARMLESS_LOG_OPTIONS.contains(&name.as_str()));
         all.extend(options.map(|name| Privilege::new(PrivilegeKind::Logging, name)));
         all.sort();
+        all.dedup();
         all
     }
 

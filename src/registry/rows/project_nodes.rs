@@ -94,7 +94,10 @@ impl Definitions {
             let number = u32::try_from(wanted.doc["host_number"].as_u64()?).ok()?;
             Some((name.clone(), number))
         });
-        numbers.collect()
+        // A service gets another number if a static address takes its own.
+        let current = self.direct_services(project).into_iter();
+        let current = current.filter_map(|it| Some((it.name.clone(), it.host_number?)));
+        numbers.chain(current).collect()
     }
 }
 

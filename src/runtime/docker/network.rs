@@ -3,6 +3,7 @@
 //!
 //! Shared by all nodes and clusters on an engine, and never removed.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use bollard::models::NetworkCreateRequest;
 use ipnet::Ipv4Net;
 use maelstrom_base::time::Backoff;
+use maelstrom_model::component::{BRIDGE_NAME_OPTION, MTU_OPTION};
 use tokio::sync::Mutex;
 
 use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
@@ -18,8 +20,6 @@ use crate::mesh_names::{INTERNAL_NETWORK, SHARED_NETWORK};
 
 /// The option of the bridge driver that lets containers of one network reach each other.
 const ICC: &str = "com.docker.network.bridge.enable_icc";
-
-pub(super) const BRIDGE_NAME_OPTION: &str = "com.docker.network.bridge.name";
 
 /// The start of the interface name of every bridge that Maelstrom creates.
 pub(super) const BRIDGE_PREFIX: &str = "br-maelstrom";
@@ -43,8 +43,6 @@ pub(super) struct PrivateNetwork {
     pub(super) starts: Arc<()>,
     /// The range for the subnets of project networks, if it is configured.
     pub(super) pool: OnceLock<Ipv4Net>,
-    /// Whether the shared network had IPv6 when it was last inspected.
-    has_ipv6: AtomicBool,
     has_warned: AtomicBool,
     /// Set once the metadata service could not be blocked.
     cannot_filter: AtomicBool,
@@ -101,8 +99,7 @@ impl PrivateNetwork {
         let why = match found.map(|network| network.options.unwrap_or_default()) {
             Ok(options) if is_same_kind && options.get(ICC).is_some_and(|icc| icc == "false") => {
                 if !is_internal {
-                    self.has_ipv6.store(has_ipv6, Ordering::Relaxed);
-                    self.filter(BRIDGE_PREFIX).await?;
+                    self.filter(BRIDGE_PREFIX, has_ipv6).await?;
                 }
                 return Ok(Some(name.to_owned()));
             }
@@ -133,7 +130,7 @@ impl PrivateNetwork {
 
     /// Runs before every start, because a firewall reload removes the rules. They cover `bridge`
     /// and all others of Maelstrom.
-    pub(super) async fn filter(&self, bridge: &str) -> Result<(), CallError> {
+    pub(super) async fn filter(&self, bridge: &str, has_ipv6: bool) -> Result<(), CallError> {
         if !firewall::can_filter(bridge) {
             if !self.cannot_filter.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
@@ -142,7 +139,6 @@ impl PrivateNetwork {
             }
             return Ok(());
         }
-        let has_ipv6 = self.has_ipv6.load(Ordering::Relaxed);
         let blocked = firewall::filter(&format!("{BRIDGE_PREFIX}+"), has_ipv6).await;
         blocked.map_err(|error| {
             CallError::other(format!(
@@ -152,21 +148,35 @@ impl PrivateNetwork {
     }
 }
 
+/// The options that every bridge starts from: the MTU of `dockerd --mtu`, which Docker itself applies
+/// only to its default bridge.
+pub(super) async fn default_options(client: &Client) -> BTreeMap<String, String> {
+    let call = client.call("inspect network", SHORT_TIMEOUT, async |docker| {
+        docker.inspect_network("bridge", None).await
+    });
+    let options = call.await.ok().and_then(|network| network.options);
+    // Passing the standard value would override the engine's `default-network-opts`.
+    let is_custom_mtu = |(key, value): &(String, String)| key == MTU_OPTION && value != "1500";
+    options
+        .into_iter()
+        .flatten()
+        .filter(is_custom_mtu)
+        .collect()
+}
+
 async fn make(client: &Client, name: &str, is_internal: bool) -> Result<(), CallError> {
     let interface = if is_internal {
         INTERNAL_INTERFACE
     } else {
         INTERFACE
     };
+    let mut options = default_options(client).await;
+    options.extend([(ICC, "false"), interface].map(|(key, value)| (key.into(), value.into())));
     let request = NetworkCreateRequest {
         name: name.to_owned(),
         internal: Some(is_internal),
         driver: Some("bridge".to_owned()),
-        options: Some(
-            [(ICC, "false"), interface]
-                .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                .into(),
-        ),
+        options: Some(options.into_iter().collect()),
         ..NetworkCreateRequest::default()
     };
     let call = client.call("create network", LONG_TIMEOUT, async |docker| {

@@ -1,29 +1,30 @@
 //! The Docker networks of direct services: one bridge for each project and declared network.
 //!
-//! Each is a /24 that the node chooses, because Docker's default pools end at about 30 networks,
-//! and a fixed address needs an explicit subnet. Networks are found by label and attached by ID,
-//! since their names may be taken by Docker Compose or by another node on the engine.
+//! Unless the file names a subnet, the node chooses a /24, because Docker's default pools end at about
+//! 30 networks, and a fixed address needs an explicit subnet. Networks are found by label and attached
+//! by ID, since their names may be taken by Docker Compose or by another node on the engine.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use bollard::models::{
     ContainerCreateBody, EndpointIpamConfig, EndpointSettings, Ipam, IpamConfig, Network,
     NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig,
 };
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use maelstrom_base::id::{NodeId, ProjectName};
-use maelstrom_model::Component;
+use maelstrom_model::component::{BRIDGE_NAME_OPTION, ProjectNetwork};
 
 use super::Shared;
 use super::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::create::{LABEL_CLUSTER, LABEL_NODE};
-use super::network::{BRIDGE_NAME_OPTION, BRIDGE_PREFIX};
+use super::network::{BRIDGE_PREFIX, default_options};
 use crate::InstanceSpec;
-use crate::mesh_names::{SHARED_NETWORK, host_address};
+use crate::mesh_names::SHARED_NETWORK;
 
 const LABEL_PROJECT: &str = "maelstrom.project";
+/// The [`ProjectNetwork`] in JSON.
 const LABEL_NETWORK: &str = "maelstrom.network";
 
 /// Docker's built-in pools from 172.17 to 172.31. Office networks and VPNs rely on its leaving 172.16 alone.
@@ -45,35 +46,10 @@ const ROUTE_PREFIX_MIN: u8 = 8;
 pub struct NetworkOwner {
     pub node: NodeId,
     pub project: ProjectName,
-    /// The network's name under Docker Compose.
-    name: String,
-    is_internal: bool,
+    pub network: ProjectNetwork,
 }
 
 impl NetworkOwner {
-    /// The networks that a component joins on `node`. Internal ones come last, because ports are
-    /// published through the first.
-    pub fn all_of(component: &Component, node: NodeId) -> Vec<Self> {
-        let owner = |name: &str| {
-            Some(Self {
-                node,
-                project: component.direct_project()?.clone(),
-                name: name.to_owned(),
-                is_internal: component
-                    .internal_networks
-                    .iter()
-                    .any(|internal| internal == name),
-            })
-        };
-        let mut all: Vec<_> = component
-            .project_networks()
-            .into_keys()
-            .filter_map(owner)
-            .collect();
-        all.sort_by_key(|network| network.is_internal);
-        all
-    }
-
     /// `None` for a network that this cluster did not create.
     fn read(network: &Network, shared: &Shared) -> Option<Self> {
         let labels = network.labels.as_ref()?;
@@ -81,8 +57,7 @@ impl NetworkOwner {
         Some(Self {
             node: labels.get(LABEL_NODE)?.parse().ok()?,
             project: labels.get(LABEL_PROJECT)?.parse().ok()?,
-            name: labels.get(LABEL_NETWORK)?.clone(),
-            is_internal: network.internal.unwrap_or_default(),
+            network: serde_json::from_str(labels.get(LABEL_NETWORK)?).ok()?,
         })
     }
 }
@@ -105,23 +80,28 @@ impl ProjectNetworks {
         if Arc::strong_count(&shared.network.starts) > 1 {
             return false;
         }
-        let Ok(all) = list(shared).await else {
-            return false;
-        };
-        let mut is_done = true;
-        for network in all {
-            if NetworkOwner::read(&network, shared).is_some_and(|owner| !is_needed(&owner)) {
-                let id = &network.id.unwrap_or_default();
-                let call = shared
-                    .client
-                    .call("remove network", LONG_TIMEOUT, async |docker| {
-                        docker.remove_network(id).await
-                    });
-                is_done &= call.await.is_ok();
-            }
-        }
-        is_done
+        remove_all(shared, |owner| !is_needed(owner)).await.is_ok()
     }
+}
+
+/// Tries to remove each of this cluster's networks that is obsolete, and returns the first error.
+async fn remove_all(
+    shared: &Shared,
+    is_obsolete: impl Fn(&NetworkOwner) -> bool,
+) -> Result<(), CallError> {
+    let mut result = Ok(());
+    for network in list(shared).await? {
+        if NetworkOwner::read(&network, shared).is_some_and(|owner| is_obsolete(&owner)) {
+            let id = &network.id.unwrap_or_default();
+            let call = shared
+                .client
+                .call("remove network", LONG_TIMEOUT, async |docker| {
+                    docker.remove_network(id).await
+                });
+            result = result.and(call.await);
+        }
+    }
+    result
 }
 
 /// An instance's endpoints on its project's networks.
@@ -146,25 +126,36 @@ impl Endpoints {
         let component = &*spec.component;
         let mut endpoints = Self::default();
         let names = component.project_networks();
-        for owner in NetworkOwner::all_of(component, shared.owner.node) {
+        let Some(project) = component.direct_project() else {
+            return Ok(endpoints);
+        };
+        for endpoint in component.endpoints() {
+            let owner = NetworkOwner {
+                node: shared.owner.node,
+                project: project.clone(),
+                network: endpoint.network.clone(),
+            };
             endpoints.start = Some(Arc::clone(&shared.network.starts));
             let (id, subnet) = ensure(shared, &owner).await?;
             let mut settings = EndpointSettings::default();
             // A temporary container runs next to the instance that has the address and the names.
             if !spec.is_temporary() {
                 // Docker's resolver serves these where the daemon cannot redirect queries.
-                let aliases = names.get(owner.name.as_str()).into_iter().flatten();
+                let aliases = names.get(&*owner.network.name).into_iter().flatten();
                 settings.aliases = Some(aliases.map(ToString::to_string).collect());
                 settings.ipam_config =
                     component
                         .fixed_host_number()
                         .map(|number| EndpointIpamConfig {
-                            ipv4_address: Some(host_address(subnet, number).to_string()),
+                            ipv4_address: Some(
+                                (subnet | endpoint.fixed_address(number)).to_string(),
+                            ),
+                            ipv6_address: endpoint.ipv6_address.map(|it| it.to_string()),
                             ..EndpointIpamConfig::default()
                         });
             }
             endpoints.settings.push((id, settings));
-            endpoints.subnets.insert(owner.name, subnet);
+            endpoints.subnets.insert(owner.network.name, subnet);
         }
         if let Some((id, settings)) = endpoints.settings.first().cloned() {
             body.host_config.get_or_insert_default().network_mode = Some(id.clone());
@@ -206,32 +197,30 @@ async fn list(shared: &Shared) -> Result<Vec<Network>, CallError> {
 /// Returns a network's ID and the first address of its subnet.
 async fn ensure(shared: &Shared, owner: &NetworkOwner) -> Result<(String, Ipv4Addr), CallError> {
     let _guard = shared.network.creation_lock.lock().await;
-    let mut attempts = 1..CREATE_ATTEMPTS;
-    let (id, subnet, bridge) = loop {
-        let all = list(shared).await?;
-        let own = all
-            .iter()
-            .filter(|network| NetworkOwner::read(network, shared).as_ref() == Some(owner))
-            .find_map(|network| {
-                Some((
-                    network.id.clone()?,
-                    subnets(network).next()?,
-                    bridge(network)?.clone(),
-                ))
-            });
-        match own {
-            Some(found) => break found,
-            None => match create(shared, owner, &all).await {
-                Ok(created) => break created,
-                Err(error) if error.status.is_some() && attempts.next().is_some() => {}
-                Err(error) => return Err(error),
-            },
+    let mut attempts = 0..CREATE_ATTEMPTS;
+    let mut failure = CallError::other(format!("network {} was removed", owner.network.name));
+    loop {
+        for network in list(shared).await? {
+            if NetworkOwner::read(&network, shared).as_ref() == Some(owner)
+                && let Some(subnet) = subnets(&network).next()
+                && let Some(bridge) = bridge(&network)
+            {
+                if !owner.network.internal {
+                    let has_ipv6 = network.enable_ipv6 == Some(true);
+                    shared.network.filter(bridge, has_ipv6).await?;
+                }
+                return Ok((network.id.clone().unwrap_or_default(), subnet.network()));
+            }
         }
-    };
-    if !owner.is_internal {
-        shared.network.filter(&bridge).await?;
+        if attempts.next().is_none() {
+            return Err(failure);
+        }
+        match create(shared, owner).await {
+            Ok(()) => {}
+            Err(error) if error.status.is_some() => failure = error,
+            Err(error) => return Err(error),
+        }
     }
-    Ok((id, subnet.network()))
 }
 
 fn subnets(network: &Network) -> impl Iterator<Item = Ipv4Net> {
@@ -271,13 +260,8 @@ async fn pools(shared: &Shared) -> Result<Vec<Ipv4Net>, CallError> {
     })
 }
 
-/// An interface name has 15 bytes, which leaves three hex digits for the subnet.
-fn bridge_suffix(subnet: Ipv4Net) -> String {
-    format!("{:03x}", (subnet.network().to_bits() >> 8) % 0x1000)
-}
-
-/// The first /24 of `pools` that overlaps nothing in `taken`, and whose bridge is not among `bridges`.
-fn free_subnet(pools: &[Ipv4Net], taken: &[Ipv4Net], bridges: &[&String]) -> Option<Ipv4Net> {
+/// The first /24 of `pools` that overlaps nothing in `taken`.
+fn free_subnet(pools: &[Ipv4Net], taken: &[Ipv4Net]) -> Option<Ipv4Net> {
     let mut subnets = pools
         .iter()
         .filter_map(|pool| pool.subnets(24).ok())
@@ -285,61 +269,102 @@ fn free_subnet(pools: &[Ipv4Net], taken: &[Ipv4Net], bridges: &[&String]) -> Opt
     subnets.find(|subnet| {
         let overlaps = |other: &Ipv4Net| other.contains(subnet) || subnet.contains(other);
         !taken.iter().any(overlaps)
-            && !bridges.contains(&&format!("{BRIDGE_PREFIX}{}", bridge_suffix(*subnet)))
     })
 }
 
-/// Creates a network beside the `existing` ones. Returns its ID, subnet and bridge.
-async fn create(
+/// The end of an unused bridge name. An interface name has 15 bytes, which leaves three hex digits.
+/// They start from the subnet, so that engines which share a host choose different ones.
+fn free_suffix(subnet: Ipv4Net, bridges: &[&String]) -> Option<String> {
+    let numbers = (subnet.network().to_bits() >> 8..).take(0x1000);
+    let mut suffixes = numbers.map(|number| format!("{:03x}", number % 0x1000));
+    suffixes.find(|suffix| !bridges.contains(&&format!("{BRIDGE_PREFIX}{suffix}")))
+}
+
+/// Chooses the subnet of the network `name`, beside the `existing` ones.
+async fn choose_subnet(
     shared: &Shared,
-    owner: &NetworkOwner,
+    name: &str,
     existing: &[Network],
-) -> Result<(String, Ipv4Net, String), CallError> {
+) -> Result<Ipv4Net, CallError> {
     let pools = pools(shared).await?;
     let mut taken: Vec<_> = existing.iter().flat_map(subnets).collect();
     if shared.client.is_local() {
         taken.extend(host_routes());
     }
-    let bridges: Vec<_> = existing.iter().filter_map(bridge).collect();
-    let subnet = free_subnet(&pools, &taken, &bridges).ok_or_else(|| {
+    free_subnet(&pools, &taken).ok_or_else(|| {
         CallError::other(format!(
-            "cannot create network {}: every /24 of {pools:?} is in use or routed elsewhere; set `subnet_pool` in the node's configuration to a free private range",
-            owner.name
+            "cannot create network {name}: every /24 of {pools:?} is in use or routed elsewhere; set `subnet_pool` in the node's configuration to a free private range"
         ))
-    })?;
-    let suffix = bridge_suffix(subnet);
-    let bridge = format!("{BRIDGE_PREFIX}{suffix}");
+    })
+}
+
+fn ipam_config(subnet: IpNet, gateway: Option<IpAddr>) -> IpamConfig {
+    // Otherwise a new container could get the fixed address of a stopped service.
+    let upper_half = IpNet::new(subnet.broadcast(), subnet.prefix_len() + 1).ok();
+    let first = subnet.hosts().find(|address| *address != subnet.network());
+    IpamConfig {
+        subnet: Some(subnet.to_string()),
+        gateway: gateway.or(first).map(|address| address.to_string()),
+        // Before version 27, Docker cannot handle a range in a large IPv6 subnet.
+        ip_range: upper_half
+            .filter(|half| half.addr().is_ipv4())
+            .map(|half| half.trunc().to_string()),
+        auxiliary_addresses: None,
+    }
+}
+
+async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> {
+    let wanted = &owner.network;
+    let is_replaced = |old: &NetworkOwner| {
+        (old.node, &old.project) == (owner.node, &owner.project) && old.network.excludes(wanted)
+    };
+    // The release has stopped their services. If another container keeps one, that matters only
+    // if the subnets overlap, which Docker then reports.
+    _ = remove_all(shared, is_replaced).await;
+    let existing = list(shared).await?;
+    let given = wanted.subnets.iter();
+    let mut config: Vec<_> = given.map(|it| ipam_config(it.subnet, it.gateway)).collect();
+    let subnet = if let Some(subnet) = wanted.ipv4_subnet() {
+        subnet
+    } else {
+        let subnet = choose_subnet(shared, &wanted.name, &existing).await?;
+        config.push(ipam_config(subnet.into(), None));
+        subnet
+    };
+    let bridges: Vec<_> = existing.iter().filter_map(bridge).collect();
+    let suffix = free_suffix(subnet, &bridges)
+        .ok_or_else(|| CallError::other("this node has too many networks".to_owned()))?;
+    let mut options = default_options(&shared.client).await;
+    options.extend(wanted.options.clone());
+    options.insert(
+        BRIDGE_NAME_OPTION.into(),
+        format!("{BRIDGE_PREFIX}{suffix}"),
+    );
     // Labels for a project's own proxy refer to a network by name.
-    let is_free = !owner.name.starts_with(SHARED_NETWORK)
+    let is_free = !wanted.name.starts_with(SHARED_NETWORK)
         && existing
             .iter()
-            .all(|network| network.name.as_ref() != Some(&owner.name));
+            .all(|network| network.name.as_ref() != Some(&wanted.name));
     let labels = [
         (LABEL_CLUSTER, shared.owner.cluster.to_string()),
         (LABEL_NODE, owner.node.to_string()),
         (LABEL_PROJECT, owner.project.to_string()),
-        (LABEL_NETWORK, owner.name.clone()),
+        (LABEL_NETWORK, serde_json::json!(wanted).to_string()),
     ];
-    let address = |number| host_address(subnet.network(), number);
     let request = NetworkCreateRequest {
         name: if is_free {
-            owner.name.clone()
+            wanted.name.clone()
         } else {
-            format!("{}-{suffix}", owner.name)
+            format!("{}-{suffix}", wanted.name)
         },
         driver: Some("bridge".to_owned()),
-        internal: Some(owner.is_internal),
+        internal: Some(wanted.internal),
+        enable_ipv6: wanted.enable_ipv6.then_some(true),
         ipam: Some(Ipam {
-            config: Some(vec![IpamConfig {
-                subnet: Some(subnet.to_string()),
-                gateway: Some(address(1).to_string()),
-                // Otherwise a new container could get the fixed address of a stopped service.
-                ip_range: Some(format!("{}/25", address(128))),
-                auxiliary_addresses: None,
-            }]),
+            config: Some(config),
             ..Ipam::default()
         }),
-        options: Some([(BRIDGE_NAME_OPTION.to_owned(), bridge.clone())].into()),
+        options: Some(options.into_iter().collect()),
         labels: Some(labels.map(|(key, value)| (key.to_owned(), value)).into()),
         ..NetworkCreateRequest::default()
     };
@@ -348,7 +373,7 @@ async fn create(
         .call("create network", LONG_TIMEOUT, async |docker| {
             docker.create_network(request).await
         });
-    Ok((call.await?.id, subnet, bridge))
+    call.await.map(drop)
 }
 
 #[cfg(test)]
@@ -358,7 +383,7 @@ mod tests {
     fn first_free(pool: &str, taken: &[&str]) -> Option<String> {
         let parse = |text: &str| text.parse::<Ipv4Net>().expect("a subnet");
         let taken: Vec<_> = taken.iter().copied().map(parse).collect();
-        free_subnet(&[parse(pool)], &taken, &[]).map(|subnet| subnet.to_string())
+        free_subnet(&[parse(pool)], &taken).map(|subnet| subnet.to_string())
     }
 
     #[test]
@@ -375,10 +400,13 @@ mod tests {
     fn later_pools_follow_and_no_two_subnets_share_a_bridge() {
         let pools =
             ["10.1.0.0/25", "10.2.0.0/24", "10.18.0.0/16"].map(|it| it.parse().expect("a pool"));
-        let first = free_subnet(&pools, &[], &[]).expect("a subnet");
+        let first = free_subnet(&pools, &[]).expect("a subnet");
         assert_eq!(first, pools[1]);
-        let bridge = format!("{BRIDGE_PREFIX}{}", bridge_suffix(first));
-        let second = free_subnet(&pools, &[first], &[&bridge]).expect("a subnet");
-        assert_eq!(second.to_string(), "10.18.1.0/24");
+        assert_eq!(free_subnet(&pools, &[first]), "10.18.0.0/24".parse().ok());
+        let bridges = ["200", "202"].map(|suffix| format!("{BRIDGE_PREFIX}{suffix}"));
+        assert_eq!(
+            free_suffix(pools[2], &bridges.each_ref()).as_deref(),
+            Some("201")
+        );
     }
 }

@@ -317,7 +317,7 @@ mod tests {
                 "pinned",
                 "project",
                 "host_number",
-                "internal_networks",
+                "network_options",
             ];
             let is_flag = !others.contains(&field.as_str());
             assert!(doc.get(field).is_some() == is_flag, "{field}");

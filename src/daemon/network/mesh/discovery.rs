@@ -8,7 +8,7 @@ use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
 use maelstrom_model::instance::InstanceState;
 use maelstrom_registry::access::visible_names;
 use maelstrom_registry::rows::Definitions;
-use maelstrom_runtime::mesh_names::{MeshNames, dynamic_address, host_address};
+use maelstrom_runtime::mesh_names::{MeshNames, dynamic_address};
 use maelstrom_supervisor::dns::{DnsTable, OWN_ADDRESS};
 
 use super::MeshDestination;
@@ -163,8 +163,9 @@ fn fixed_address(
     let callee = definitions.current_or_planned(callee)?;
     let is_neighbor = callee.direct_project() == Some(project)
         && callee.home.as_ref().is_none_or(|home| home.node == me);
-    let mut networks = callee.project_networks().into_keys();
-    let subnet = networks.find_map(|name| mesh.subnets.get(name))?;
     let number = callee.fixed_host_number().filter(|_| is_neighbor)?;
-    Some(host_address(*subnet, number))
+    callee.endpoints().iter().find_map(|endpoint| {
+        let subnet = mesh.subnets.get(&endpoint.network.name)?;
+        Some(subnet | endpoint.fixed_address(number))
+    })
 }

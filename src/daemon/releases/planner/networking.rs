@@ -1,57 +1,19 @@
-//! Gives a project's direct services their addresses, describes published ports, and rejects known
-//! port conflicts before a stop-first update takes a component down. Docker detects conflicts with
-//! other programs when the instance starts.
-
-use std::collections::BTreeSet;
+//! Describes published ports, and rejects known port conflicts before a stop-first update takes a
+//! component down. Docker detects conflicts with other programs when the instance starts.
 
 use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan};
-use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_base::id::NodeId;
 use maelstrom_deploy::plan::Operation;
-use maelstrom_model::component::{HOST_NUMBERS, Kind, PortMapping, UpdateOrder, merge};
+use maelstrom_model::component::PortMapping;
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
 use maelstrom_runtime::mesh_names::CALL_PORT;
-use serde_json::json;
 
 use super::ReleasePlanner;
 
 impl ReleasePlanner<'_> {
-    /// Gives a fixed address to each direct service, except to one that can roll without downtime:
-    /// it is routed, and nothing keeps two instances from running at once.
-    pub(crate) fn assign_addresses(
-        &self,
-        project: &ProjectName,
-        target: &mut ProjectSnapshot,
-    ) -> Result<(), ApiError> {
-        let definitions = self.catalog.read();
-        // A rollback brings back a removed service while its successors still run.
-        let taken = definitions.host_numbers(project);
-        let mut free = HOST_NUMBERS.filter(|number| taken.values().all(|used| used != number));
-        let routes = target.sources.values();
-        let routes = routes.filter(|doc| doc.get("http").or_else(|| doc.get("tcp")).is_some());
-        let routed: BTreeSet<_> = routes.filter_map(|doc| doc["component"].as_str()).collect();
-        for (name, wanted) in &mut target.components {
-            merge(&mut wanted.doc, &json!({"host_number": null}));
-            let Ok(new) = Component::parse_stored(name, &wanted.doc, &[]) else {
-                continue;
-            };
-            let rolls =
-                routed.contains(name.as_str()) && new.update_order == UpdateOrder::StartFirst;
-            if new.direct_project().is_none() || new.kind == Kind::Job || rolls {
-                continue;
-            }
-            let number = taken.get(name).copied().or_else(|| free.next());
-            wanted.doc["host_number"] = json!(number.ok_or_else(|| {
-                let most = HOST_NUMBERS.count();
-                let message = format!("project {project} has more than {most} direct services");
-                ApiError::invalid(message).hint("split the project")
-            })?);
-        }
-        Ok(())
-    }
-
     /// Checks the ports of a release's bound `components`, and adds new ones to its plan.
     pub(crate) fn plan_ports(
         &self,
