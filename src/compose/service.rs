@@ -17,10 +17,11 @@ use super::variables::{COMMAND_KEYS, VariableLookup, argument_setting, parse_env
 use super::yaml::{Node, Value, read_text};
 
 /// Compose keys that map directly to a definition field.
-const DIRECT_MAPPED_KEYS: [(&str, &str); 22] = [
+const DIRECT_MAPPED_KEYS: [(&str, &str); 23] = [
     ("user", "user"),
     ("working_dir", "cwd"),
     ("hostname", "hostname"),
+    ("container_name", "container_name"),
     ("cap_add", "cap_add"),
     ("cap_drop", "cap_drop"),
     ("security_opt", "security_opt"),

@@ -6,8 +6,8 @@
 //! 1. **Nothing stops before its replacement can start.** New images are pulled first, and a change
 //!    that is known to be impossible is refused.
 //! 2. **The services that use a volume or a port are a subset of its old users, or of its new ones.**
-//!    A service that gives one up stops before another takes it. The same holds for an address, and
-//!    for a network whose options change.
+//!    A service that gives one up stops before another takes it. The same holds for an address, a
+//!    container name, and a network whose options change.
 //! 3. **The file's order holds,** for starts, restarts and removals.
 //!
 //! The rollback is the same ordering from the new state to the old one, so it follows the same rules.

@@ -120,6 +120,8 @@ pub struct Component {
     pub host_number: Option<u32>,
     /// The networks of `network_aliases` that have options; see [`Component::endpoints`].
     pub network_options: Vec<Endpoint>,
+    /// See [`Component::fixed_container_name`].
+    pub container_name: Option<String>,
     /// Environment variables. The `MAELSTROM_` prefix is reserved.
     pub env: BTreeMap<String, String>,
     /// The settings that each instance gets. The component's own settings are given to it without

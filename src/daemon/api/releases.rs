@@ -83,6 +83,7 @@ impl ApiContext {
         let planner = ReleasePlanner::of(self);
         planner.check_names(&owner, &target)?;
         let outside = self.may_release(&owner, &target)?;
+        let unnamed = planner.assign_container_names(&owner, &mut target);
         let takeovers = find_takeovers(self, &owner, &target).await;
         let origin = takeovers.first().map(|takeover| takeover.node);
         let placed = planner.components_to_place(&owner, &target);
@@ -100,6 +101,7 @@ impl ApiContext {
             base,
             components,
         } = planner.plan(&owner, &mut target, options, &events_of)?;
+        plan.warnings.extend(unnamed);
         plan.outside = outside.into_iter().collect();
         if let Some(node) = origin {
             plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add `-v`, which deletes the volumes", self.cluster.name(node)));

@@ -19,6 +19,8 @@ enum Resource<'a> {
     Path(&'a str),
     #[strum(to_string = "published port {0}")]
     Port(&'a PortMapping),
+    #[strum(to_string = "container name {0}")]
+    Name(&'a str),
     #[strum(to_string = "the name or subnet of a network")]
     Network(ProjectNetwork),
     #[strum(to_string = "an address on network {network}")]
@@ -32,6 +34,7 @@ impl<'a> Resource<'a> {
         let paths = component.kept_paths().into_iter().map(Self::Path);
         let ports = component.workload.published_ports().iter().map(Self::Port);
         let mut all: Vec<_> = volumes.chain(paths).chain(ports).collect();
+        all.extend(component.fixed_container_name().map(Self::Name));
         for endpoint in component.endpoints() {
             if let Some(number) = component.fixed_host_number() {
                 let addresses = [IpAddr::V4(endpoint.fixed_address(number))].into_iter();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::ProjectName;
 
-use crate::component::{Component, Endpoint, Kind, UpdateOrder};
+use crate::component::{Component, Endpoint, Kind, UpdateOrder, volumes};
 use crate::validation::ValueError;
 
 /// The last byte of a fixed address. By default, a network is a /24 whose gateway is 1. Docker assigns
@@ -60,6 +60,15 @@ impl Component {
             self.update_order == UpdateOrder::StopFirst && !self.project_networks().is_empty();
         u8::try_from(self.host_number.filter(|_| is_fixed)?).ok()
     }
+
+    /// The name that every container gets. `None` if instances can overlap.
+    pub fn fixed_container_name(&self) -> Option<&str> {
+        let name = self.container_name.as_deref()?;
+        let is_alone = self.stops_first() && self.max_instances.get() == 1;
+        // On a shared network, Docker's resolver would shadow that public name for all projects.
+        let shadows = name.contains('.') && self.project_networks().is_empty();
+        (is_alone && !shadows).then_some(name)
+    }
 }
 
 /// Whether a component works without the proxy in front of it, which starts, thaws and balances
@@ -75,4 +84,12 @@ pub(super) fn is_static(kind: Kind, min: u32, max: u32, freeze_after: Option<Dur
 pub(super) fn project_name(text: &str) -> Result<ProjectName, ValueError> {
     text.parse()
         .map_err(|error| ValueError::new(format!("{error}"), "the name of a project"))
+}
+
+pub(super) fn container_name(text: &str) -> Result<String, ValueError> {
+    if text.starts_with("maelstrom") {
+        let allowed = "a name that does not start with `maelstrom`";
+        return Err(ValueError::new("is reserved", allowed));
+    }
+    volumes::check_name(text)
 }

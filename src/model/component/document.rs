@@ -140,6 +140,7 @@ impl Component {
                 "project",
                 "host_number",
                 "network_options",
+                "container_name",
                 "port_variable",
                 "restart_policy",
             ] {
@@ -228,6 +229,9 @@ impl Component {
             // Docker cannot change a container's addresses or aliases.
             let endpoints = json!([networks, self.network_options, self.fixed_host_number()]);
             doc.insert("project".to_owned(), endpoints);
+        }
+        if let Some(name) = self.fixed_container_name() {
+            doc.insert("container_name".to_owned(), name.into());
         }
         if self.kind == Kind::Worker {
             // Hash workers like services, because a running service may be reclassified as a

@@ -135,12 +135,15 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     network_links: live "network_links" with(mesh::read_links) = Vec::new(),
     /// Project on whose node and Docker networks the component runs as a direct service, unless it
     /// has replicas, scales to zero or freezes. Set by `maelctl deploy`
-    // The fingerprint covers these three fields while they are in effect.
+    // The fingerprint covers these four fields while they are in effect.
     project: live "project" parsed(direct::project_name),
     /// Last byte of a direct service's fixed address on its project's networks. Set by Maelstrom
     host_number: live "host_number" whole(HOST_NUMBERS),
     /// Options and static addresses of a direct service's networks. Set by `maelctl deploy`
     network_options: live "network_options" with(Endpoint::read_all) = Vec::new(),
+    /// Docker's name for the container of a single instance that is replaced stop-first, if that name
+    /// is free. Set by `maelctl deploy`
+    container_name: live "container_name" parsed(direct::container_name),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),

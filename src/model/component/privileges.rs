@@ -306,6 +306,8 @@ impl Component {
             project: _,
             host_number: _,
             network_options,
+            // The release planner gives a name to only one component.
+            container_name: _,
             env: _,
             cfg: _,
             memory_reserve: _,

@@ -11,6 +11,7 @@ use super::create::{LABEL_CLUSTER, LABEL_NODE, LABEL_PORT, LABEL_VERSION};
 use super::events::{instance_of, is_running, list};
 use super::instance::{FreezeState, Instance};
 use super::termination::{remove_with_retries, report};
+use super::volumes::name_of;
 use super::{Shared, capture, create, parking};
 use crate::{AdoptedInstance, RunningInstance};
 
@@ -102,8 +103,7 @@ pub(super) async fn warn_about_foreign(shared: &Shared) {
         is_running(container)
             && labels.is_some_and(|labels| labels.get(LABEL_CLUSTER) != Some(&own))
     };
-    let foreign = listed.iter().filter(is_foreign).filter_map(instance_of);
-    let names: Vec<String> = foreign.map(|id| create::container_name(&id)).collect();
+    let names = instance_names(listed.iter().filter(is_foreign));
     if !names.is_empty() {
         tracing::warn!(
             "containers from another Maelstrom cluster are running on this host. If they were \
@@ -122,8 +122,12 @@ pub(super) async fn of_other_nodes(shared: &Shared) -> Result<Vec<String>, CallE
         let labels = container.labels.as_ref();
         is_running(container) && labels.is_some_and(|labels| labels.get(LABEL_NODE) != Some(&own))
     };
-    let others = listed.iter().filter(is_other).filter_map(instance_of);
-    Ok(others.map(|id| create::container_name(&id)).collect())
+    Ok(instance_names(listed.iter().filter(is_other)))
+}
+
+fn instance_names<'a>(containers: impl Iterator<Item = &'a ContainerSummary>) -> Vec<String> {
+    let instances = containers.filter(|container| instance_of(container).is_some());
+    instances.map(name_of).collect()
 }
 
 /// Adds a running container to the table if absent. Returns whether it is frozen, or `None` if it

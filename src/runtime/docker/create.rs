@@ -40,6 +40,8 @@ pub(crate) const LABEL_VERSION: &str = "maelstrom.version";
 /// The label with the port inside the container, so that an adopted container can be reached
 /// without its definition.
 pub(crate) const LABEL_PORT: &str = "maelstrom.port";
+/// The name that the container takes if it is free.
+pub(super) const LABEL_NAME: &str = "maelstrom.name";
 /// The label of a container that was created parked. Labels are immutable, so it outlasts the claim.
 const LABEL_PARKED: &str = "maelstrom.parked";
 
@@ -537,6 +539,7 @@ fn labels<'a>(
     owner: &InstanceOwner,
     port: u16,
 ) -> impl Iterator<Item = (String, String)> + 'a {
+    let name = spec.component.fixed_container_name().unwrap_or_default();
     let ours = [
         (LABEL_NODE, owner.node.to_string()),
         (LABEL_CLUSTER, owner.cluster.to_string()),
@@ -544,6 +547,7 @@ fn labels<'a>(
         (LABEL_INSTANCE, spec.id.to_string()),
         (LABEL_VERSION, spec.version.clone()),
         (LABEL_PORT, port.to_string()),
+        (LABEL_NAME, name.to_owned()),
     ];
     let users = spec
         .component

@@ -13,10 +13,13 @@ use maelstrom_base::time::Backoff;
 use maelstrom_io::clock::Clock;
 
 use super::client::{CallError, SHORT_TIMEOUT};
-use super::create::{LABEL_INSTANCE, LABEL_VERSION, container_name, owner_filter};
+use super::create::{
+    EXEC_SUPERVISOR, LABEL_INSTANCE, LABEL_NAME, LABEL_VERSION, container_name, owner_filter,
+};
 use super::instance::{FreezeState, Instance};
 use super::retry::RetryBackoff;
 use super::termination::{remove_with_retries, report};
+use super::volumes::name_of;
 use super::{Shared, parking};
 use crate::{InstanceOwner, RuntimeEvent};
 
@@ -193,7 +196,6 @@ pub(super) async fn own_exit(shared: &Shared, id: &InstanceId) -> Option<(String
     labels.push(format!("{LABEL_INSTANCE}={id}"));
     let filters = [
         ("label".to_owned(), labels),
-        ("container".to_owned(), vec![container_name(id)]),
         (
             "event".to_owned(),
             vec!["die".to_owned(), "kill".to_owned()],
@@ -212,9 +214,14 @@ pub(super) async fn own_exit(shared: &Shared, id: &InstanceId) -> Option<(String
     let call = shared.client.call("events", SHORT_TIMEOUT, async |docker| {
         docker.events(Some(options)).try_collect::<Vec<_>>().await
     });
-    let [event] = <[EventMessage; 1]>::try_from(call.await.ok()?).ok()?;
-    let mut attributes = event.actor?.attributes?;
-    (event.action? == "die").then_some(())?;
+    let events = call.await.ok()?.into_iter().filter_map(|event| {
+        let attributes = event.actor?.attributes?;
+        let name = attributes.get("name")?;
+        let is_own = *name == container_name(id) || attributes.get(LABEL_NAME) == Some(name);
+        is_own.then_some((event.action?, attributes))
+    });
+    let [(action, mut attributes)] = <[_; 1]>::try_from(events.collect::<Vec<_>>()).ok()?;
+    (action == "die").then_some(())?;
     let code = attributes.get("exitCode")?.parse().ok()?;
     Some((attributes.remove(LABEL_VERSION)?, code))
 }
@@ -299,19 +306,16 @@ pub(super) async fn list(
 /// another name: an image made with `docker commit` has the labels of its container, and so has
 /// every container that is started from it.
 pub(super) fn instance_of(container: &ContainerSummary) -> Option<InstanceId> {
-    let id: InstanceId = container
-        .labels
-        .as_ref()?
-        .get(LABEL_INSTANCE)?
-        .parse()
-        .ok()?;
-    let name = container_name(&id);
-    let mut names = container
-        .names
-        .iter()
-        .flatten()
-        .map(|name| name.trim_start_matches('/'));
-    names.any(|found| found == name).then_some(id)
+    let labels = container.labels.as_ref()?;
+    let id: InstanceId = labels.get(LABEL_INSTANCE)?.parse().ok()?;
+    let name = name_of(container);
+    // Such a copy may be given the same `container_name`, but no image brings a bind mount.
+    let is_renamed = labels.get(LABEL_NAME) == Some(&name)
+        && container.mounts.iter().flatten().any(|mount| {
+            let is_volume = mount.name.as_ref().is_some_and(|name| !name.is_empty());
+            mount.destination.as_deref() == Some(EXEC_SUPERVISOR) && !is_volume
+        });
+    (is_renamed || name == container_name(&id)).then_some(id)
 }
 
 /// Whether a container has a process, running or paused.

@@ -82,6 +82,7 @@ impl ParkedContainers {
             && volumes.all(|volume| volume.kind != VolumeKind::Bind || volume.read_only)
             && matches!(component.network.as_deref(), None | Some("bridge"))
             && component.direct_project().is_none()
+            && component.fixed_container_name().is_none()
             && image.pull != PullPolicy::Always
             && image.container.publish.is_empty()
             && image.container.devices.is_empty()

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse};
-use bollard::query_parameters::CreateContainerOptionsBuilder;
+use bollard::query_parameters::{CreateContainerOptionsBuilder, RenameContainerOptionsBuilder};
 use maelstrom_base::time::Wall;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::blob::{Artifact, Digest};
@@ -20,7 +20,7 @@ use super::image::ImageMetadata;
 use super::instance::Instance;
 use super::project_networks::Endpoints;
 use super::termination::{find_own, remove, remove_with_retries, report};
-use super::{Shared, VolumeCopier, capture, create, local_image, parking, pull, volumes};
+use super::{Shared, VolumeCopier, capture, create, events, local_image, parking, pull, volumes};
 use crate::files::{FileAccess, SettingsFiles};
 use crate::mesh_names::{CALL_PORT, MeshNames};
 use crate::{InstanceSpec, Progress, ProgressCallback, RunningInstance, RuntimeError, supervisor};
@@ -68,12 +68,11 @@ pub(super) async fn start(
     };
     // No exit event is emitted, because the instance never started.
     let _: bool = instance.set_ended(None);
-    let name = create::container_name(&spec.id);
-    // Fall back to the name if Docker has not returned an ID, since the create call may still be in
+    // Search for it if Docker has not returned an ID, since the create call may still be in
     // flight.
     let container = match instance.container() {
         Some(container) => Some(container.to_owned()),
-        None => find_own(&shared, &name).await.ok().flatten(),
+        None => find_own(&shared, &spec.id).await.ok().flatten(),
     };
     let removed = match &container {
         Some(container) => remove(&shared, container).await.is_ok(),
@@ -432,6 +431,14 @@ pub(super) async fn launch(
     };
     _ = instance.container.set(container.clone());
     _ = instance.has_tty.set(image.container.tty);
+    // A renamed container is recognized by its mount of the supervisor.
+    if let Some(name) = spec.component.fixed_container_name()
+        && !spec.is_temporary()
+        && find_supervisor(shared, spec).is_ok()
+        && let Err(error) = take_name(shared, &container, name).await
+    {
+        tracing::warn!(instance = %spec.id, name, %error, "cannot use the `container_name`");
+    }
     let connected = endpoints.connect(shared, &container).await;
     connected.map_err(|error| error.at(Phase::Start))?;
     let writable = spec.component.writable_volumes();
@@ -442,6 +449,28 @@ pub(super) async fn launch(
     let inspected = start_container(shared, instance, &container).await?;
     let address = create::address(&inspected, port);
     Ok((inspected, address))
+}
+
+/// Renames a container. Its predecessor may still have the name, while its output is being read.
+async fn take_name(shared: &Shared, container: &str, name: &str) -> Result<(), CallError> {
+    for other in events::list(shared, &shared.owner).await? {
+        if volumes::name_of(&other) == name
+            && !events::is_running(&other)
+            && let Some(id) = events::instance_of(&other)
+        {
+            // This fails if the container is gone by now, which frees the name too.
+            _ = rename(shared, name, &create::container_name(&id)).await;
+        }
+    }
+    rename(shared, container, name).await
+}
+
+async fn rename(shared: &Shared, container: &str, name: &str) -> Result<(), CallError> {
+    let options = RenameContainerOptionsBuilder::new().name(name).build();
+    let call = shared.client.call("rename", LONG_TIMEOUT, async |docker| {
+        docker.rename_container(container, options).await
+    });
+    call.await
 }
 
 /// Starts a container that exists, and begins to read its output.
@@ -505,7 +534,7 @@ async fn create_container(
             }
             Err(error) if error.is_conflict() && !cleared => {
                 cleared = true;
-                let Some(leftover) = find_own(shared, &name).await? else {
+                let Some(leftover) = find_own(shared, &spec.id).await? else {
                     let message = format!(
                         "container name {name} is in use by an unmanaged container; remove that \
                          container with `docker rm {name}` (Docker: {error})"

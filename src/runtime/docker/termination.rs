@@ -15,7 +15,8 @@ use maelstrom_model::component::STOP_SIGNAL;
 use maelstrom_model::failure::Phase;
 
 use super::client::{CallError, LONG_TIMEOUT};
-use super::create::{LABEL_CLUSTER, LABEL_NODE, container_name};
+use super::create::{LABEL_INSTANCE, owner_filter};
+use super::events::instance_of;
 use super::instance::Instance;
 use super::retry::RetryBackoff;
 use super::signals::{self, SignalTargets};
@@ -131,7 +132,7 @@ async fn stop_unknown(
     signal: &str,
     grace: Duration,
 ) -> Result<(), RuntimeError> {
-    if let Some(container) = find_own(shared, &container_name(id)).await? {
+    if let Some(container) = find_own(shared, id).await? {
         shared.thaw_unknown(&container).await;
         end(shared, None, &container, signal, grace).await?;
         remove_or_retry(shared, &container).await?;
@@ -139,21 +140,15 @@ async fn stop_unknown(
     Ok(())
 }
 
-/// Looks a container of this owner up by name and returns its id. `None` if it does not exist or is
-/// not ours.
-pub(super) async fn find_own(shared: &Shared, name: &str) -> Result<Option<String>, CallError> {
-    let found = match shared.client.inspect(name).await {
-        Ok(found) => found,
-        Err(error) if error.is_missing() => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let labels = found
-        .config
-        .and_then(|config| config.labels)
-        .unwrap_or_default();
-    let ours = labels.get(LABEL_NODE) == Some(&shared.owner.node.to_string())
-        && labels.get(LABEL_CLUSTER) == Some(&shared.owner.cluster.to_string());
-    Ok(found.id.filter(|_| ours))
+/// Returns the ID of an instance's container. `None` if it does not exist or is not ours.
+pub(super) async fn find_own(
+    shared: &Shared,
+    id: &InstanceId,
+) -> Result<Option<String>, CallError> {
+    let mut labels = owner_filter(&shared.owner);
+    labels.push(format!("{LABEL_INSTANCE}={id}"));
+    let mut listed = shared.client.list_labelled(labels).await?.into_iter();
+    Ok(listed.find_map(|container| instance_of(&container).and(container.id)))
 }
 
 /// Stops a container gracefully, and kills it if it has not exited after `grace`.

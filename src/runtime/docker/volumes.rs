@@ -143,7 +143,7 @@ pub(super) fn is_import_helper(container: &ContainerSummary) -> bool {
 }
 
 /// A container's own name, and not one of the `/other/alias` names that Docker's legacy links add.
-fn name_of(container: &ContainerSummary) -> String {
+pub(super) fn name_of(container: &ContainerSummary) -> String {
     let names = container.names.iter().flatten();
     let mut names = names.map(|name| name.trim_start_matches('/'));
     let own = names.find(|name| !name.contains('/'));

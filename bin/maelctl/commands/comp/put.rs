@@ -318,6 +318,7 @@ mod tests {
                 "project",
                 "host_number",
                 "network_options",
+                "container_name",
             ];
             let is_flag = !others.contains(&field.as_str());
             assert!(doc.get(field).is_some() == is_flag, "{field}");

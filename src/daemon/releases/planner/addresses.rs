@@ -1,4 +1,4 @@
-//! Gives a project's direct services their fixed addresses.
+//! Gives a project's direct services their fixed addresses, and containers their names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,6 +7,7 @@ use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Endpoint, HOST_NUMBERS, Kind, UpdateOrder, merge};
+use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
 use serde_json::json;
 
@@ -50,6 +51,38 @@ impl ReleasePlanner<'_> {
             merge(&mut wanted.doc, &json!({"host_number": numbers.get(name)}));
         }
         Ok(())
+    }
+
+    /// Drops each `container_name` that another project has, and returns warnings about them. If
+    /// Docker decided, a staging database could get the name that production's backup script uses.
+    pub(crate) fn assign_container_names(
+        &self,
+        owner: &ReleaseOwner,
+        target: &mut ProjectSnapshot,
+    ) -> Vec<String> {
+        let own = self.deployed(owner, target).components;
+        let definitions = self.catalog.read();
+        let mut warnings = Vec::new();
+        for (name, wanted) in &mut target.components {
+            let Some(container) = wanted.doc["container_name"].as_str() else {
+                continue;
+            };
+            if target.preview.is_none() && definitions.previews.of(name).is_none() {
+                let mut holders = definitions.components().map(|entry| &entry.value);
+                let is_taken = holders.any(|other| {
+                    other.container_name.as_deref() == Some(container)
+                        && !own.contains_key(&other.name)
+                });
+                if !is_taken {
+                    continue;
+                }
+                warnings.push(format!(
+                    "{name} does not get the container_name {container}, which another project has"
+                ));
+            }
+            merge(&mut wanted.doc, &json!({"container_name": null}));
+        }
+        warnings
     }
 }
 
