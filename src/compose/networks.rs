@@ -31,6 +31,12 @@ impl Service<'_> {
             let network = top.get("networks").and_then(|all| all.child(&key));
             if let Some(network) = network {
                 self.check_network(network);
+                if is_external(network) && self.extension("network").is_none() {
+                    let text = format!(
+                        "external network {key} connects only the Maelstrom projects that name it, over TCP; it need not exist, so check its spelling"
+                    );
+                    self.diagnostics.warn(network, text);
+                }
             } else if key != "default" {
                 self.diagnostics.error(
                     entry,

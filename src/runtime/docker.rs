@@ -43,6 +43,7 @@ mod firewall;
 mod image;
 mod image_load;
 mod instance;
+mod inventory;
 mod local_image;
 mod login;
 mod marker;
@@ -62,6 +63,7 @@ pub use volumes::undeclared as undeclared_volumes;
 
 pub use super::volume::CopyError;
 pub use copier::{PendingImport, VolumeCopier};
+pub use inventory::Inventory;
 pub use parking::ParkedContainers;
 pub use project_networks::{NetworkOwner, ProjectNetworks};
 pub use quiesce::run_thaw_watchdog;

@@ -17,6 +17,7 @@ use maelstrom_registry::rows::{components, previews};
 use super::{ApiContext, change};
 use crate::context::event_log::AUTHOR;
 use crate::releases::controller::put_component;
+use crate::releases::host_checks::host_conflicts;
 use crate::releases::locks::check_unlocked;
 use crate::releases::planner::{PlanOptions, Planned, ReleasePlanner};
 use crate::releases::seeds;
@@ -122,6 +123,11 @@ impl ApiContext {
             takeover_conflicts(self, &takeovers, &target, query.directory.as_deref()).await;
         if conflicts.is_empty() && owner.scope() == Scope::Project {
             conflicts = plan_conflicts(self, &plan, &components).await;
+        }
+        if let ReleaseOwner::Project(name) = &owner {
+            let node = target.direct_node.as_ref().map(|(node, _)| *node);
+            let found = host_conflicts(self, name, &components, node, &mut plan.warnings);
+            conflicts.extend(found.await);
         }
         let history = base.0.as_deref();
         let is_restored = |release: &&Release| Some(release.number) == undo_to;

@@ -48,6 +48,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<volumes::rpc::FindData>(context)
         .route::<volumes::rpc::ListVolumes>(agent)
         .route::<volumes::rpc::RemoveVolume>(context)
+        .route::<releases::rpc::GetInventory>(context)
         .route::<releases::rpc::GetLockHolder>(&context.catalog)
         .route::<releases::rpc::HasStopped>(agent)
         .route::<releases::rpc::PullImage>(context)

@@ -8,6 +8,7 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
 use maelstrom_model::component::Workload;
 use maelstrom_registry::catalog::Catalog;
+use maelstrom_runtime::docker::Inventory;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -38,6 +39,24 @@ impl Rpc for GetLockHolder {
             release: project.release.id,
             has_snapshots: project.release.next_snapshot().is_none(),
         }))
+    }
+}
+
+/// Lists the networks and the foreign containers of the node's engine.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetInventory;
+
+impl Rpc for GetInventory {
+    const METHOD: &'static str = "get_inventory";
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    type Response = Inventory;
+    type State = Context;
+
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        match context.runtime.networks() {
+            Some(networks) => networks.inventory().await.map_err(RpcError::remote),
+            None => Ok(Inventory::default()),
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
 use std::sync::Arc;
 
 use bollard::models::{
@@ -51,7 +52,7 @@ pub struct NetworkOwner {
 
 impl NetworkOwner {
     /// `None` for a network that this cluster did not create.
-    fn read(network: &Network, shared: &Shared) -> Option<Self> {
+    pub(super) fn read(network: &Network, shared: &Shared) -> Option<Self> {
         let labels = network.labels.as_ref()?;
         (*labels.get(LABEL_CLUSTER)? == shared.owner.cluster.to_string()).then_some(())?;
         Some(Self {
@@ -185,7 +186,7 @@ impl Endpoints {
     }
 }
 
-async fn list(shared: &Shared) -> Result<Vec<Network>, CallError> {
+pub(super) async fn list(shared: &Shared) -> Result<Vec<Network>, CallError> {
     let call = shared
         .client
         .call("list networks", SHORT_TIMEOUT, async |docker| {
@@ -202,7 +203,7 @@ async fn ensure(shared: &Shared, owner: &NetworkOwner) -> Result<(String, Ipv4Ad
     loop {
         for network in list(shared).await? {
             if NetworkOwner::read(&network, shared).as_ref() == Some(owner)
-                && let Some(subnet) = subnets(&network).next()
+                && let Some(subnet) = subnets::<Ipv4Net>(&network).next()
                 && let Some(bridge) = bridge(&network)
             {
                 if !owner.network.internal {
@@ -223,7 +224,8 @@ async fn ensure(shared: &Shared, owner: &NetworkOwner) -> Result<(String, Ipv4Ad
     }
 }
 
-fn subnets(network: &Network) -> impl Iterator<Item = Ipv4Net> {
+/// The subnets of a network that are of the type `N`.
+pub(super) fn subnets<N: FromStr>(network: &Network) -> impl Iterator<Item = N> {
     let configs = network.ipam.iter().flat_map(|ipam| &ipam.config).flatten();
     configs.filter_map(|config| config.subnet.as_ref()?.parse().ok())
 }

@@ -1,0 +1,163 @@
+//! Checks that a project fits beside the networks and containers that its hosts already have.
+
+use std::collections::BTreeSet;
+
+use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_model::Component;
+use maelstrom_model::component::ProjectNetwork;
+use maelstrom_runtime::docker::Inventory;
+
+use super::rpc::GetInventory;
+use crate::context::Context;
+
+/// Something on a host that a service asks for.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Claim {
+    /// To reach the containers on the network of this name.
+    Neighbors(String),
+    Subnets(ProjectNetwork),
+    ContainerName(String),
+}
+
+impl Claim {
+    fn of(component: &Component) -> BTreeSet<Self> {
+        let aliases = component.network_aliases.iter();
+        // With `network`, the container is on a network of the host.
+        let aliases = aliases.filter(|_| component.network.is_none());
+        let endpoints = component.endpoints().into_iter();
+        let name = component.fixed_container_name().map(str::to_owned);
+        aliases
+            .map(|alias| Self::Neighbors(alias.network.clone()))
+            .chain(endpoints.map(|endpoint| Self::Subnets(endpoint.network)))
+            .chain(name.map(Self::ContainerName))
+            .collect()
+    }
+
+    /// Describes what is in the way on the host `node`, and the remedy.
+    fn obstacle(&self, project: &ProjectName, node: &str, host: &Inventory) -> Option<String> {
+        let networks = host.networks.iter();
+        let mut networks = networks.filter(|it| it.project.as_ref() != Some(project));
+        let mut containers = host.containers.iter();
+        Some(match self {
+            Self::Neighbors(name) => {
+                networks.find(|it| it.name == *name)?;
+                let neighbor = containers.find(|it| {
+                    it.networks.contains(name)
+                        && it.compose_project.as_deref() != Some(project.as_str())
+                })?;
+                format!(
+                    "network {name} on node {node} has containers that Maelstrom does not run and the project would not reach, such as {}; to join it, add `x-maelstrom: {{network: {name}, constraints: [node={node}]}}` to each service that names it, and deploy with `--allow network`",
+                    neighbor.name
+                )
+            }
+            Self::Subnets(wanted) => {
+                let other = networks.find(|it| it.subnets.iter().any(|it| wanted.overlaps(it)))?;
+                format!(
+                    "the subnet of network {} is used by Docker network {other} on node {node}; choose another subnet, or, if nothing needs that network, run `docker network rm {other}` there",
+                    wanted.name,
+                    other = other.name
+                )
+            }
+            Self::ContainerName(name) => {
+                containers.find(|it| it.name == *name)?;
+                format!(
+                    "another container on node {node} has the container_name {name}; the service gets that name when it restarts after that container was removed"
+                )
+            }
+        })
+    }
+}
+
+/// Returns what keeps the placed `components` from being released, and adds to `warnings`. Only new
+/// claims count, so that what appears on a host later cannot block the releases of a running project.
+pub(crate) async fn host_conflicts(
+    context: &Context,
+    project: &ProjectName,
+    components: &[Component],
+    direct_node: Option<NodeId>,
+    warnings: &mut Vec<String>,
+) -> BTreeSet<String> {
+    let home = |component: &Component| Some(component.home.as_ref()?.node);
+    let mut claims = BTreeSet::new();
+    for new in components {
+        let definitions = context.catalog.read();
+        let old = definitions.component(&new.name);
+        let old = old.map(|old| Claim::of(&old.value)).unwrap_or_default();
+        let added = Claim::of(new).into_iter().filter(|it| !old.contains(it));
+        let node = direct_node.filter(|_| new.direct_project().is_some());
+        claims.extend(added.map(|claim| (claim, node.or_else(|| home(new)))));
+    }
+    let mut conflicts = BTreeSet::new();
+    if claims.is_empty() {
+        return conflicts;
+    }
+    for (node, host) in context.cluster.gather_all(&GetInventory).await.responses {
+        for (claim, home) in &claims {
+            let obstacle = claim.obstacle(project, &context.cluster.name(node), &host);
+            let is_elsewhere = home.is_some_and(|home| home != node);
+            match claim {
+                Claim::Subnets(_) | Claim::ContainerName(_) if is_elsewhere => {}
+                Claim::Neighbors(_) | Claim::Subnets(_) => conflicts.extend(obstacle),
+                Claim::ContainerName(_) => warnings.extend(obstacle),
+            }
+        }
+    }
+    conflicts
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn obstacles(more: &Value) -> String {
+        let host = json!({
+            "networks": [
+                {"name": "shared", "subnets": ["10.1.0.0/16"]},
+                {"name": "empty", "subnets": []},
+                {"name": "shop_old", "subnets": []},
+                {"name": "shop_own", "subnets": ["10.2.0.0/24"], "project": "shop"},
+            ],
+            "containers": [
+                {"name": "olddb", "networks": ["shared", "shop_own"]},
+                {"name": "shop-web-1", "networks": ["shop_old"], "compose_project": "shop"},
+            ],
+        });
+        let host = serde_json::from_value(host).expect("an inventory");
+        let mut doc = json!({
+            "image": "app", "min": 1, "max": 1, "project": "shop", "host_number": 2,
+            "network_aliases": ["web@empty", "web@shop_old", "web@shop_own"],
+        });
+        maelstrom_model::component::merge(&mut doc, more);
+        let web = Component::parse(&"shop-web".parse().expect("a name"), &doc).expect("valid");
+        let project = "shop".parse().expect("a name");
+        let claims = Claim::of(&web).into_iter();
+        claims
+            .filter_map(|it| it.obstacle(&project, "n1", &host))
+            .collect()
+    }
+
+    #[test]
+    fn only_what_belongs_to_others_is_in_the_way() {
+        let subnet = |text| json!({"network_options": [{"name": "shop_own", "subnets": [{"subnet": text}]}]});
+        for fitting in [
+            json!({"container_name": "web"}),
+            json!({"network_aliases": ["web@shared"], "network": "shared"}),
+            subnet("10.2.0.0/16"),
+        ] {
+            assert_eq!(obstacles(&fitting), "", "{fitting}");
+        }
+        for (doc, text) in [
+            (
+                json!({"network_aliases": ["web@shared"]}),
+                "network: shared",
+            ),
+            (json!({"container_name": "olddb"}), "container_name olddb"),
+            (subnet("10.1.7.0/24"), "network rm shared"),
+            (subnet("10.0.0.0/8"), "network rm shared"),
+        ] {
+            assert!(obstacles(&doc).contains(text), "{doc}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! What an engine already has, and a new project must fit beside.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+use maelstrom_base::id::ProjectName;
+use serde::{Deserialize, Serialize};
+
+use super::create::LABEL_CLUSTER;
+use super::events::{instance_of, is_running};
+use super::project_networks::{NetworkOwner, ProjectNetworks, list, subnets};
+use super::volumes::name_of;
+use crate::RuntimeError;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Inventory {
+    pub networks: Vec<ExistingNetwork>,
+    pub containers: Vec<ForeignContainer>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ExistingNetwork {
+    pub name: String,
+    pub subnets: Vec<IpNet>,
+    /// `None` if this cluster did not create the network for a project.
+    pub project: Option<ProjectName>,
+}
+
+/// A container that is no instance of this cluster.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ForeignContainer {
+    pub name: String,
+    pub compose_project: Option<String>,
+    /// Empty unless the container is running.
+    pub networks: BTreeSet<String>,
+}
+
+impl ProjectNetworks {
+    /// # Errors
+    /// The engine is unreachable.
+    pub async fn inventory(&self) -> Result<Inventory, RuntimeError> {
+        let shared = &self.0;
+        let mut inventory = Inventory::default();
+        for network in list(shared).await? {
+            inventory.networks.push(ExistingNetwork {
+                subnets: subnets(&network).collect(),
+                project: NetworkOwner::read(&network, shared).map(|owner| owner.project),
+                name: network.name.unwrap_or_default(),
+            });
+        }
+        let cluster = shared.owner.cluster.to_string();
+        for container in shared.client.list_labelled(Vec::new()).await? {
+            let label = |key: &str| container.labels.as_ref()?.get(key);
+            if label(LABEL_CLUSTER) == Some(&cluster) && instance_of(&container).is_some() {
+                continue;
+            }
+            let settings = container.network_settings.iter();
+            let attached = settings.filter(|_| is_running(&container));
+            let networks = attached.flat_map(|it| &it.networks).flatten();
+            inventory.containers.push(ForeignContainer {
+                name: name_of(&container),
+                compose_project: label("com.docker.compose.project").cloned(),
+                networks: networks.map(|(name, _)| name.clone()).collect(),
+            });
+        }
+        Ok(inventory)
+    }
+}
