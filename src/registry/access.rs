@@ -27,7 +27,7 @@ mod references;
 #[cfg(test)]
 mod tests;
 
-pub use calls::{Caller, visible_names};
+pub use calls::{Caller, shared_aliases, visible_names};
 pub use change::Change;
 
 /// On whose behalf an edit is made.

@@ -63,6 +63,8 @@ const ERROR_DELAY: Duration = Duration::from_millis(50);
 pub struct DnsTable {
     /// Addresses by lowercase name, without the trailing dot.
     pub names: BTreeMap<String, Vec<Ipv4Addr>>,
+    /// The addresses of the aliases that several services share. These take precedence over `names`.
+    pub shared_aliases: BTreeMap<String, Vec<Ipv4Addr>>,
     /// The Docker network that the container shares with other projects, whose names are hidden.
     pub shared_network: Option<String>,
 }
@@ -80,7 +82,8 @@ impl DnsTable {
         };
         let name = key(&query.name);
         let kind = query.query_type;
-        let records = if let Some(addresses) = self.names.get(&name) {
+        let shared = self.shared_aliases.get(&name);
+        let records = if let Some(addresses) = shared.or_else(|| self.names.get(&name)) {
             // Other types get an empty answer: NXDOMAIN for AAAA would make musl discard the name.
             let addresses = addresses
                 .iter()

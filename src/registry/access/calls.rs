@@ -9,19 +9,47 @@ use maelstrom_model::component::NetworkAlias;
 use super::Denied;
 use crate::rows::Definitions;
 
+/// The members of the networks of `caller`, with each of their names.
+fn neighbors<'a>(
+    definitions: &'a Definitions,
+    caller: &'a Component,
+) -> BTreeSet<&'a (ComponentName, NetworkAlias)> {
+    let aliases = caller.network_aliases.iter().filter(|_| caller.has_peers());
+    let networks: BTreeSet<_> = aliases.map(|alias| &alias.network).collect();
+    networks
+        .into_iter()
+        .flat_map(|network| definitions.network_members(network))
+        .collect()
+}
+
+/// Those of the caller's `names` that several services have, with these services. They are all of one
+/// project, so that another cannot take a share of its traffic.
+pub fn shared_aliases(
+    definitions: &Definitions,
+    caller: &Component,
+    names: &BTreeMap<String, ComponentName>,
+) -> BTreeMap<String, BTreeSet<ComponentName>> {
+    let mut shared = BTreeMap::<_, BTreeSet<_>>::new();
+    for (member, alias) in neighbors(definitions, caller) {
+        if let Some(first) = names.get(&alias.name)
+            && first != member
+            && definitions.project_of(first) == definitions.project_of(member)
+        {
+            let services = shared.entry(alias.name.clone()).or_default();
+            services.extend([first.clone(), member.clone()]);
+        }
+    }
+    shared
+}
+
 /// The names that an instance of `caller` resolves through its networks, links and `peers`.
 pub fn visible_names(
     definitions: &Definitions,
     caller: &Component,
 ) -> BTreeMap<String, ComponentName> {
-    let aliases = caller.network_aliases.iter().filter(|_| caller.has_peers());
-    let networks: BTreeSet<_> = aliases.map(|alias| &alias.network).collect();
-    let members = networks
-        .into_iter()
-        .flat_map(|network| definitions.network_members(network));
     // If a name is ambiguous, `peers` wins.
     let mut names = caller.peer_names();
-    for (member, NetworkAlias { name, network }) in members.collect::<BTreeSet<_>>() {
+    for (member, NetworkAlias { name, network }) in neighbors(definitions, caller) {
         let qualified = format!("{name}.{}", network.to_ascii_lowercase());
         for name in [name.clone(), qualified] {
             names.entry(name).or_insert_with(|| member.clone());

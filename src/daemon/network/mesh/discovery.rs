@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
 use maelstrom_model::instance::InstanceState;
-use maelstrom_registry::access::visible_names;
+use maelstrom_registry::access::{shared_aliases, visible_names};
 use maelstrom_registry::rows::Definitions;
 use maelstrom_runtime::mesh_names::{MeshNames, dynamic_address};
 use maelstrom_supervisor::dns::{DnsTable, OWN_ADDRESS};
@@ -23,6 +23,7 @@ pub(super) type Routes = BTreeMap<Ipv4Addr, MeshDestination>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Directory {
     names: BTreeMap<String, ComponentName>,
+    shared_aliases: BTreeMap<String, BTreeSet<ComponentName>>,
     replicas: BTreeMap<ComponentName, BTreeSet<InstanceId>>,
     /// The callees that the instance reaches without the mesh, at these addresses.
     direct: BTreeMap<ComponentName, Ipv4Addr>,
@@ -52,6 +53,7 @@ impl Directory {
             Some((callee.clone(), address))
         });
         let direct = direct.collect();
+        let shared = current.map(|entry| shared_aliases(&definitions, &entry.value, &names));
         drop(definitions);
         let status = context.view.status();
         let replicas = names
@@ -74,6 +76,7 @@ impl Directory {
         let replicas = replicas.collect();
         Self {
             names,
+            shared_aliases: shared.unwrap_or_default(),
             replicas,
             direct,
         }
@@ -114,6 +117,7 @@ impl Directory {
             routes.insert(address, destination);
             address
         };
+        let mut address_of = BTreeMap::new();
         for (name, callee) in &self.names {
             // As in Docker, so that a server can bind to its own name.
             let address = if callee == caller {
@@ -124,6 +128,18 @@ impl Directory {
                 self.direct.get(callee).copied().unwrap_or(in_mesh)
             };
             table.names.insert(name.clone(), vec![address]);
+            address_of.insert(callee, address);
+        }
+        table.shared_aliases.clear();
+        for (name, callees) in &self.shared_aliases {
+            // As in Docker, a stopped service drops out.
+            let running = callees.iter().filter(|callee| {
+                (self.replicas.get(*callee)).is_some_and(|instances| !instances.is_empty())
+            });
+            for address in running.filter_map(|callee| address_of.get(callee)) {
+                let addresses = table.shared_aliases.entry(name.clone()).or_default();
+                addresses.push(*address);
+            }
         }
         for (callee, ids) in &self.replicas {
             let mut addresses = Vec::new();
