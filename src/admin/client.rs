@@ -413,15 +413,14 @@ impl Client {
         &self,
         name: &str,
         mode: NodeMode,
-        force: bool,
+        query: &ModeQuery,
     ) -> Result<NodeView, ClientError> {
         let action = match mode {
             NodeMode::Active => "uncordon",
             NodeMode::Cordoned => "cordon",
             NodeMode::Draining => "drain",
         };
-        self.post(&["nodes", name, action], &ModeQuery { force })
-            .await
+        self.post(&["nodes", name, action], query).await
     }
 
     /// Lists instances, optionally filtered by component.

@@ -104,6 +104,8 @@ pub struct ModeQuery {
     /// other node can run.
     #[serde(deserialize_with = "flag")]
     pub force: bool,
+    /// When draining, perform the proposed move of this project.
+    pub move_project: Option<String>,
 }
 
 /// Query parameters for peeking at a queue.

@@ -54,6 +54,10 @@ pub enum MoveState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProposedMove {
     pub volumes: Vec<String>,
+    /// Set in place of `volumes` for a project that only its published ports keep on the node.
+    pub project: Option<String>,
+    /// The components whose clients must be pointed to the new node.
+    pub publishers: Vec<String>,
     /// The destination node: its name, or its ID if the name is ambiguous. Absent if the volumes
     /// cannot move.
     pub to: Option<String>,

@@ -14,7 +14,7 @@ use maelstrom_registry::rows::{node_labels, nodes};
 use super::{ApiContext, ApiResult, ApiState, stopping};
 use crate::cluster::Members;
 use crate::monitor::nodes::DescribeNode;
-use crate::volumes::drain::{bound_components, propose_moves};
+use crate::volumes::drain::{bound_components, project_move, propose_moves};
 use crate::volumes::fencing::Unfence;
 
 /// Lists nodes.
@@ -234,7 +234,10 @@ async fn set_mode(
     context: &ApiContext,
     name: &NodeName,
     mode: NodeMode,
-    ModeQuery { force }: ModeQuery,
+    ModeQuery {
+        force,
+        move_project,
+    }: ModeQuery,
 ) -> ApiResult<NodeView> {
     let (node, others) = find_node(context, name).await?;
     let is_active =
@@ -249,6 +252,9 @@ async fn set_mode(
         );
     }
     let of = id(&node)?;
+    if let Some(project) = move_project.filter(|_| mode == NodeMode::Draining) {
+        context.edit(project_move(context, &project, of)?).await?;
+    }
     let (bound, proposed_moves) = match mode {
         NodeMode::Draining => (bound_components(context, of), propose_moves(context, of)),
         NodeMode::Active | NodeMode::Cordoned => (Vec::new(), Vec::new()),

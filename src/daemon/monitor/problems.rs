@@ -349,7 +349,7 @@ impl Monitor {
             } else {
                 (
                     true,
-                    "The node's instances are rescheduled to other nodes, except those that are pinned to it by a volume of theirs or of their project.",
+                    "The node's instances are rescheduled to other nodes, except those that are pinned to it by a volume or published port of theirs or of their project.",
                 )
             };
             let text = if self.context.cluster.is_name_reused(node) {

@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_base::id::ProjectName;
 use maelstrom_deploy::CHECK_INTERVAL;
-use maelstrom_model::Component;
 use maelstrom_node::binding::relocate;
 use maelstrom_placement::controller::Scope;
 use maelstrom_placement::rendezvous::Key;
 use maelstrom_registry::edit::Edit;
-use maelstrom_registry::rows::{Definitions, project_nodes};
+use maelstrom_registry::rows::project_nodes;
 
 use crate::context::Context;
 use crate::context::controller::{BoxError, Controller};
@@ -32,31 +31,16 @@ impl ProjectNodeController {
         }
         let members = definitions.direct_services(project);
         let members: Vec<_> = members.iter().map(|member| &**member).collect();
-        let avoid = port_conflicts(&definitions, &members);
+        let avoid = definitions.port_conflicts(&members);
         drop(definitions);
         let placement = self.0.view.placement();
         let live = self.0.cluster.live_nodes();
-        let to = relocate(&members, current, &placement, &live, &avoid)?;
+        let kept = current.filter(|node| !self.0.catalog.removed.borrow().contains(node));
+        let to = relocate(&members, kept, &placement, &live, &avoid);
+        let to = to.filter(|node| Some(*node) != current)?;
         let name = self.0.node_bindings().name(to);
         Some(project_nodes::relocate(project.clone(), current, to, name))
     }
-}
-
-/// The nodes on which another component publishes a port of `members`.
-fn port_conflicts(definitions: &Definitions, members: &[&Component]) -> Vec<NodeId> {
-    let mut nodes = Vec::new();
-    for mapping in members
-        .iter()
-        .flat_map(|member| member.workload.published_ports())
-    {
-        let others = definitions.publishers().filter(|other| {
-            let mut theirs = other.workload.published_ports().iter();
-            theirs.any(|published| published.conflicts_with(mapping))
-                && members.iter().all(|member| member.name != other.name)
-        });
-        nodes.extend(others.filter_map(|other| Some(other.home.as_ref()?.node)));
-    }
-    nodes
 }
 
 impl Controller for ProjectNodeController {

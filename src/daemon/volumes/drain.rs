@@ -1,15 +1,16 @@
-//! Finds what is bound to a draining node, and proposes destinations for its volumes. The client
-//! starts the moves.
+//! Finds what is bound to a draining node, and proposes destinations for its volumes and published
+//! ports. The client starts the moves.
 
 use std::collections::BTreeSet;
 
-use maelstrom_admin::api::ProposedMove;
-use maelstrom_base::id::NodeId;
+use maelstrom_admin::api::{ApiError, ProposedMove};
+use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_node::binding::combined_needs;
 use maelstrom_placement::scheduler::needs;
-use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::edit::Edit;
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
+use maelstrom_registry::rows::{Definitions, project_nodes};
 
 use crate::context::Context;
 
@@ -21,7 +22,7 @@ enum NoDestination {
         "every eligible node already has a conflicting copy of one of the volumes to move; see `maelctl volume ls`"
     )]
     Copies,
-    #[error("no other schedulable node can run all of the components that use the volumes")]
+    #[error("no other schedulable node can run all of the components that must move together")]
     NoFit,
 }
 
@@ -54,15 +55,70 @@ pub(crate) fn propose_moves(context: &Context, from: NodeId) -> Vec<ProposedMove
         let volumes: Vec<_> = [first].into_iter().chain(others).collect();
         // The per-node volumes of global components have no binding, and stay.
         if group.nodes().contains(&from) {
-            let to = destination(context, &group, &related, from);
             moves.push(ProposedMove {
                 volumes,
-                problem: to.as_ref().err().map(ToString::to_string),
-                to: to.ok(),
+                ..proposal(context, &group, &related, from)
             });
         }
     }
+    let projects: Vec<_> = context.catalog.read().projects.keys().cloned().collect();
+    moves.extend(projects.iter().filter_map(|project| {
+        let group = pinned_by_ports(&context.catalog.read(), project, from)?;
+        Some(ProposedMove {
+            project: Some(project.to_string()),
+            ..proposal(context, &group, &BTreeSet::new(), from)
+        })
+    }));
     moves
+}
+
+fn proposal(
+    context: &Context,
+    group: &VolumeGroup,
+    related: &BTreeSet<NodeId>,
+    from: NodeId,
+) -> ProposedMove {
+    let to = destination(context, group, related, from);
+    let publishers = group
+        .components
+        .values()
+        .filter(|it| it.uses_node_address());
+    ProposedMove {
+        volumes: Vec::new(),
+        project: None,
+        publishers: publishers.map(|it| it.name.to_string()).collect(),
+        problem: to.as_ref().err().map(ToString::to_string),
+        to: to.ok().map(|node| unique_name(context, node)),
+    }
+}
+
+/// The direct services of a project that only its published ports keep on `node`.
+fn pinned_by_ports(
+    definitions: &Definitions,
+    project: &ProjectName,
+    node: NodeId,
+) -> Option<VolumeGroup> {
+    let members = definitions.direct_services(project);
+    let is_pinned = definitions.project_nodes.node(project) == Some(node)
+        && members.iter().any(|member| member.uses_node_address())
+        && !members.iter().any(|member| member.anchors_project());
+    let mut group = VolumeGroup::default();
+    group.components = members
+        .into_iter()
+        .map(|it| (it.name.clone(), it))
+        .collect();
+    is_pinned.then_some(group)
+}
+
+/// The edit that performs the proposed move of a project without volumes.
+pub(crate) fn project_move(context: &Context, name: &str, from: NodeId) -> Result<Edit, ApiError> {
+    let unproposed = || ApiError::invalid(format!("no move of project {name:.80} is proposed"));
+    let project = name.parse().ok().ok_or_else(unproposed)?;
+    let group = pinned_by_ports(&context.catalog.read(), &project, from).ok_or_else(unproposed)?;
+    let to = destination(context, &group, &BTreeSet::new(), from);
+    let to = to.map_err(|error| ApiError::invalid(error.to_string()))?;
+    let node = context.node_bindings().name(to);
+    Ok(project_nodes::relocate(project, Some(from), to, node))
 }
 
 /// Extends a volume's group by the other volumes of its projects on `node`. Also returns all nodes
@@ -113,28 +169,21 @@ fn destination(
     group: &VolumeGroup,
     related: &BTreeSet<NodeId>,
     from: NodeId,
-) -> Result<String, NoDestination> {
+) -> Result<NodeId, NoDestination> {
     if let Some(path) = group.host_paths().pop_first() {
         return Err(NoDestination::HostPath(path));
     }
-    let key = group
-        .node_bindings
-        .keys()
-        .next()
-        .ok_or(NoDestination::NoFit)?;
-    let needs = combined_needs(
-        &group
-            .components
-            .values()
-            .map(|component| &**component)
-            .collect::<Vec<_>>(),
-    );
+    let mut names = group.node_bindings.keys().chain(group.components.keys());
+    let key = names.next().ok_or(NoDestination::NoFit)?;
+    let components: Vec<_> = group.components.values().map(|it| &**it).collect();
+    let needs = combined_needs(&components);
     let placement = context.view.placement();
     let choose =
         |avoid: &[NodeId]| placement.first(key, &needs, avoid, |node| related.contains(&node));
     // Read the modes from the cluster state, because node status lags behind a drain request.
     let mut avoid: Vec<_> = context.cluster.live_nodes().into_iter().collect();
     avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
+    avoid.extend(context.catalog.read().port_conflicts(&components));
     choose(&avoid).ok_or(NoDestination::NoFit)?;
     let mut with_copy = avoid.clone();
     let status = context.view.status();
@@ -148,11 +197,15 @@ fn destination(
         }
     }
     let node = choose(&with_copy).or_else(|| choose(&avoid));
-    let node = node.ok_or(NoDestination::Copies)?;
+    node.ok_or(NoDestination::Copies)
+}
+
+/// A node's name, or its ID if the name is ambiguous.
+fn unique_name(context: &Context, node: NodeId) -> String {
     context.node_bindings().with(|directory| {
         let name = directory
             .name(node)
             .filter(|name| directory.named(name).len() == 1);
-        Ok(name.unwrap_or_else(|| node.to_string()))
+        name.unwrap_or_else(|| node.to_string())
     })
 }

@@ -94,12 +94,17 @@ impl Workload {
 }
 
 impl Component {
-    /// Whether published ports are the only reason to keep the component on one node, whose address
-    /// its clients know. A direct service goes where its project does.
-    pub fn is_pinned_by_ports(&self) -> bool {
-        // A worker on the host network gets no routed traffic, so clients use the node's address.
+    /// Whether clients connect to the address of the instance's node, to which DNS therefore points.
+    pub fn uses_node_address(&self) -> bool {
+        // A worker on the host network gets no routed traffic.
         let is_on_host = self.kind == Kind::Worker && self.network.as_deref() == Some("host");
-        (self.workload.publishes_ports() || is_on_host)
+        self.workload.publishes_ports() || is_on_host
+    }
+
+    /// Whether that address is the only reason to keep the component on one node. A direct service
+    /// has no binding of its own for it, but keeps its whole project there.
+    pub fn is_pinned_by_ports(&self) -> bool {
+        self.uses_node_address()
             && !self.spans_nodes()
             && !self.is_stateful()
             && self.direct_project().is_none()

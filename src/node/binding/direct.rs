@@ -13,6 +13,9 @@ use super::combined_needs;
 /// they stay. Their bindings must be resolved. `live` are the live members of the cluster, and
 /// `avoid` the nodes on which a port that they publish is taken.
 ///
+/// A project that publishes a port stays even on a dead or draining node. `current` is `None` once
+/// an operator has given that node up.
+///
 /// Each side of a partition may choose a node of its own. Afterwards the later choice wins.
 pub fn relocate(
     members: &[&Component],
@@ -32,9 +35,10 @@ pub fn relocate(
     let needs = combined_needs(members);
     // A node that has just come up is not in the snapshot until its status arrives.
     let stays = |node| {
-        placement
-            .keeps(node, &needs)
-            .unwrap_or_else(|| live.contains(&node))
+        members.iter().any(|member| member.uses_node_address())
+            || placement
+                .keeps(node, &needs)
+                .unwrap_or_else(|| live.contains(&node))
     };
     if current.is_some_and(stays) {
         return None;

@@ -83,6 +83,16 @@ impl NodeDirectory<'_> {
         let mut groups = groups(components, data);
         for group in &mut groups {
             group.anchors = self.anchors(group, data, placement)?;
+            let mut members = group.components.iter();
+            // A release moves the project's address only for data or a constraint.
+            if group.anchors.is_empty()
+                && members.any(|it| it.direct_project().is_some() && it.uses_node_address())
+            {
+                let needs = combined_needs(&group.components);
+                group.anchors.extend(direct_node.filter(|node| {
+                    !self.removed.contains(node) && !placement.violates_constraints(*node, &needs)
+                }));
+            }
         }
         // Groups with the least choice go first, so that the others can follow them.
         groups.sort_by_key(|group| {

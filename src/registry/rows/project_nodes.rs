@@ -69,7 +69,7 @@ impl Definitions {
         direct.map(|entry| Arc::clone(&entry.value)).collect()
     }
 
-    /// Whether a component is a direct service whose project can move away from `node`.
+    /// Whether a component is a direct service whose project leaves `node` without being asked.
     pub fn leaves_with_project(
         &self,
         component: &Component,
@@ -79,9 +79,28 @@ impl Definitions {
         component.direct_project().is_some_and(|project| {
             let members = self.direct_services(project);
             let members: Vec<_> = members.iter().map(|member| &**member).collect();
-            !members.iter().any(|member| member.anchors_project())
+            !members
+                .iter()
+                .any(|member| member.anchors_project() || member.uses_node_address())
                 && !placement.is_bound(node, &combined_needs(&members))
         })
+    }
+
+    /// The nodes on which another component publishes a port of `members`.
+    pub fn port_conflicts(&self, members: &[&Component]) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        for mapping in members
+            .iter()
+            .flat_map(|member| member.workload.published_ports())
+        {
+            let others = self.publishers().filter(|other| {
+                let mut theirs = other.workload.published_ports().iter();
+                theirs.any(|published| published.conflicts_with(mapping))
+                    && members.iter().all(|member| member.name != other.name)
+            });
+            nodes.extend(others.filter_map(|other| Some(other.home.as_ref()?.node)));
+        }
+        nodes
     }
 
     /// The host number of each service that has one in a release of the project that is still stored.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom_admin::api::{ComponentView, NodeView};
+use maelstrom_admin::api::{ComponentView, ModeQuery, NodeView, ProposedMove};
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_model::terminal::sanitized;
 
@@ -19,7 +19,8 @@ use crate::wait::WaitOptions;
     after_help = "New requests are routed to other nodes immediately, and instances stop after \
                   their in-flight requests finish. Components that cannot move, such as a database \
                   with a local volume, keep running unless you move their volumes or pass --force. \
-                  In a terminal, maelctl offers to move the volumes. The node remains \
+                  In a terminal, maelctl offers to move the volumes, and the projects that publish \
+                  ports, whose clients then need the new address. The node remains \
                   drained, even across restarts, until you run `maelctl node uncordon`."
 )]
 pub(crate) struct DrainArgs {
@@ -30,10 +31,10 @@ pub(crate) struct DrainArgs {
     wait: bool,
     /// Move the node's volumes to other nodes without prompting. The volumes of a project move to
     /// the same node, and their components are stopped during the copy. Stale copies on that node
-    /// are saved as snapshots, and replaced
+    /// are saved as snapshots, and replaced. If published ports would move too, also pass --yes
     #[arg(long)]
     move_volumes: bool,
-    /// Answer yes to all prompts: move the node's volumes (unless you pass --force)
+    /// Answer yes to all prompts: move the node's volumes and published ports (unless you pass --force)
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -58,6 +59,15 @@ pub(crate) struct NodeSelector {
     force: bool,
 }
 
+impl NodeSelector {
+    const fn query(&self) -> ModeQuery {
+        ModeQuery {
+            force: self.force,
+            move_project: None,
+        }
+    }
+}
+
 pub(crate) async fn run(
     args: &NodeSelector,
     mode: NodeMode,
@@ -65,7 +75,7 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     context
         .each(&args.names, async |name| {
-            let node = context.client.set_mode(name, mode, args.force).await?;
+            let node = context.client.set_mode(name, mode, &args.query()).await?;
             show(&node, context)
         })
         .await
@@ -77,15 +87,15 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
         for name in args.which.names.iter().skip(1) {
             let _ = context
                 .client
-                .set_mode(name, NodeMode::Draining, args.which.force)
+                .set_mode(name, NodeMode::Draining, &args.which.query())
                 .await;
         }
     }
     context
         .each(&args.which.names, async |name| {
             let mode = NodeMode::Draining;
-let force = args.which.force;
-            let mut node = context.client.set_mode(name, mode, force).await?;
+            let force = args.which.force;
+            let mut node = context.client.set_mode(name, mode, &args.which.query()).await?;
             offer_moves(&mut node, args, context).await?;
             warn_bound_components(&node, force, context).await;
             // Only the response to the drain request proposes moves.
@@ -112,7 +122,7 @@ let force = args.which.force;
         .await
 }
 
-/// Performs the proposed volume moves that the user agrees to, and removes them from `node`.
+/// Performs the proposed moves that the user agrees to, and removes them from `node`.
 async fn offer_moves(
     node: &mut NodeView,
     args: &DrainArgs,
@@ -120,22 +130,31 @@ async fn offer_moves(
 ) -> Result<(), Failure> {
     let name = node.name.clone();
     for proposal in node.proposed_moves.clone() {
-        let volumes = proposal.volumes.join(", ");
+        let subject = match &proposal.project {
+            Some(project) => format!("project {project}"),
+            None => format!("volume {}", proposal.volumes.join(", ")),
+        };
         let Some(to) = &proposal.to else {
             let problem = proposal.problem.unwrap_or_default();
-            context.print_status(&format!("cannot move volume {volumes}: {problem}"));
+            context.print_status(&format!("cannot move {subject}: {problem}"));
             continue;
         };
-        let prompt = format!(
-            "Move volume {volumes} to node {to}? Components that mount the volume are stopped during the copy. [y/N] "
-        );
-        // With --force, the user has already chosen to stop the components instead.
-        let may_prompt = context.is_interactive() && !args.which.force;
-        if !(args.moves_volumes() || (may_prompt && context.confirm(&sanitized(&prompt))?)) {
-            context.print_status(&format!(
-                "to move volume {volumes} to node {to}, run `maelctl node drain {name} --move-volumes`"
-            ));
+        if !agrees(
+            &proposal,
+            &format!("{subject} to node {to}"),
+            &name,
+            args,
+            context,
+        )? {
             continue;
+        }
+        if proposal.project.is_some() {
+            let query = ModeQuery {
+                move_project: proposal.project.clone(),
+                ..args.which.query()
+            };
+            let moved = context.client.set_mode(&node.id, node.mode, &query).await?;
+            node.bound = moved.bound;
         }
         let mut remaining: BTreeSet<_> = proposal.volumes.iter().collect();
         while let Some(volume) = remaining.pop_first() {
@@ -145,15 +164,51 @@ async fn offer_moves(
             node.bound
                 .retain(|component| !moved.components.contains(component));
         }
+        for component in &proposal.publishers {
+            context.print_status(&format!(
+                "the published ports of {component} move to node {to}; point DNS and clients there"
+            ));
+        }
         node.proposed_moves.retain(|other| *other != proposal);
     }
-    if args.moves_volumes() && !node.proposed_moves.is_empty() {
+    if args.moves_volumes() && node.proposed_moves.iter().any(|it| it.project.is_none()) {
         let text = format!(
             "node {name} is draining, but still stores volumes that have not been moved; fix the errors above, then retry the drain"
         );
         return Err(Failure::new(Exit::Partial, text));
     }
     Ok(())
+}
+
+/// Asks for a move off `node`, unless flags have answered. `what` is its subject and destination.
+fn agrees(
+    proposal: &ProposedMove,
+    what: &str,
+    node: &str,
+    args: &DrainArgs,
+    context: &Context,
+) -> Result<bool, Failure> {
+    let (effect, flag) = match &proposal.publishers[..] {
+        [] => (String::new(), "--move-volumes"),
+        all => (
+            format!(
+                ", which changes the address of the ports that {} publishes",
+                all.join(" and ")
+            ),
+            "--yes",
+        ),
+    };
+    let is_given = args.moves_volumes() && (args.yes || proposal.publishers.is_empty());
+    let prompt = format!("Move {what}{effect}? Its components are stopped during the move. [y/N] ");
+    // With --force, the user has already chosen to stop the components instead.
+    let may_prompt = context.is_interactive() && !args.which.force;
+    let agrees = is_given || (may_prompt && context.confirm(&sanitized(&prompt))?);
+    if !agrees {
+        context.print_status(&format!(
+            "to move {what}{effect}, run `maelctl node drain {node} {flag}`"
+        ));
+    }
+    Ok(agrees)
 }
 
 /// Lists the components that only this node can run, due to a volume, a constraint or no other node
@@ -228,9 +283,9 @@ fn partial_drain_error(node: &NodeView, can_move: bool) -> Failure {
     let text =
         format!("drain incomplete: node {name} still runs {bound}, which no other node can run");
     let remedy = if can_move {
-        format!("move the volumes with `maelctl node drain {name} --move-volumes`, or ")
+        "move the rest as described above, or "
     } else {
-        String::new()
+        ""
     };
     Failure::new(Exit::Partial, text).hint(format!(
         "all other instances were drained; {remedy}use `maelctl node drain {name} --force` to \
