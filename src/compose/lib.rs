@@ -46,6 +46,7 @@ pub use filter::Filter;
 pub use inputs::check_inputs;
 pub use mounts::LOCAL_SUFFIX;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
+pub use ports::OWN_PROXY_RECIPE;
 pub use preview::Preview;
 pub use tree::{Listing, LocalTree};
 pub use variables::read_env_file;
@@ -128,6 +129,8 @@ pub struct Project {
     /// Everything that needs consent. Files and builds that lack it are omitted from the project.
     pub permissions: BTreeSet<Permission>,
     pub filter: Filter,
+    /// The components that served HTTPS themselves under Docker Compose, and now get plain HTTP.
+    pub former_tls_servers: Vec<String>,
 }
 
 impl Project {

@@ -10,6 +10,9 @@ use maelstrom_model::component::{Image, Kind, PortMapping};
 use super::service::{Service, image_name};
 use super::yaml::{Node, Value};
 
+/// Where the guide shows how to run a proxy behind the ingress.
+pub const OWN_PROXY_RECIPE: &str = "docs/guides/compose.md#a-projects-own-nginx-caddy-or-traefik";
+
 const HTTPS_PORTS: [u16; 3] = [443, 8443, 9443];
 
 /// Well-known ports of databases, caches and brokers.
@@ -47,6 +50,11 @@ impl PublishedPort {
     /// The host address, unless it is a wildcard.
     fn bound_address(&self) -> Option<IpAddr> {
         self.address.filter(|address| !address.is_unspecified())
+    }
+
+    /// Whether this is the port's number on the host or in the container.
+    fn has_number(&self, number: u16) -> bool {
+        self.target == number || self.published == Some(number)
     }
 
     fn app_protocol(&self) -> Option<String> {
@@ -185,6 +193,9 @@ impl Service<'_> {
             };
             may_be_http && !port.is_udp && seen.insert(port.target)
         });
+        if ports.iter().any(|port| port.has_number(80)) {
+            ports.retain(|port| !port.has_number(443));
+        }
         ports
     }
 
@@ -242,12 +253,14 @@ impl Service<'_> {
         ports.first().copied()
     }
 
-    /// Publishes the entries of `ports` that need it.
-    pub(super) fn read_ports(&mut self, kind: Kind, is_direct: bool) {
+    /// Publishes the entries of `ports` that need it. Returns whether the ingress takes over TLS
+    /// from the service.
+    pub(super) fn read_ports(&mut self, kind: Kind, is_direct: bool) -> bool {
         let routed = self.read_routed_ports();
         if self.extension("network").and_then(Node::text) == Some("host") {
-            return;
+            return false;
         }
+        let mut gives_up_tls = false;
         let explicit = self.node.list("x-maelstrom.publish").iter();
         let explicit: Vec<_> = explicit
             .filter_map(|entry| PortMapping::parse(entry.text()?))
@@ -257,6 +270,19 @@ impl Service<'_> {
                 (mapping.container_port.get(), mapping.is_udp) == (port.target, port.is_udp)
             };
             if explicit.iter().any(is_same) || (!port.is_udp && routed.contains(&port.target)) {
+                continue;
+            }
+            if self.has_own_source("http")
+                && port.bound_address().is_none()
+                && port.has_number(443)
+                && !routed.contains(&port.target)
+            {
+                gives_up_tls = true;
+                let text = format!(
+                    "port {} is not published: TLS now ends at the ingress, so {} gets plain HTTP, only for the hostnames of its routes, and must not redirect that to HTTPS; see {OWN_PROXY_RECIPE}",
+                    port.target, self.name
+                );
+                self.diagnostics.warn(&port.node, text);
                 continue;
             }
             let reason = if is_datastore_port(port.target, self.is_store()) {
@@ -278,6 +304,7 @@ impl Service<'_> {
             };
             self.keep_private(&port, reason);
         }
+        gives_up_tls
     }
 
     fn keep_private(&self, port: &PublishedPort, reason: &str) {
@@ -316,20 +343,39 @@ fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort) -> Vec<T> 
         let address = port(entry).bound_address();
         address.is_none_or(|address| address.is_loopback() && !has_public)
     });
+    // The ingress needs that port for itself, and so takes over its clients.
+    if all.iter().any(|entry| port(entry).published == Some(80)) {
+        all.retain(|entry| port(entry).published == Some(80));
+    }
     all
 }
 
-/// Gives the project's `host` to the only port that could serve it, unless the file has its own routes.
+/// Whether an event source is a route for the root path of `host`.
+fn serves_root(source: &Node, host: &str) -> bool {
+    let Some(http) = source.get("http") else {
+        return false;
+    };
+    let host = host.to_ascii_lowercase();
+    let pattern = http.get_text("host").unwrap_or("*").to_ascii_lowercase();
+    let domain = pattern.strip_prefix('*');
+    let path = http.get_text("path").unwrap_or_default();
+    (pattern == host || domain.is_some_and(|domain| host.ends_with(domain)))
+        && path.trim_matches('/').is_empty()
+}
+
+/// Gives the project's `host` to the only port that could serve it, unless the file has a route for it.
 pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &str) {
-    if services
-        .iter()
-        .any(|service| service.has_own_source("http"))
-    {
+    let mut sources = services.iter().flat_map(Service::own_sources);
+    if sources.any(|(_, source)| serves_root(&source, host)) {
         return;
     }
-    let servers = (0..services.len()).filter(|index| kinds[*index] != Kind::Worker);
+    // A file with routes says what is public: the rest of a routed service and loopback ports are not.
+    let has_routes = services.iter().any(|it| it.has_own_source("http"));
+    let servers = (0..services.len())
+        .filter(|index| kinds[*index] != Kind::Worker && !services[*index].has_own_source("http"));
     let candidates = servers.flat_map(|index| {
         let ports = services[index].http_candidates().into_iter();
+        let ports = ports.filter(|port| !has_routes || port.bound_address().is_none());
         ports.map(move |port| (index, port))
     });
     let candidates = preferred(candidates.collect(), |(_, port)| port);
@@ -352,6 +398,10 @@ pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &st
                 port.target
             );
             service.diagnostics.note(&port.node, text);
+        }
+        (_, Some(first)) if has_routes => {
+            let text = format!("{host}/ is not served, because no route covers it; {remedy}");
+            first.diagnostics.warn(&first.node, text);
         }
         ([], Some(first)) => {
             let text = format!(

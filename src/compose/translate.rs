@@ -133,7 +133,9 @@ impl ComposeFiles {
             for (index, service) in services.iter_mut().enumerate() {
                 service.join_networks(&self.name, &top, kinds[index], direct[index]);
                 service.set_peers(&peers[index]);
-                service.read_ports(kinds[index], direct[index]);
+                if service.read_ports(kinds[index], direct[index]) {
+                    project.former_tls_servers.push(service.component.clone());
+                }
                 service.apply_defaults(kinds[index]);
                 service.warn_about_proxy_labels();
                 if direct[index] {

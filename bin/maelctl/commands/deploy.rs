@@ -23,6 +23,7 @@ mod consent;
 mod git;
 mod lambda;
 mod notes;
+mod redirects;
 mod seeds;
 mod source;
 mod upload;
@@ -144,6 +145,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     } else {
         !args.no_build
     };
+    let tls_servers = project.former_tls_servers.clone();
     let mut artifacts = LocalArtifacts::new(project, builds, context).await?;
     let query = ReleaseQuery {
         dry_run: true,
@@ -177,7 +179,8 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     artifacts.send(context).await?;
     // Deploying an unchanged preview renews it.
     if !is_changed && files.preview.is_none() {
-        return release::unchanged(&plan, context).await;
+        release::unchanged(&plan, context).await?;
+        return redirects::check(&tls_servers, &artifacts.spec, context).await;
     }
     let query = ReleaseQuery {
         dry_run: false,
@@ -194,7 +197,11 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         return release::unchanged(&plan, context).await;
     }
     let time = (!args.detach).then_some(args.time);
-    release::begun(&plan, &started, time, context).await
+    release::begun(&plan, &started, time, context).await?;
+    if !args.detach {
+        redirects::check(&tls_servers, &artifacts.spec, context).await?;
+    }
+    Ok(())
 }
 
 impl DeployArgs {
