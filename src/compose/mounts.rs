@@ -429,7 +429,7 @@ impl MountTranslator<'_> {
                     let text = format!(
                         "{target} is a separate mount (volume {name}), so renames and hard links across this mount point will fail"
                     );
-                    service.diagnostics.note(outer.node, text);
+                    service.diagnostics.warn(outer.node, text);
                 }
                 local_volume(
                     service,
@@ -509,7 +509,7 @@ impl MountTranslator<'_> {
         } else {
             ""
         };
-        diagnostics.note(
+        diagnostics.warn(
             node,
             format!("bind mount {source} is converted to volume {name}{advice}"),
         );

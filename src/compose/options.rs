@@ -80,7 +80,7 @@ impl Service<'_> {
                  are not published)",
                 self.name
             );
-            self.diagnostics.note(at, text);
+            self.diagnostics.warn(at, text);
         }
         if self.is_detached() {
             self.node.take("expose");

@@ -329,7 +329,7 @@ impl Service<'_> {
             text +=
                 &format!("; to publish the port, add `x-maelstrom: {{publish: ['{mapping}']}}`");
         }
-        self.diagnostics.note(&port.node, text);
+        self.diagnostics.warn(&port.node, text);
     }
 }
 

@@ -208,6 +208,12 @@ impl<'a> ReleasePlanner<'a> {
                     "{name} is stopped, and its dependents do not wait for it; start it with `maelctl start {name}`"
                 ));
             }
+            if new.component.has_peers() && target.preview.is_none() {
+                let known = old.map(|old| compose_differences(&old.component));
+                let mut all = compose_differences(&new.component);
+                all.retain(|text| !known.iter().flatten().any(|known| known == text));
+                plan.warnings.extend(all);
+            }
             let runs = steps.jobs().any(|job| job == name);
             let is_same = |old: &Service| {
                 old.component.to_doc() == new.component.to_doc()
@@ -459,6 +465,38 @@ fn label_restarts(before: &ProjectSnapshot, target: &mut ProjectSnapshot) {
         let wanted = wanted.or_insert_with(|| before.components[name].clone());
         merge(&mut wanted.doc, &json!({"labels": {RESTART_LABEL: time}}));
     }
+}
+
+/// How a service differs from one under Docker Compose, as far as that depends on its address and node.
+fn compose_differences(service: &Component) -> Vec<String> {
+    let name = &service.name;
+    let remedy = match service.direct_project() {
+        Some(_) if !service.stops_first() => {
+            "; `deploy: {update_config: {order: stop-first}}` avoids that, but adds downtime"
+        }
+        Some(_) | None => "",
+    };
+    let mut all = Vec::new();
+    if !service.accepts_connections() {
+        return all;
+    }
+    if service.fixed_host_number().is_none() && service.peers.iter().any(|it| it.component != *name)
+    {
+        all.push(format!(
+            "other services reach {name} through the service mesh, where UDP is lost and a wait for its port ends at once{remedy}"
+        ));
+    }
+    if service.container_name.is_some() && service.fixed_container_name().is_none() {
+        all.push(format!(
+            "the container_name of {name} is only a hostname, because its containers can overlap{remedy}"
+        ));
+    }
+    if service.max_instances.get() > 1 && service.is_stateful() {
+        all.push(format!(
+            "all replicas of {name} run on the node of their volume, and fail together with it"
+        ));
+    }
+    all
 }
 
 fn completed_server_warning(component: &Component) -> Option<String> {
