@@ -912,3 +912,49 @@ fn ignored_restart_limits_and_file_modes_are_reported() {
         assert_eq!(text.contains("warning: "), is_reported, "{keys}: {text}");
     }
 }
+
+#[test]
+fn the_host_is_served_or_a_diagnostic_says_why_not() {
+    let ports = [
+        "",
+        "'8000:8080'",
+        "'127.0.0.1:81:81'",
+        "'80:80', '443:443', '443:443/udp'",
+        "'5432:5432'",
+    ];
+    let routes = [
+        "",
+        "http: ['POST /hook']",
+        "http: {host: b.test}",
+        "http: {host: a.test}",
+    ];
+    for web in ports {
+        for other in &ports[..3] {
+            for route in routes {
+                let file = format!(
+                    "x-maelstrom: {{host: a.test}}
+services:
+  web: {{image: web, ports: [{web}]}}
+  other: {{image: other, ports: [{other}], x-maelstrom: {{{route}}}}}"
+                );
+                let (project, text) = read(&[("compose.yaml", &file)]);
+                let mut sources = project.iter().flat_map(|it| it.spec.sources.values());
+                let site = sources
+                    .find(|it| it["http"]["host"] == "a.test" && it["http"]["path"].is_null());
+                let is_told = text
+                    .lines()
+                    .any(|line| !line.starts_with("note") && line.contains("a.test"));
+                assert!(site.is_some() != is_told, "{file}\n{text}");
+                let is_web = site.is_some_and(|site| site["component"] == "p-web");
+                if web.contains("443") && !route.contains("a.test") {
+                    assert!(is_web && text.contains("TLS now ends"), "{file}\n{text}");
+                    let web = doc(project.as_ref().expect("a project"), "web");
+                    assert_eq!((&web["port"], &web["publish"]), (&json!(80), &Json::Null));
+                }
+                let is_private =
+                    web.contains("5432") || (web.contains("127.") && !route.is_empty());
+                assert!(!(is_web && is_private), "{file}");
+            }
+        }
+    }
+}

@@ -31,11 +31,18 @@ fn check(holds: bool, rule: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(rule()) }
 }
 
-/// The volumes and ports of a component.
+/// The volumes, ports, static addresses and container name of a component.
 fn resources(component: &Component) -> BTreeSet<String> {
     let ports = component.workload.published_ports().iter();
     let volumes = component.named_volumes().map(|it| it.source.clone());
-    volumes.chain(ports.map(ToString::to_string)).collect()
+    let endpoints = component.endpoints().into_iter();
+    let addresses = endpoints.filter_map(|it| Some(it.ipv4_address?.to_string()));
+    let name = component.fixed_container_name().map(str::to_owned);
+    volumes
+        .chain(ports.map(ToString::to_string))
+        .chain(addresses)
+        .chain(name)
+        .collect()
 }
 
 struct Scenario {
@@ -88,6 +95,7 @@ fn random_request(rng: &mut Rng) -> (Facts, Request) {
             let mut new = new.clone();
             new.depends_on.clone_from(&old.depends_on);
             new.component.peers.clone_from(&old.component.peers);
+            (new.component.network_options).clone_from(&old.component.network_options);
             request.services = [(name.clone(), new)].into();
             request.scope = Scope::Component;
         }
@@ -242,6 +250,13 @@ impl Scenario {
             !self.facts.running.is_empty() && self.new.values().any(|it| it.lacks_image());
         check(!(is_doomed && self.host.has_stopped_any), || {
             "nothing stops before its replacement can start".to_owned()
+        })?;
+        let instances = self.host.instances.iter();
+        let endpoints = instances.flat_map(|it| it.definition.component.endpoints());
+        let mut networks: BTreeSet<_> = endpoints.map(|it| it.network).collect();
+        networks.retain(|network| !network.subnets.is_empty());
+        check(networks.len() < 2, || {
+            format!("Docker gives the subnet to only one of {networks:?}")
         })?;
         let mut users = BTreeMap::<_, BTreeSet<_>>::new();
         for instance in &self.host.instances {

@@ -1,13 +1,15 @@
 """Applies random sequences of edits to small projects, under Maelstrom and under Docker Compose.
 
 After each edit, both must agree on whether it succeeded, what runs, what reaches what, what answers on the published
-ports, and what is in the volumes. Docker's events must show that Maelstrom kept the rules in rules.py.
+ports, the containers' interfaces, and what is in the volumes. Docker's events must show that
+Maelstrom kept the rules in rules.py.
 
 The intended differences, which docs/guides/compose.md lists too:
 
 1. A failed release is rolled back to the previous file, but a failed first release stays.
 2. A service with replicas does not publish ports.
 3. Replicas are replaced start-first, so two versions overlap.
+4. The options of a network do not apply to replicas.
 
 tests/it/releases/compose_parity.rs provides two hosts with the image of ../Dockerfile, and these variables:
 
@@ -69,8 +71,20 @@ class Tool:
 
 class Compose(Tool):
     NAME = "compose"
+    claims = None
 
     def apply(self, project):
+        # `up` cannot pass a subnet, an address or a container name on, so its users run `down` first.
+        services = project.services.items()
+        claims = [
+            {name: keys for name in project.all("networks") if (keys := project.network(name))},
+            {name: addresses for name, service in services if (addresses := project.static_addresses(service))},
+            [name for name, service in services if service.container_name],
+        ]
+        if self.claims not in [None, claims]:
+            self.run("docker-compose", "down", "--remove-orphans")
+            self.remove_networks(project)
+        self.claims = claims
         self.file.write_text(project.text(ports_of_replicas=False))  # Difference 2.
         return self.run("docker-compose", "up", "-d", "--remove-orphans", "--wait", f"--wait-timeout={self.timeout}")
 
@@ -95,7 +109,8 @@ class Maelstrom(Tool):
 
     def apply(self, project):
         self.file.write_text(project.text())
-        return self.maelctl("deploy", "--yes", "--prune", "--no-snapshot", f"--timeout={self.timeout}s")
+        flags = ["--yes", "--prune", "--no-snapshot", "--allow=network", f"--timeout={self.timeout}s"]
+        return self.maelctl("deploy", *flags)
 
     def remove(self, project):
         self.maelctl("project", "rm", "--yes", project.name)

@@ -4,7 +4,7 @@ import http.client
 from collections import defaultdict
 
 from engine import EngineError
-from projects import PORT, PROJECT_LABEL, SERVICE_LABEL
+from projects import PORT, PROJECT_LABEL, SERVICE_LABEL, is_private
 
 # Prints lines of `fact=value`. It omits the markers of this step, which other containers are still writing.
 PROBE = """
@@ -18,6 +18,12 @@ for path in /volumes/*; do
     touch $path/step{step}-{service}
 done
 wait
+"""
+# Prints the MTU and the addresses of each interface.
+INTERFACES = """
+for link in /sys/class/net/eth*; do
+    echo $(cat $link/mtu) $(ip -o address show dev ${link##*/} scope global | awk '{print $4}')
+done
 """
 
 
@@ -33,8 +39,13 @@ def observe(engine, address, project, names, step):
         probe = PROBE.format(names=" ".join(names), port=PORT, step=step, service=service)
         try:
             output = engine.shell(container["Id"], probe)
+            if service in project.services and project.services[service].replicas == 1:  # Difference 4.
+                for line in engine.shell(container["Id"], INTERFACES).splitlines():
+                    facts[f"{service} has interfaces"].append(interface(project, project.services[service], line))
         except EngineError as error:
             output = f"runs={error}"
+        if f"/{project.name}_named" in container["Names"]:
+            facts["the container name belongs to"].append(service)
         for line in output.splitlines():
             fact, _, value = line.partition("=")
             if value:
@@ -43,6 +54,14 @@ def observe(engine, address, project, names, step):
         if page := fetch(address, port):
             facts[f"port {port} answers"].append(page)
     return {fact: sorted(values) for fact, values in facts.items()}
+
+
+def interface(project, service, line):
+    """Keeps what the file determines: the MTU, static addresses, and the subnet of other addresses."""
+    mtu, *addresses = (word.partition("/")[0] for word in line.split())
+    static = project.static_addresses(service).values()
+    known = [it if it in static else prefix for it in addresses for prefix in project.prefixes() if it.startswith(prefix)]
+    return " ".join([mtu, *known])
 
 
 def fetch(address, port):
@@ -62,5 +81,11 @@ def evident_facts(project):
     for name, service in project.services.items():
         page = f"{name}-v{service.version}"
         facts[f"{name} runs"] = facts[f"{name} fetches {name}"] = [page] * service.replicas
-        facts.update({f"port {port} answers": [page] for port in service.published_ports()})
+        facts.update({f"port {port} answers": [page] for port in service.published_ports() if not is_private(port)})
+        if service.replicas == 1:
+            addresses = project.static_addresses(service).values() or project.prefixes()[: 1 + project.has_ipv6]
+            facts[f"{name} has interfaces"] = sorted(
+                " ".join([str(project.mtus.get(network, 1500)), *(addresses if network == project.subnet_of else [])])
+                for network in service.networks
+            )
     return facts

@@ -3,7 +3,7 @@
 import copy
 import json
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 IMAGE = "parity:1"
 # The port that Maelstrom tries first. Detecting another one would add three seconds to each start.
@@ -29,6 +29,11 @@ CHECK_OF_FAULT = {
 }
 
 
+def is_private(port):
+    """One port of each project is published only on the loopback address."""
+    return port % PORTS_PER_PROJECT == 0
+
+
 @dataclass
 class Service:
     # Only `change_variable` changes the version. If other edits did, a tool could overlook them and still pass.
@@ -39,6 +44,9 @@ class Service:
     aliases: list = field(default_factory=list)
     ports: list = field(default_factory=list)
     depends_on: dict = field(default_factory=dict)
+    # The last byte of its static address on the network that has the project's subnet.
+    address: int = 0
+    container_name: str = ""
     fault: str = ""
 
     def published_ports(self):
@@ -51,10 +59,38 @@ class Project:
     port_range: range
     # A service depends only on earlier ones, which rules out cycles.
     services: dict = field(default_factory=dict)
+    mtus: dict = field(default_factory=dict)  # By network.
+    subnet_of: str = ""  # The network that has the project's subnet.
+    has_ipv6: bool = False  # Whether that network also has an IPv6 subnet.
     edits: list = field(default_factory=list)  # What led from the previous file to this one.
 
     def successor(self):
-        return Project(self.name, self.port_range, copy.deepcopy(self.services))
+        return replace(copy.deepcopy(self), edits=[])
+
+    def prefixes(self):
+        """The start of the addresses in its IPv4 and IPv6 subnets, distinct for projects that run at the same time."""
+        number = self.port_range.start // PORTS_PER_PROJECT % 250
+        return f"10.77.{number}.", f"fd00:77:{number + 1}::"
+
+    def static_addresses(self, service):
+        if not (service.address and service.replicas == 1 and self.subnet_of in service.networks):
+            return {}
+        keys = ["ipv4_address", "ipv6_address"][: 1 + self.has_ipv6]
+        return {key: f"{prefix}{service.address}" for key, prefix in zip(keys, self.prefixes())}
+
+    def network(self, name):
+        keys = {}
+        if name in self.mtus:
+            keys["driver_opts"] = {"com.docker.network.driver.mtu": self.mtus[name]}
+        if name == self.subnet_of:
+            ipv4, ipv6 = self.prefixes()
+            keys["ipam"] = {"config": [{"subnet": f"{ipv4}0/24"}, {"subnet": f"{ipv6}/64"}][: 1 + self.has_ipv6]}
+            keys["enable_ipv6"] = self.has_ipv6
+        return keys
+
+    def endpoint(self, service, network):
+        aliases = {"aliases": service.aliases} if service.aliases else {}
+        return aliases | (self.static_addresses(service) if network == self.subnet_of else {})
 
     def faults(self):
         return {service.fault for service in self.services.values()} - {""}
@@ -77,8 +113,8 @@ class Project:
             lines.append(f"  {name}:")
             keys = self.definition(name, ports_of_replicas).items()
             lines += [f"    {key}: {json.dumps(value)}" for key, value in keys if value]
-        for kind in ["volumes", "networks"]:
-            lines.append(f"{kind}: {json.dumps({name: {} for name in self.all(kind)})}")
+        lines.append(f"volumes: {json.dumps({name: {} for name in self.all('volumes')})}")
+        lines.append(f"networks: {json.dumps({name: self.network(name) for name in self.all('networks')})}")
         return "\n".join(lines) + "\n"
 
     def definition(self, name, ports_of_replicas):
@@ -97,8 +133,9 @@ class Project:
             "labels": {PROJECT_LABEL: self.name, SERVICE_LABEL: name},
             "deploy": {"replicas": service.replicas} if service.replicas > 1 else None,
             "volumes": [f"{volume}:{path}" for volume, path in service.volumes.items()],
-            "networks": {net: {"aliases": service.aliases} if service.aliases else {} for net in service.networks},
-            "ports": [f"{port}:{PORT}" for port in ports],
+            "networks": {network: self.endpoint(service, network) for network in service.networks},
+            "container_name": service.replicas == 1 and service.container_name,
+            "ports": [f"{'127.0.0.1:' * is_private(port)}{port}:{PORT}" for port in ports],
             "depends_on": service.depends_on,
             "healthcheck": CHECK_OF_FAULT.get(service.fault, check),
         }
@@ -209,7 +246,41 @@ class Editor:
         old, new = self.pick(used), self.pick(NETWORKS, without=used)
         for service in self.services.values():
             service.networks = [new if network == old else network for network in service.networks]
+        rename_key(self.project.mtus, old, new)
+        if self.project.subnet_of == old:
+            self.project.subnet_of = new
         return f"rename network {old} to {new}"
+
+    def change_mtu(self):
+        network = self.pick(self.project.all("networks"))
+        self.project.mtus[network] = self.pick([1300, 1400], without=[self.project.mtus.get(network)])
+        return f"set the MTU of {network} to {self.project.mtus[network]}"
+
+    def move_subnet(self):
+        self.project.subnet_of = self.pick(["", *self.project.all("networks")], without=[self.project.subnet_of])
+        return f"give the subnet to {self.project.subnet_of or 'no network'}"
+
+    def toggle_ipv6(self):
+        self.pick([self.project.subnet_of], without=[""])
+        self.project.has_ipv6 ^= True
+        return f"IPv6: {self.project.has_ipv6}"
+
+    def take_address(self):
+        name, taker = self.pick_service(lambda service: self.project.subnet_of in service.networks)
+        # Above the addresses that Docker assigns to the other services under Compose.
+        address = self.pick([50, 200], without=[taker.address])
+        for service in self.services.values():
+            if service.address == address:
+                service.address = taker.address
+        taker.address = address
+        return f"give {name} the address {address}"
+
+    def take_container_name(self):
+        name, taker = self.pick_service(lambda service: not service.container_name)
+        for service in self.services.values():
+            service.container_name = ""
+        taker.container_name = f"{self.project.name}_named"
+        return f"give {name} the container name"
 
     def add_port(self):
         name, service = self.pick_service()
@@ -292,6 +363,8 @@ def rename_key(mapping, old, new):
 GROWTH = [
     *[Editor.add_volume, Editor.add_port, Editor.change_dependency] * 3,
     *[Editor.add_network, Editor.switch_network, Editor.scale],
+    *[Editor.move_subnet, Editor.take_address] * 3,
+    *[Editor.change_mtu, Editor.toggle_ipv6, Editor.take_container_name],
 ]
 EDITS = [
     *[Editor.rename_service] * 4,
@@ -299,6 +372,8 @@ EDITS = [
     *[Editor.add_service, Editor.remove_service, Editor.change_variable] * 2,
     *[Editor.add_volume, Editor.remove_volume, Editor.rename_volume, Editor.add_port, Editor.remove_port],
     *[Editor.add_network, Editor.remove_network, Editor.switch_network, Editor.rename_network],
+    *[Editor.change_mtu, Editor.move_subnet, Editor.toggle_ipv6, Editor.take_address] * 2,
+    Editor.take_container_name,
 ]
 
 
@@ -311,7 +386,7 @@ def sequence(seed):
     editor = Editor(rng, base)
     for _ in range(rng.choice([2, 2, 3, 3, 4])):
         editor.add_service()
-    for _ in range(rng.randint(4, 7)):
+    for _ in range(rng.randint(6, 11)):
         editor.apply_one_of(GROWTH)
     base.edits = ["create"]
     if rng.random() < 0.1:

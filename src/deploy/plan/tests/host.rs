@@ -1,12 +1,13 @@
 //! A model of the registry and of one node, which executes the actions of a release at random speeds.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::rng::Rng;
 use maelstrom_model::Component;
-use maelstrom_model::component::{Kind, Workload};
+use maelstrom_model::component::{Kind, ProjectNetwork, Workload};
 
 use super::project::{CRASH, MISSING_IMAGE};
 use crate::plan::Services;
@@ -63,8 +64,7 @@ pub(super) struct Instance {
     pub(super) cached: BTreeMap<String, Address>,
 }
 
-/// A network and a host number.
-pub(super) type Address = (String, u8);
+pub(super) type Address = (ProjectNetwork, Ipv4Addr);
 
 #[derive(Debug, Default)]
 pub(super) struct Host {
@@ -103,10 +103,12 @@ impl Host {
     pub(super) fn addresses(&self, caller: &Component) -> BTreeMap<String, Vec<Address>> {
         let peers = caller.peers.iter().filter_map(|peer| {
             let callee = &self.definitions.get(&peer.component)?.component;
-            let shared = callee.project_networks().into_keys();
-            let shared = shared.filter(|network| caller.project_networks().contains_key(network));
+            let shared = callee.endpoints().into_iter();
+            let shared =
+                shared.filter(|it| caller.project_networks().contains_key(&*it.network.name));
             let number = callee.fixed_host_number();
-            let addresses = shared.filter_map(|network| Some((network.to_owned(), number?)));
+            let addresses =
+                shared.filter_map(|it| Some((it.network.clone(), it.fixed_address(number?))));
             Some((peer.name.clone(), addresses.collect()))
         });
         peers.collect()

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::rng::Rng;
 use maelstrom_model::Component;
+use maelstrom_model::component::MTU_OPTION;
 use serde_json::json;
 
 use crate::plan::{Condition, Dependency, Service, Services};
@@ -28,6 +29,9 @@ struct Entry {
     alias: Option<String>,
     volumes: BTreeSet<u64>,
     port: Option<u64>,
+    /// The last byte of its static address on the network that has a subnet.
+    address: Option<u64>,
+    has_container_name: bool,
     networks: BTreeSet<u64>,
     /// The dependencies by position in the file. They are all earlier, so there is no cycle.
     depends_on: BTreeMap<usize, Dependency>,
@@ -47,6 +51,8 @@ impl Entry {
 pub(super) struct File {
     entries: Vec<Option<Entry>>,
     last_id: u64,
+    /// The network that has the subnet, and its MTU.
+    subnet: Option<(u64, u64)>,
 }
 
 fn toggle(set: &mut BTreeSet<u64>, item: u64) {
@@ -89,7 +95,7 @@ impl File {
         let Some(mut entry) = self.entries[at].take() else {
             return self.add(at, rng);
         };
-        match rng.below(12) {
+        match rng.below(15) {
             0 if at > 0 => return,
             1 | 2 => {
                 entry.alias = (rng.below(2) == 0).then(|| entry.name());
@@ -131,6 +137,21 @@ impl File {
             }
             9 if !entry.is_job && entry.port.is_none() => entry.is_replicated ^= true,
             10 => entry.image = format!("app:{}", rng.below(1000)),
+            11 => self.subnet = (rng.below(4) > 0).then(|| (rng.below(2), 1400 + rng.below(2))),
+            12 if !entry.is_job => {
+                let address = Some(200 + rng.below(2));
+                let mut others = self.entries.iter_mut().flatten();
+                if let Some(other) = others.find(|other| other.address == address) {
+                    other.address = entry.address;
+                }
+                entry.address = address;
+            }
+            13 if !entry.is_job => {
+                for other in self.entries.iter_mut().flatten() {
+                    other.has_container_name = false;
+                }
+                entry.has_container_name = true;
+            }
             _ => entry.version += 1,
         }
         self.entries[at] = Some(entry);
@@ -178,6 +199,15 @@ impl File {
             "network_aliases": aliases.collect::<Vec<_>>(),
             "volumes": volumes.collect::<Vec<_>>(),
         });
+        if let Some((network, mtu)) = self.subnet.filter(|it| entry.networks.contains(&it.0)) {
+            doc["network_options"] = json!([{
+                "name": format!("net{network}"),
+                "options": {MTU_OPTION: mtu},
+                "subnets": [{"subnet": "10.5.0.0/24"}],
+                "ipv4_address": entry.address.map(|byte| format!("10.5.0.{byte}")),
+            }]);
+        }
+        doc["container_name"] = json!(entry.has_container_name.then_some("database"));
         if !entry.is_job {
             doc["min"] = replicas.into();
             doc["host_number"] = (entry.id + 2).into();

@@ -189,7 +189,10 @@ fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
         &laptop.expect(1, &cluster.nodes[0], "deploy"),
         &["project shop fits no node", "spread the project"],
     );
-    laptop.write("compose.yaml", SHOP);
+    laptop.write(
+        "compose.yaml",
+        &SHOP.replace("ports: ['8000:8080']", "expose: [8080]"),
+    );
     laptop.write("compose.override.yaml", SLOW_API);
     laptop.expect(0, &cluster.nodes[0], "deploy");
     let [(first, 2)] = hosts_of(&machines, &[0, 1, 2], "shop")[..] else {
@@ -222,9 +225,11 @@ fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
     let last = 3 - first - second;
     let _data = cluster.nodes.remove(second).kill_9();
     let node = &cluster.nodes[last - usize::from(last > second)];
-    node.until("the last node serves the published port", || {
-        let port = (machines.hosts.site(last).host, 8000);
-        std::net::TcpStream::connect(port).is_ok()
+    node.until("the last node serves the project", || {
+        laptop
+            .run(node, "exec shop-api -- timeout 3 nc web 8080 -e true")
+            .0
+            == 0
             && lookup(&laptop, node, "shop-web", "api").starts_with("172.18.")
     });
     assert_eq!(hosts_of(&machines, &[first, last], "shop"), [(last, 2)]);
@@ -276,4 +281,121 @@ services:
         &laptop.expect(1, node, "deploy"),
         &["code 4", "rolled back"],
     );
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_published_port_moves_only_if_an_operator_agrees() {
+    let machines = DockerHosts::start("pinned-port", 2);
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
+    laptop.write(
+        "compose.yaml",
+        &SHOP.replace("restart: always", "init: true"),
+    );
+    let node = &cluster.nodes[0];
+    assert_has(&laptop.expect(0, node, "deploy"), &["pins its project"]);
+    let is_open =
+        |host| std::net::TcpStream::connect((machines.hosts.site(host).host, 8000)).is_ok();
+    let first = usize::from(is_open(1));
+    let second = 1 - first;
+
+    laptop.expect(0, node, &format!("node cordon n{first}"));
+    laptop.edit("compose.yaml", "VERSION=1", "VERSION=2");
+    laptop.expect(0, node, "deploy");
+    let drain = format!("node drain n{first} --wait --move-volumes");
+    assert_has(
+        &laptop.expect(9, node, &drain),
+        &["changes the address", "--yes"],
+    );
+    assert_eq!(hosts_of(&machines, &[0, 1], "shop"), [(first, 2)]);
+    assert_has(
+        &laptop.expect(0, node, &format!("{drain} --yes")),
+        &["point DNS"],
+    );
+    node.until("the port has moved", || is_open(second) && !is_open(first));
+    laptop.expect(0, &cluster.nodes[first], &format!("node uncordon n{first}"));
+
+    let _data = cluster.nodes.remove(second).kill_9();
+    let node = &cluster.nodes[0];
+    node.until("status reports the outage", || {
+        laptop
+            .run(node, "status")
+            .1
+            .contains("takes down shop-api, shop-web")
+    });
+    consistently(Duration::from_secs(3), "the port stays", || !is_open(first));
+    laptop.expect(0, node, &format!("node rm n{second} --yes"));
+    node.until("the project leaves a removed node", || is_open(first));
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_project_fits_beside_the_networks_and_containers_of_its_host() {
+    let machines = DockerHosts::start("fits-host", 1);
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let docker = |line: &str| docker(&machines, 0, line);
+    docker("network create --subnet 10.6.0.0/16 legacy");
+    docker("run -d --init --name old --network legacy sample-web:1 httpd -f -p 8080 -h /etc");
+    let file = "name: p
+x-app: &app {image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, init: true, expose: [8080]}
+services:
+  db: {<<: *app, container_name: database, networks: {default: {ipv4_address: 10.5.0.2, aliases: [pool]}}}
+  api: {<<: *app, networks: {default: {aliases: [pool]}}}
+  web: {<<: *app, container_name: old, networks: [default, legacy]}
+networks:
+  default: {driver_opts: {com.docker.network.driver.mtu: 1400}, ipam: {config: [{subnet: 10.5.0.0/24}]}}
+  legacy: {external: true}
+";
+    laptop.write("compose.yaml", file);
+    assert_has(
+        &laptop.run(node, "deploy").1,
+        &["requires network=10.5.0.0/24"],
+    );
+    let deploy = "deploy --allow network";
+    let remedy = "x-maelstrom: {network: legacy, constraints: [node=n0]}";
+    assert_has(&laptop.expect(6, node, deploy), &[remedy]);
+    laptop.edit("compose.yaml", "legacy]}", &format!("legacy], {remedy}}}"));
+    assert_has(&laptop.expect(0, node, deploy), &["container_name"]);
+    for name in ["old", "db"] {
+        laptop.expect(
+            0,
+            node,
+            &format!("exec p-web -- wget -qO- {name}:8080/hostname"),
+        );
+    }
+    let interface = || docker("exec database ip address show eth0");
+    assert_has(&interface(), &["mtu 1400", "10.5.0.2/24"]);
+    node.until("the alias has both addresses", || {
+        let answer = lookup(&laptop, node, "p-api", "pool");
+        answer.contains("10.5.0.2") && answer.contains("10.5.0.3")
+    });
+
+    laptop.edit("compose.yaml", "1400", "1300");
+    laptop.expect(0, node, deploy);
+    assert_has(&interface(), &["mtu 1300", "10.5.0.2/24"]);
+    let staging = laptop.expect(3, node, "deploy -p staging --dry-run");
+    assert_has(
+        &staging,
+        &[
+            "database, which another project has",
+            "choose another subnet",
+        ],
+    );
+
+    let id = || docker("ps --quiet --filter name=^database$");
+    let before = id();
+    let stopped = cluster.kill_9(0);
+    cluster.start_again(0, stopped);
+    let node = &cluster.nodes[0];
+    node.until("it is adopted", || {
+        laptop.run(node, "exec p-db -- true").0 == 0
+    });
+    assert_eq!(id(), before);
+    docker("kill database");
+    node.until("its successor has the name", || {
+        ![String::new(), before.clone()].contains(&id())
+    });
 }
