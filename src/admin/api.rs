@@ -46,9 +46,9 @@ pub use project::{
     ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery, ReleaseState, ReleaseView, restore_advice,
 };
 pub use query::{
-    ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,
-    LogQuery, ModeQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery, PutQuery, PutSettingQuery,
-    RedriveQuery, TAIL_MAX, VolumeQuery, error_line,
+    CONTEXT_MAX, ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX,
+    InvokeQuery, LogQuery, ModeQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery, PutQuery,
+    PutSettingQuery, RedriveQuery, TAIL_MAX, VolumeQuery, error_line,
 };
 pub use queue::{
     MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse,

@@ -2,7 +2,8 @@
 
 use std::borrow::Cow;
 
-use maelstrom_admin::api::{LogLine, LogQuery, TAIL_MAX};
+use clap::builder::RangedI64ValueParser;
+use maelstrom_admin::api::{CONTEXT_MAX, LogLine, LogQuery, TAIL_MAX};
 use maelstrom_base::id::InstanceId;
 use maelstrom_model::terminal::sanitized;
 
@@ -18,6 +19,7 @@ Examples:
   maelctl logs -f -n 0 hello
   maelctl logs web db --since 'yesterday 14:00' --until 'yesterday 14:10'
   maelctl logs --since 2d --grep '(?i)error|timeout'
+  maelctl logs web --grep ZeroDivisionError -B 20
   maelctl logs --run nightly/2026-11-28T02:00:00Z
   maelctl logs hello --access --since 1d | goaccess --log-format=COMBINED -
   maelctl logs hello --stream stderr --raw
@@ -40,10 +42,18 @@ pub(crate) struct Args {
     /// Show logs up to this time
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
     until: Option<TimeSpec>,
-    /// Filter logs by regular expression. If the expression matches one line of a multi-line stack
-    /// trace, the whole stack trace is shown
+    /// Filter logs by regular expression
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     grep: Option<String>,
+    /// Also show this many lines after each match
+    #[arg(short = 'A', long, value_name = "LINES", requires = "grep", value_parser = context_lines())]
+    after_context: Option<u32>,
+    /// Also show this many lines before each match
+    #[arg(short = 'B', long, value_name = "LINES", requires = "grep", value_parser = context_lines())]
+    before_context: Option<u32>,
+    /// Also show this many lines before and after each match
+    #[arg(short = 'C', long, value_name = "LINES", requires = "grep", value_parser = context_lines())]
+    context_lines: Option<u32>,
     /// Show the logs of one scheduled run, using an ID from `maelctl es show NAME`
     #[arg(long, value_name = "ID")]
     run: Option<String>,
@@ -67,6 +77,10 @@ pub(crate) struct Args {
     raw: bool,
 }
 
+fn context_lines() -> RangedI64ValueParser<u32> {
+    (0..=i64::from(CONTEXT_MAX)).into()
+}
+
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if context.format == Format::Yaml {
         return Err(Failure::usage("this command does not support -o yaml")
@@ -80,6 +94,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         since,
         until,
         grep: args.grep,
+        before: args.before_context.or(args.context_lines),
+        after: args.after_context.or(args.context_lines),
         run: args.run,
         tail: args.tail,
         follow: args.follow,

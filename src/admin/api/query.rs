@@ -11,6 +11,9 @@ use utoipa::IntoParams;
 /// Maximum `tail` of a log query. Clients paginate with `until`.
 pub const TAIL_MAX: u32 = 100_000;
 
+/// Maximum lines of context on each side of a match, which a node buffers per log.
+pub const CONTEXT_MAX: u32 = 100;
+
 /// Maximum `tail` of an event log query. Covers everything that a 150-node cluster retains.
 pub const EVENTS_MAX: u32 = 100_000;
 
@@ -157,9 +160,17 @@ pub struct LogQuery {
     #[param(value_type = Option<String>)]
     #[serde(serialize_with = "write_time", deserialize_with = "time")]
     pub until: Option<Wall>,
-    /// Send only lines that match this regular expression, each with its whole stack trace.
+    /// Send only lines that match this regular expression.
     #[serde(deserialize_with = "text")]
     pub grep: Option<String>,
+    /// Also send this many lines before each match.
+    #[param(maximum = 100)]
+    #[serde(deserialize_with = "at_most::<CONTEXT_MAX, _>")]
+    pub before: Option<u32>,
+    /// Also send this many lines after each match.
+    #[param(maximum = 100)]
+    #[serde(deserialize_with = "at_most::<CONTEXT_MAX, _>")]
+    pub after: Option<u32>,
     /// Send only lines of this run, such as `nightly/2026-11-28T02:00:00Z`.
     #[serde(deserialize_with = "text")]
     pub run: Option<String>,

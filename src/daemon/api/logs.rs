@@ -153,6 +153,8 @@ fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilt
         since: query.since,
         until: query.until,
         grep: query.grep.clone(),
+        before: query.before.unwrap_or_default() as usize,
+        after: query.after.unwrap_or_default() as usize,
         tail: query
             .tail
             .unwrap_or(if is_range { TAIL_MAX } else { DEFAULT_TAIL }) as usize,

@@ -41,8 +41,7 @@ pub struct LogFilter {
     /// Start of the time range. Both bounds are inclusive.
     pub since: Option<Wall>,
     pub until: Option<Wall>,
-    /// Regular expression that lines must match. A match within a stack trace selects the whole
-    /// trace.
+    /// Regular expression that lines must match.
     pub grep: Option<String>,
     /// If non-empty, lines must fall within one of these spans.
     pub spans: Vec<LogTimeRange>,
@@ -50,6 +49,9 @@ pub struct LogFilter {
     pub tail: usize,
     /// Maximum total size of the result in bytes.
     pub bytes: Option<u64>,
+    /// Lines of context around each match of `grep`, from the same log. They count towards `tail`.
+    pub before: usize,
+    pub after: usize,
 }
 
 /// A time range, optionally restricted to one instance.
@@ -84,8 +86,60 @@ pub struct SearchResult {
     pub is_stopped: bool,
     /// Path and error of an unreadable segment, if any.
     pub damaged: Option<String>,
-    /// For each log, the sequence number of the last write included in the search.
-    seen: BTreeMap<ComponentName, u64>,
+    cursors: BTreeMap<ComponentName, Cursor>,
+}
+
+/// Where a follower continues the search of a log.
+#[derive(Debug, Default)]
+struct Cursor {
+    /// The sequence number of the last write included in the search.
+    seen: Option<u64>,
+    window: Window,
+}
+
+/// Selects the matches in a sequence of lines, with their context.
+#[derive(Debug, Default)]
+struct Window {
+    /// The latest lines that were not selected, which the next match needs as its context.
+    held: VecDeque<Arc<Line>>,
+    /// How many more lines belong to the previous match.
+    remaining: usize,
+}
+
+impl Window {
+    /// Returns the lines that are selected because of this one.
+    fn push(
+        &mut self,
+        line: Arc<Line>,
+        is_match: bool,
+        leading: usize,
+        trailing: usize,
+    ) -> VecDeque<Arc<Line>> {
+        self.held.push_back(line);
+        if is_match || self.remaining > 0 {
+            self.remaining = if is_match {
+                trailing
+            } else {
+                self.remaining - 1
+            };
+            return std::mem::take(&mut self.held);
+        }
+        while self.held.len() > leading
+            || self.held.iter().map(|line| line.text.len()).sum::<usize>() > FOLLOW_LAG_BYTES
+        {
+            self.held.pop_front();
+        }
+        VecDeque::new()
+    }
+}
+
+/// The state of a search in one log, newest lines first.
+#[derive(Default)]
+struct Scan {
+    lines: Vec<Line>,
+    window: Window,
+    /// The end of the log, which determines the context of the lines that follow.
+    newest: Vec<Arc<Line>>,
 }
 
 /// An item in a live log stream.
@@ -102,9 +156,8 @@ pub struct LogSubscription {
     backlog: Arc<Mutex<Backlog>>,
     wakeups: mpsc::Receiver<()>,
     search: Search,
-    seen: BTreeMap<ComponentName, u64>,
-    /// The previous line, if it matched.
-    previous: Option<Arc<Line>>,
+    cursors: BTreeMap<ComponentName, Cursor>,
+    selected: VecDeque<Arc<Line>>,
 }
 
 /// Sending half of a [`LogSubscription`].
@@ -163,9 +216,15 @@ impl LogSubscription {
     pub async fn next(&mut self) -> Option<FollowEvent> {
         let mut scanned = 0;
         loop {
+            if let Some(line) = self.selected.pop_front() {
+                return Some(FollowEvent::Line(line));
+            }
             let next = {
                 let mut backlog = self.backlog.lock();
                 if backlog.dropped > 0 {
+                    for cursor in self.cursors.values_mut() {
+                        cursor.window = Window::default();
+                    }
                     return Some(FollowEvent::Gap(std::mem::take(&mut backlog.dropped)));
                 }
                 backlog.pop()
@@ -174,17 +233,11 @@ impl LogSubscription {
                 self.wakeups.recv().await?;
                 continue;
             };
-            let seen = self.seen.get(&line.instance.component());
-            let previous = self.previous.take();
-            let is_continuation =
-                previous.is_some_and(|previous| continues(&raw(&previous), &raw(&line)));
-            if seen.is_none_or(|seen| write > *seen)
-                && (is_continuation || self.search.matches(&line.text))
-            {
-                self.previous = Some(Arc::clone(&line));
-                return Some(FollowEvent::Line(line));
-            }
             scanned += line.text.len() + 1;
+            let cursor = self.cursors.entry(line.instance.component()).or_default();
+            if cursor.seen.is_none_or(|seen| write > seen) {
+                self.selected = self.search.advance(&mut cursor.window, line);
+            }
             if scanned >= YIELD_BYTES {
                 scanned = 0;
                 tokio::task::yield_now().await;
@@ -194,6 +247,10 @@ impl LogSubscription {
 }
 
 impl LogFilter {
+    fn context(&self) -> usize {
+        self.before.saturating_add(self.after)
+    }
+
     fn matches_log(&self, log: &LogName) -> bool {
         log.kind == self.kind && (self.names.is_empty() || self.names.contains(&log.name))
     }
@@ -239,8 +296,9 @@ impl Search {
             [span] => span.instance.as_ref(),
             _ => selection.instance.as_ref(),
         };
+        // A segment without a match may have the context of one.
         let needle = grep
-            .filter(is_plain)
+            .filter(|grep| is_plain(grep) && selection.context() == 0)
             .or_else(|| instance.map(InstanceId::as_str));
         let needle = needle.map(|needle| Finder::new(needle).into_owned());
         Ok(Self {
@@ -277,29 +335,50 @@ impl Search {
         }
     }
 
-    /// Appends a segment's matching lines at or after `floor` to `into`, newest first, until it
-    /// holds `tail` lines.
-    fn scan(&self, text: &[u8], floor: Wall, into: &mut Vec<Line>) {
+    /// Moves a window forward in time by one line.
+    fn advance(&self, window: &mut Window, line: Arc<Line>) -> VecDeque<Arc<Line>> {
+        let is_match = self.matches(&line.text);
+        window.push(line, is_match, self.selection.before, self.selection.after)
+    }
+
+    fn is_complete(&self, scan: &Scan) -> bool {
+        scan.lines.len() >= self.selection.tail && scan.newest.len() >= self.selection.context()
+    }
+
+    /// Continues a scan with the lines of the next older segment, from `floor` on.
+    fn scan(&self, text: &[u8], floor: Wall, scan: &mut Scan) {
         if (self.needle.as_ref()).is_some_and(|needle| needle.find(text).is_none()) {
             return;
         }
         let is_selected =
             |line: &RawLine<'_>| line.at >= floor && self.selection.matches_line(line);
         let lines: Vec<RawLine<'_>> = segments::decode(text).filter(is_selected).collect();
-        let groups = lines.chunk_by(continues).rev();
-        let groups = groups.filter(|group| group.iter().any(|line| self.matches(line.text)));
-        let lines = groups
-            .flat_map(|group| group.iter().rev())
-            .filter_map(|line| {
-                Some(Line {
+        let selection = &self.selection;
+        for line in lines.iter().rev() {
+            if self.is_complete(scan) {
+                break;
+            }
+            let is_match = self.matches(line.text);
+            if (is_match || selection.context() > 0)
+                && let Ok(instance) = line.instance.parse()
+            {
+                let line = Arc::new(Line {
                     at: line.at,
-                    instance: line.instance.parse().ok()?,
+                    instance,
                     stream: line.stream,
                     text: line.text.to_owned(),
-                })
-            });
-        let remaining = self.selection.tail.saturating_sub(into.len());
-        into.extend(lines.take(remaining));
+                });
+                if scan.newest.len() < selection.context() {
+                    scan.newest.push(Arc::clone(&line));
+                }
+                let selected = scan
+                    .window
+                    .push(line, is_match, selection.after, selection.before);
+                scan.lines
+                    .extend(selected.into_iter().map(Arc::unwrap_or_clone));
+            }
+        }
+        scan.lines.truncate(selection.tail);
     }
 
     /// Counts how many of `lines` (newest first) fit within the filter's byte limit.
@@ -338,7 +417,11 @@ impl LogStore {
         logs.dedup();
         for log in logs {
             let is_full = found.is_too_large || found.lines.len() >= selection.tail;
-            let oldest = found.lines.first().filter(|_| is_full);
+            // A match that is too old may have context that is not.
+            let oldest = found
+                .lines
+                .first()
+                .filter(|_| is_full && selection.context() == 0);
             let floor = oldest.map_or(Wall(0), |oldest| oldest.at);
             let lines = self.search_log(&log, search, floor, &mut should_continue, &mut found);
             // Sort by timestamp only when merging several logs, so that a single log keeps its
@@ -372,14 +455,14 @@ impl LogStore {
         let current = stored.segments.current();
         let sealed = stored.segments.sealed();
         let is_truncated = stored.segments.is_truncated(&sealed);
-        (found.seen).insert(log.name.clone(), self.shared.writes.load(Ordering::SeqCst));
+        let seen = Some(self.shared.writes.load(Ordering::SeqCst));
         drop(stored);
 
-        let mut lines = Vec::new();
-        search.scan(&current, floor, &mut lines);
+        let mut scan = Scan::default();
+        search.scan(&current, floor, &mut scan);
         let files = sealed.iter().rev();
         for file in files.filter(|file| file.times.1 >= floor && selection.overlaps(file.times)) {
-            if lines.len() >= selection.tail || search.fitting(lines.iter()) < lines.len() {
+            if search.is_complete(&scan) || search.fitting(scan.lines.iter()) < scan.lines.len() {
                 break;
             }
             if !should_continue() {
@@ -387,7 +470,7 @@ impl LogStore {
                 break;
             }
             match file.read() {
-                Ok(text) => search.scan(&text, floor, &mut lines),
+                Ok(text) => search.scan(&text, floor, &mut scan),
                 // Retention deleted the segment during the search.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => found.damaged = Some(format!("{}: {error}", file.path.display())),
@@ -398,12 +481,21 @@ impl LogStore {
         let oldest = oldest.unwrap_or_else(Clock::wall);
         let needs_older_lines = match selection.since {
             Some(since) => since < oldest,
-            None => selection.until.is_some() && floor < oldest && lines.len() < selection.tail,
+            None => {
+                selection.until.is_some() && floor < oldest && scan.lines.len() < selection.tail
+            }
         };
         if is_truncated && needs_older_lines {
             found.begins = found.begins.take().max(Some((oldest, log.name.clone())));
         }
-        lines
+        let mut window = Window::default();
+        for line in scan.newest.into_iter().rev() {
+            search.advance(&mut window, line);
+        }
+        found
+            .cursors
+            .insert(log.name.clone(), Cursor { seen, window });
+        scan.lines
     }
 
     /// As [`LogStore::search`], with a receiver for all later lines, without gap or duplicate.
@@ -424,15 +516,15 @@ impl LogStore {
         drop(followers);
         let mut found = self.search(search, should_continue);
         let search = search.clone();
-        let seen = std::mem::take(&mut found.seen);
+        let cursors = std::mem::take(&mut found.cursors);
         (
             found,
             LogSubscription {
                 backlog,
                 wakeups,
                 search,
-                seen,
-                previous: None,
+                cursors,
+                selected: VecDeque::new(),
             },
         )
     }
@@ -445,10 +537,4 @@ fn raw(line: &Line) -> RawLine<'_> {
         instance: line.instance.as_str(),
         text: &line.text,
     }
-}
-
-/// Whether a line is a continuation of the previous one, as in a stack trace.
-fn continues(before: &RawLine<'_>, line: &RawLine<'_>) -> bool {
-    (line.text.starts_with([' ', '\t', '}']) || line.text.starts_with("Caused by"))
-        && (before.instance, before.stream) == (line.instance, line.stream)
 }

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 
+use futures_util::FutureExt as _;
+use maelstrom_base::rng::Rng;
+
 use super::search::{FOLLOW_LAG, FOLLOW_LAG_BYTES};
 use super::*;
 
@@ -87,7 +90,7 @@ fn size_limit_is_enforced_and_truncation_is_reported() {
 }
 
 #[test]
-fn search_filters_by_time_and_text_and_groups_stack_traces() {
+fn search_filters_by_time_and_text_with_context() {
     let (dir, api) = bench();
     let db: ComponentName = "db".parse().expect("a name");
     let logs = LogStore::open(dir.path()).expect("a log book");
@@ -119,11 +122,11 @@ fn search_filters_by_time_and_text_and_groups_stack_traces() {
         assert_eq!(texts(&find(&logs, selection).lines), expected);
     };
     check(
-        &|s| s.grep = Some("(?i)error".into()),
+        &|s| (s.grep, s.after) = (Some("(?i)error".into()), 1),
         &["error 20", "Error: 30", "  at main 31"],
     );
     check(
-        &|s| s.grep = Some("at main".into()),
+        &|s| (s.grep, s.before) = (Some("at main".into()), 1),
         &["Error: 30", "  at main 31"],
     );
     check(
@@ -139,6 +142,78 @@ fn search_filters_by_time_and_text_and_groups_stack_traces() {
         until: Wall(29),
     };
     check(&|s| s.spans = vec![span.clone()], &["fine 10"]);
+}
+
+/// What grep prints for the file of each component, merged by time.
+fn grep(lines: &[Line], filter: &LogFilter) -> Vec<Line> {
+    let is_printed = |line: &&Line| {
+        let file: Vec<_> = lines
+            .iter()
+            .filter(|other| other.instance.component() == line.instance.component())
+            .filter(|other| filter.stream.is_none_or(|stream| stream == other.stream))
+            .collect();
+        file.iter()
+            .position(|other| other == line)
+            .is_some_and(|at| {
+                let near = file.iter().take(at + filter.before + 1);
+                near.skip(at.saturating_sub(filter.after))
+                    .any(|other| other.text.contains("hit"))
+            })
+    };
+    lines.iter().filter(is_printed).cloned().collect()
+}
+
+#[test]
+fn context_is_that_of_grep_across_segments_and_logs_and_when_following() {
+    for seed in 0..300 {
+        let mut rng = Rng::from_seed(seed);
+        let mut below = |bound| rng.below(bound) as usize;
+        let (dir, api) = bench();
+        let names = [api, "db".parse().expect("a name")];
+        let logs = LogStore::open(dir.path()).expect("a log book");
+        let filter = LogFilter {
+            grep: Some(["hit", "^h.t"][below(2)].into()),
+            stream: (below(3) == 0).then_some(Stream::Stdout),
+            before: below(5),
+            after: below(5),
+            tail: below(30),
+            ..LogFilter::default()
+        };
+        let lines: Vec<_> = (0..60)
+            .map(|n| Line {
+                instance: InstanceId::new(&names[below(2)], n % 2),
+                stream: [Stream::Stdout, Stream::Stderr][below(2)],
+                ..line(1, n, if below(7) == 0 { "hit" } else { "  other" })
+            })
+            .collect();
+        let (old, new) = lines.split_at(below(60));
+        for line in old {
+            logs.append(&line.instance.component(), [line.clone()]);
+            // A sweep seals the current segments.
+            if below(12) == 0 {
+                logs.sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
+            }
+        }
+        let search = Search::new(filter.clone()).expect("a pattern");
+        let (found, mut follow) = logs.search_and_follow(&search, || true);
+        let history = grep(old, &filter);
+        let tail = &history[history.len().saturating_sub(filter.tail)..];
+        assert_eq!(texts(&found.lines), texts(tail), "seed {seed}");
+
+        for line in new {
+            logs.append(&line.instance.component(), [line.clone()]);
+        }
+        let mut followed = Vec::new();
+        while let Some(Some(FollowEvent::Line(line))) = follow.next().now_or_never() {
+            followed.push(Line::clone(&line));
+        }
+        let mut expected = grep(&lines, &filter);
+        expected.retain(|line| !history.contains(line));
+        // Leading context waits for its match, so only each log keeps its order.
+        followed.sort_by_key(|line| line.instance.component());
+        expected.sort_by_key(|line| line.instance.component());
+        assert_eq!(texts(&followed), texts(&expected), "seed {seed}");
+    }
 }
 
 #[test]
@@ -332,7 +407,7 @@ fn find(logs: &LogStore, selection: LogFilter) -> SearchResult {
 /// Writes 16 KiB lines that zstd can only compress by half.
 fn flood(logs: &LogStore, component: &ComponentName, times: std::ops::Range<u64>) {
     for n in times {
-        let mut rng = maelstrom_base::rng::Rng::from_seed(n);
+        let mut rng = Rng::from_seed(n);
         let parts = (0..1024).map(|_| format!("{:016x}", rng.next_u64()));
         let text = parts.collect::<Vec<_>>().concat();
         logs.append(

@@ -44,6 +44,15 @@ fn a_long_line_on_another_node_is_followed_and_found_whole() {
     cluster.until("the line is found", || {
         output(node, &["logs", "api", "--grep", "out x"]).contains(&line)
     });
+    let around = |flags: &[&str]| {
+        output(
+            node,
+            &[&["logs", "api", "--grep", "testapp listens"], flags].concat(),
+        )
+    };
+    assert!(around(&["-C", "100"]).contains(&line));
+    assert!(!around(&["-C", "100", "-A", "0"]).contains(&line));
+    assert_eq!(node.api("GET", "/v1/logs?grep=x&after=101", "").0, 400);
 }
 
 #[test]
