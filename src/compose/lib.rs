@@ -243,11 +243,13 @@ impl ComposeFiles {
         })
     }
 
-    /// Returns the component of a service that the files define. Ignores included files, because
-    /// reading them may need consent.
+    /// Returns the component of a service that the files define. Ignores included files if one is
+    /// invalid or lacks consent.
     pub fn component(&self, service: &str) -> Option<String> {
         let component = self.component_name(service);
-        let mut services = self.root.get("services")?.entries().iter();
+        let loaded = loader::load(self, &Diagnostics::default());
+        let root = loaded.as_ref().map_or(&self.root, |(root, _)| root);
+        let mut services = root.entries_at("services").iter();
         services
             .any(|(name, _)| self.component_name(name) == component)
             .then_some(component)

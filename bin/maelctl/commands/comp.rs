@@ -51,6 +51,6 @@ pub(crate) async fn run(command: ComponentCommand, context: &Context) -> Result<
         ComponentCommand::Set(args) => put::set(*args, context).await,
         ComponentCommand::Ls => ls::run(context).await,
         ComponentCommand::Show(args) => show::run(args, context).await,
-        ComponentCommand::Rm(args) => rm::run(&args, context).await,
+        ComponentCommand::Rm(args) => rm::run(args, context).await,
     }
 }

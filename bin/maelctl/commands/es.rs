@@ -42,10 +42,10 @@ pub(crate) async fn run(command: EventSourceCommand, context: &Context) -> Resul
     match command {
         EventSourceCommand::Put(args) => put::run(*args, context).await,
         EventSourceCommand::Ls => ls::run(context).await,
-        EventSourceCommand::Show(args) => show::run(&args, context).await,
-        EventSourceCommand::Rm(args) => rm::run(&args, context).await,
-        EventSourceCommand::Pause(args) => switch::pause(&args, context).await,
-        EventSourceCommand::Resume(args) => switch::resume(&args, context).await,
-        EventSourceCommand::Run(args) => run::run(&args, context).await,
+        EventSourceCommand::Show(args) => show::run(args, context).await,
+        EventSourceCommand::Rm(args) => rm::run(args, context).await,
+        EventSourceCommand::Pause(args) => switch::pause(args, context).await,
+        EventSourceCommand::Resume(args) => switch::resume(args, context).await,
+        EventSourceCommand::Run(args) => run::run(args, context).await,
     }
 }

@@ -35,9 +35,9 @@ pub(crate) enum QueueCommand {
 pub(crate) async fn run(command: QueueCommand, context: &Context) -> Result<(), Failure> {
     match command {
         QueueCommand::Ls => ls::run(context).await,
-        QueueCommand::Peek(args) => peek::run(&args, context).await,
-        QueueCommand::Redrive(args) => redrive::run(&args, context).await,
-        QueueCommand::Purge(args) => purge::run(&args, context).await,
+        QueueCommand::Peek(args) => peek::run(args, context).await,
+        QueueCommand::Redrive(args) => redrive::run(args, context).await,
+        QueueCommand::Purge(args) => purge::run(args, context).await,
     }
 }
 

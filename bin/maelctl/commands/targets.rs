@@ -1,4 +1,8 @@
-//! Resolves the names of projects and Compose services for the commands that operate on components.
+//! Resolves project names and short names.
+//!
+//! In a project's directory, a name that does not exist stands for `PROJECT-NAME`, if that belongs to
+//! one of the project's services. So a full name means the same in every directory. The name of what
+//! a command creates is never short.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -32,23 +36,48 @@ impl Target {
     }
 }
 
-/// Replaces the name of a service of the local project with that of its component: `web` with
-/// `shop-web`. An existing component keeps its name, so that a full name means the same in every
-/// directory.
+/// Expands the short names of components, and of their queues such as `web.async`.
 pub(super) async fn expand<'a, N: Display + FromStr + 'a>(
     names: impl IntoIterator<Item = &'a mut N>,
     context: &Context,
 ) -> Result<(), Failure> {
     for name in names {
-        let service = name.to_string();
+        let text = name.to_string();
+        let (service, suffix) = text.split_at(text.find(".async").unwrap_or(text.len()));
         let Some(files) = local_project() else { break };
         // Any directory could be deployed with a generated file, so its component must exist.
-        if let Some(component) = files.component(&service)
-            && !exists(&service, context).await?
+        if let Some(component) = files.component(service)
+            && !exists(service, context).await?
             && (!files.is_generated || exists(&component, context).await?)
-            && let Ok(component) = component.parse()
+            && let Ok(component) = (component + suffix).parse()
         {
             *name = component;
+        }
+    }
+    Ok(())
+}
+
+/// Expands the short names of event sources. A service also stands for its only event source, whose
+/// generated name is not in the Compose file.
+pub(super) async fn expand_sources(
+    names: impl IntoIterator<Item = &mut String>,
+    context: &Context,
+) -> Result<(), Failure> {
+    let Some(files) = local_project() else {
+        return Ok(());
+    };
+    let prefix = format!("{}-", files.name);
+    let sources = context.client.sources().await?.items;
+    let find = |name: &str| sources.iter().find(|source| source.name == name);
+    for name in names.into_iter().filter(|name| find(name).is_none()) {
+        let full = format!("{prefix}{name}");
+        let mut of_service = sources.iter().filter(|source| source.component == full);
+        let only = of_service.next().filter(|_| of_service.next().is_none());
+        if let Some(source) = find(&full).or(only)
+            && let Some(service) = source.component.strip_prefix(&prefix)
+            && files.component(service).is_some()
+        {
+            name.clone_from(&source.name);
         }
     }
     Ok(())

@@ -349,10 +349,74 @@ fn service_names_are_implied_in_the_directory_of_a_project() {
     assert_has(&run(0, "explain web"), &["shop-web"]);
     run(0, "secret put KEY=1 --component web");
     assert_has(&run(0, "secret ls"), &["shop-web"]);
-    // Creating and removing take full names, and an existing name means itself.
-    run(5, "comp rm web");
+    // Creating takes a full name, and an existing name means itself.
     run(0, "comp put web --command true");
     assert_has(&run(0, "scale web 0-2"), &["component web"]);
+}
+
+#[test]
+fn every_command_takes_short_names_also_from_included_files() {
+    let daemon = Daemon::start("process");
+    let laptop = Workstation::new();
+    let run = |code: i32, line: &str| laptop.expect(code, &daemon, line);
+    let program = env!("CARGO_BIN_EXE_maelstromd");
+    laptop.write("compose.yaml", "name: shop\ninclude: [more.yaml]");
+    let services = format!(
+        "services:
+  web: {{x-maelstrom: {{command: [{program}, hello], http: {{host: h.localhost}}}}}}
+  nightly: {{x-maelstrom: {{kind: job, command: ['true'], cron: {{schedule: '0 3 1 6 *'}}}}}}"
+    );
+    laptop.write("more.yaml", &services);
+    run(0, "deploy");
+    for line in [
+        "ps web",
+        "logs web",
+        "events --component web",
+        "explain web",
+    ] {
+        assert_has(&run(0, line), &["shop-web"]);
+    }
+    // A prefix alone does not make a name the project's.
+    run(0, "comp put shop-other --command true");
+    run(
+        0,
+        "es put shop-other --component shop-other --http-path /other",
+    );
+    run(5, "es rm other");
+    run(5, "comp rm other");
+    // A service with two event sources stands for neither.
+    run(0, "es put second --component nightly --http-path /second");
+    run(5, "es rm nightly");
+    run(0, "es rm second");
+    for line in [
+        "invoke web",
+        "exec web true",
+        "cp web:/etc/passwd copy",
+        "run nightly",
+        "comp show web",
+        "cfg put A=1 -c web",
+        "cfg show A -c shop-web",
+        "cfg show A -c web",
+        "cfg ls -c web",
+        "cfg rm A -c web --yes",
+        "queue peek web.async",
+        "queue redrive web.async --yes",
+        "queue purge web.async --yes",
+        "es show web",
+        "es show nightly-cron",
+        "es run nightly",
+        "es pause nightly web",
+        "es resume nightly web",
+        "es rm nightly",
+        "comp set web --env A=1",
+        "scale web 0-2",
+        "restart web",
+        "stop web",
+        "start web",
+        "comp rm nightly",
+    ] {
+        run(0, line);
+    }
 }
 
 #[test]

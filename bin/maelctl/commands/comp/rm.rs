@@ -3,6 +3,7 @@
 use maelstrom_admin::client::DefinitionKind;
 
 use crate::cli::{self, Confirmation, RmPrecondition};
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -48,10 +49,11 @@ async fn print_plan(args: &Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand(&mut args.names, context).await?;
     let expect = args.precondition.expect(&args.names)?;
     if !args.confirm.yes && context.is_interactive() {
-        print_plan(args, context).await?;
+        print_plan(&args, context).await?;
     }
     // Scripts need no `--yes`, because one command creates it again.
     let yes = args.confirm.yes || !context.is_interactive();

@@ -179,7 +179,11 @@ pub(in crate::commands) fn local_project() -> Option<ComposeFiles> {
         // The flags of a deployment change neither the name of its project nor that of its service.
         options.generated = Some("services: {app: {}}".to_owned());
     }
-    ComposeFiles::open(&options, &Diagnostics::default())
+    let mut files = ComposeFiles::open(&options, &Diagnostics::default())?;
+    files.consent.granted = super::consent::load()
+        .remove(&files.dir)
+        .unwrap_or_default();
+    Some(files)
 }
 
 /// Whether Compose files define the project of the working directory. Like Docker Compose, this also

@@ -3,6 +3,7 @@
 use maelstrom_admin::client::DefinitionKind;
 
 use crate::cli::{self, Confirmation, RmPrecondition};
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -19,7 +20,8 @@ pub(crate) struct Args {
     confirm: Confirmation,
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand_sources(&mut args.names, context).await?;
     let expect = args.precondition.expect(&args.names)?;
     // Scripts need no `--yes`, because one command creates it again.
     let yes = args.confirm.yes || !context.is_interactive();

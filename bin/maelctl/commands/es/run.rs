@@ -1,6 +1,7 @@
 //! `maelctl es run`: triggers a run of a schedule.
 
 use crate::cli;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -13,7 +14,8 @@ pub(crate) struct Args {
     name: String,
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand_sources([&mut args.name], context).await?;
     let run = context.client.trigger_run(&args.name).await?;
     let text = format!(
         "run {} triggered; check its result with `maelctl es show {}`",

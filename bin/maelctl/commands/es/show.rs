@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::cli;
 use crate::commands::es::ls;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -40,7 +41,8 @@ struct SourceDetails {
     runs: Option<Vec<RunView>>,
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand_sources([&mut args.name], context).await?;
     let source = context.client.source(&args.name).await?;
     let mut text = describe(&source, context).to_string();
     let runs = match source.kind.as_str() {

@@ -4,6 +4,7 @@ use maelstrom_admin::api::{PutOutcome, PutResponse, SourceView, VersionPrecondit
 use maelstrom_admin::client::DefinitionKind;
 
 use crate::cli;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -29,7 +30,8 @@ pub(crate) struct PauseArgs {
     hold: bool,
 }
 
-pub(crate) async fn pause(args: &PauseArgs, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn pause(mut args: PauseArgs, context: &Context) -> Result<(), Failure> {
+    targets::expand_sources(&mut args.which.names, context).await?;
     let pause = async |name: &String| {
         if !args.hold {
             let response = context.client.set_source_enabled(name, false).await?;
@@ -46,7 +48,8 @@ pub(crate) async fn pause(args: &PauseArgs, context: &Context) -> Result<(), Fai
     context.each(&args.which.names, pause).await
 }
 
-pub(crate) async fn resume(args: &SourceNames, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn resume(mut args: SourceNames, context: &Context) -> Result<(), Failure> {
+    targets::expand_sources(&mut args.names, context).await?;
     let resume = async |name: &String| {
         let source = context.client.source(name).await?;
         let response = if source.definition["http"]["hold"] == true {

@@ -2,6 +2,7 @@
 
 use maelstrom_admin::api::{MessageView, PEEK_MAX, PeekQuery};
 
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -26,7 +27,8 @@ pub(crate) struct Args {
     dlq: bool,
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand([&mut args.queue], context).await?;
     let query = PeekQuery {
         dlq: args.dlq,
         limit: Some(args.limit),

@@ -4,6 +4,7 @@ use maelstrom_admin::api::{RedriveQuery, RedriveResponse};
 
 use super::messages;
 use crate::cli::Confirmation;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -24,7 +25,8 @@ pub(crate) struct Args {
     confirm: Confirmation,
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand([&mut args.queue], context).await?;
     let queue = &args.queue;
     let amount = args
         .max
