@@ -115,7 +115,7 @@ pub(crate) enum Command {
     Events(events::Args),
     /// Send a request to a component and print the response
     Invoke(Box<invoke::Args>),
-    /// Run a job and stream its output
+    /// Run a job, or a one-off command of a service
     Run(run::Args),
     /// Run a command or a shell in an instance
     Exec(exec::Args),

@@ -77,10 +77,20 @@ pub struct Options {
     /// Loads the preview of this name instead of the project itself.
     pub preview: Option<String>,
     pub profiles: Vec<String>,
+    pub one_off: Option<OneOff>,
     /// The shell environment, which takes precedence over env files.
     pub environment: BTreeMap<String, String>,
     /// Base directory for relative command-line paths.
     pub working_dir: PathBuf,
+}
+
+/// Selects the services for a one-off run, regardless of their profiles.
+#[derive(Debug, Clone)]
+pub struct OneOff {
+    /// The component to run.
+    pub component: String,
+    /// The components that it can refer to.
+    pub deployed: BTreeSet<String>,
 }
 
 impl Options {
@@ -113,6 +123,7 @@ pub struct ComposeFiles {
     /// The canonical paths of the env files that the caller named.
     env_files: BTreeSet<PathBuf>,
     profiles: BTreeSet<String>,
+    one_off: Option<OneOff>,
 }
 
 /// A translated project and its local artifacts.
@@ -240,6 +251,7 @@ impl ComposeFiles {
                 .filter_map(|file| options.working_dir.join(file).canonicalize().ok())
                 .collect(),
             profiles,
+            one_off: options.one_off.clone(),
         })
     }
 

@@ -181,19 +181,31 @@ impl ComposeFiles {
                 .filter_map(Node::text)
                 .peekable();
             let has_none = profiles.peek().is_none();
-            if !(has_none
+            let component = self.component_name(name);
+            if let Some(run) = &self.one_off {
+                if run.component != component && !run.deployed.contains(&component) {
+                    continue;
+                }
+            } else if !(has_none
                 || self.profiles.contains("*")
                 || profiles.any(|profile| self.profiles.contains(profile)))
             {
                 diagnostics.note(
                     node,
-                    format!("service {name} is skipped because its profile is not active; enable the profile with `--profile`"),
+                    format!("service {name} is skipped because its profile is not active; enable the profile with `--profile`, or use `maelctl run {name}`"),
                 );
                 continue;
             }
             let mut node = self.variables.interpolated_service(node, diagnostics);
             loader::rebase(&mut node, &self.dir, diagnostics);
-            if ["deploy.replicas", "scale"]
+            if self
+                .one_off
+                .as_ref()
+                .is_some_and(|run| run.component == component)
+            {
+                // As in Docker Compose, a one-off container publishes nothing.
+                node.take("ports");
+            } else if ["deploy.replicas", "scale"]
                 .iter()
                 .any(|key| node.get_text(key) == Some("0"))
             {
@@ -204,7 +216,6 @@ impl ComposeFiles {
                 continue;
             }
             keys::check(keys::SERVICE_KEYS, &node, "", diagnostics);
-            let component = self.component_name(name);
             if let Err(error) = maelstrom_base::id::check_name(&component) {
                 diagnostics.error(&node, format!("component name {component} {error}"));
             } else if services.iter().any(|other| other.component == component) {

@@ -54,6 +54,10 @@ pub use volumes::check_name as check_volume_name;
 /// Label whose value is changed to trigger a rollout, as `kubectl rollout restart` does.
 pub const RESTART_LABEL: &str = "restarted-at";
 
+/// Label of the idle job that `maelctl run` defines for a service that is not deployed. The value is
+/// the service's own kind.
+pub const ONE_OFF_LABEL: &str = "one-off-kind";
+
 /// A validated component definition.
 ///
 /// # Examples

@@ -32,8 +32,23 @@ impl fmt::Debug for Pipes {
     }
 }
 
-/// The command line of the supervisor of a session.
-pub(super) fn arguments(program: &str, exec: &Exec) -> Vec<String> {
+/// The command line of the supervisor of a session, given the component's entrypoint and command.
+pub(super) fn arguments(
+    program: &str,
+    exec: &Exec,
+    entrypoint: &[String],
+    command: &[String],
+) -> Vec<String> {
+    let mut exec = exec.clone();
+    if exec.new {
+        exec.command = match &exec.entrypoint {
+            Some(own) => [own.as_slice(), &exec.command].concat(),
+            None if exec.command.is_empty() => [entrypoint, command].concat(),
+            None => [entrypoint, &exec.command].concat(),
+        };
+    }
+    // The runtime sets the variables, because every user of the host can read a command line.
+    exec.env.clear();
     let exec = serde_json::json!(exec).to_string();
     vec![program.to_owned(), SESSION_ARG.to_owned(), exec]
 }

@@ -10,6 +10,7 @@ pub mod file_copy;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -42,6 +43,7 @@ pub struct Exec {
     /// The program and its arguments. Defaults to bash, falling back to sh.
     pub command: Vec<String>,
     /// Run the command in a temporary instance, which receives no events and is removed afterwards.
+    /// As in `docker run`, it then follows the entrypoint, and defaults to the component's command.
     pub new: bool,
     /// Allocate a TTY of this size.
     pub terminal: Option<TerminalSize>,
@@ -51,6 +53,12 @@ pub struct Exec {
     pub user: Option<String>,
     /// Copy files instead of running a command.
     pub copy: Option<FileCopy>,
+    /// Additional environment variables.
+    pub env: BTreeMap<String, String>,
+    /// The working directory of the command.
+    pub workdir: Option<String>,
+    /// With `new`, replaces the entrypoint and discards the default command.
+    pub entrypoint: Option<Vec<String>>,
 }
 
 /// A file transfer as a tar archive, which needs no tools in the image.

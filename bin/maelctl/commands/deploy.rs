@@ -23,6 +23,7 @@ mod consent;
 mod git;
 mod lambda;
 mod notes;
+pub(super) mod one_off;
 mod redirects;
 mod seeds;
 mod source;
@@ -55,7 +56,7 @@ const AFTER_HELP: &str = "\
     application's environment variables. Each such deployment replaces the previous definition, so \
     pass all flags every time, or generate a Compose file with --print.";
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Parser)]
 #[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct DeployArgs {
     /// Directory or zip file to deploy [default: the current directory, or the Compose project that
@@ -279,7 +280,8 @@ impl DeployArgs {
         let environment = &source.options.environment;
         let inputs = check_inputs(&project.spec, required, environment, &diagnostics);
         project.spec.inputs = report_diagnostics(inputs, &diagnostics, context)?;
-        if let Some(file) = seeds::attach(&files.name, &mut project, context).await?
+        let is_one_off = source.options.one_off.is_some();
+        if let Some(file) = seeds::attach(&files.name, &mut project, is_one_off, context).await?
             && !self.dry_run
         {
             let problem = format!("{} changed while it was being read", file.display());

@@ -28,7 +28,6 @@ Examples:
   maelctl exec -it db -- psql -U postgres
   maelctl exec db -- pg_dump -U postgres > dump.sql
   maelctl exec -i db -- psql -U postgres < dump.sql
-  maelctl exec --new -it web -- python manage.py createsuperuser
 ";
 
 const AFTER_HELP: &str = "\
@@ -64,10 +63,6 @@ pub(crate) struct Args {
     /// User in the container, by name or ID [default: the container's user]
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
-    /// Run the command in a temporary instance that has the component's image, environment and
-    /// volumes but receives no traffic
-    #[arg(long)]
-    new: bool,
     /// Command and arguments [default: an interactive shell]
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -86,29 +81,32 @@ async fn exec(mut args: Args, context: &Context) -> Result<u8, Failure> {
     targets::expand([&mut args.name], context).await?;
     let is_shell = args.command.is_empty();
     let has_input = args.interactive || is_shell;
-    let mut has_terminal = args.tty || (is_shell && context.is_interactive());
+    let has_terminal = args.tty || (is_shell && context.is_interactive());
+    let exec = Exec {
+        command: args.command,
+        user: args.user,
+        ..Exec::default()
+    };
+    attach(&args.name, exec, has_input, has_terminal, context).await
+}
+
+/// Connects a remote command to the standard streams, and returns its exit code.
+pub(super) async fn attach(
+    name: &str,
+    mut exec: Exec,
+    has_input: bool,
+    mut has_terminal: bool,
+    context: &Context,
+) -> Result<u8, Failure> {
     if has_terminal && has_input && !io::stdin().is_terminal() {
         context.print_status(
             "cannot allocate a TTY: standard input is not a terminal; continuing without a TTY",
         );
         has_terminal = false;
     }
-    let exec = Exec {
-        command: args.command,
-        new: args.new,
-        terminal: has_terminal.then(terminal::size),
-        term: has_terminal.then(|| std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned())),
-        user: args.user,
-        copy: None,
-    };
-    session(
-        &args.name,
-        exec,
-        has_input.then(io::stdin),
-        io::stdout(),
-        context,
-    )
-    .await
+    exec.terminal = has_terminal.then(terminal::size);
+    exec.term = has_terminal.then(|| std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned()));
+    session(name, exec, has_input.then(io::stdin), io::stdout(), context).await
 }
 
 /// Connects a remote command to `input` and `output`, and returns its exit code.

@@ -1,5 +1,4 @@
-//! `maelctl run`: runs a job immediately, like `docker run`, streaming its output and propagating
-//! its exit code.
+//! `maelctl run`: runs a job, or a one-off instance of a service like `docker compose run`.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -9,9 +8,12 @@ use http::{HeaderMap, HeaderValue, Method, header};
 use maelstrom_admin::ErrorCode;
 use maelstrom_admin::api::{InvokeRequest, MULTIPLEXED_STREAM};
 use maelstrom_admin::client::ClientError;
+use maelstrom_model::shell_words;
+use maelstrom_session::Exec;
 
 use crate::cli;
-use crate::commands::{invoke, targets};
+use crate::commands::deploy::{local_project, one_off};
+use crate::commands::{exec, invoke, targets};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::interrupt;
@@ -19,14 +21,19 @@ use crate::names;
 
 const EXAMPLES: &str = "\
 Examples:
+  maelctl run web -- python manage.py createsuperuser
   maelctl run backup
+  maelctl run --entrypoint sh backup
   maelctl run import --data @customers.csv
   maelctl run migrate -- --to 42 --verbose
 ";
 
 const AFTER: &str = "\
-    maelctl exits with the job's exit code, or with 125 if the job could not start. Press Ctrl-C \
-    to cancel the job and wait for it to stop. Press Ctrl-C again to exit immediately.";
+    A service runs in a temporary instance with its image, entrypoint, environment and volumes, \
+    which receives no traffic. A service of an inactive profile is first added to the project, in \
+    a release that starts nothing. maelctl exits with the command's exit code, or with 125 if it \
+    could not start. Press Ctrl-C to cancel a job and wait for it to stop, and again to exit \
+    immediately.";
 
 /// Exit code for failures of `maelctl` rather than the job, as with `docker run`.
 pub(super) const CLIENT_FAILURE_EXIT_CODE: u8 = 125;
@@ -39,28 +46,107 @@ const RESULT_POLL_FAILURES_MAX: u32 = 40;
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
-    /// Name of the job
+    /// Name of the service or job
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
-    /// Standard input for the job. Use @FILE to read a file, or @- to read stdin
+    /// Standard input for a job. Use @FILE to read a file, or @- to read stdin
     #[arg(short, long, value_name = "DATA")]
     data: Option<String>,
-    /// Arguments to append to the job's command
-    #[arg(last = true, value_name = "ARGUMENTS")]
+    /// Set an environment variable, or pass on a local one (repeatable)
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// User in the container, by name or ID
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// Working directory of the command
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// Replace the entrypoint. A job then runs in a temporary instance, like a service
+    #[arg(long, value_name = "COMMAND")]
+    entrypoint: Option<String>,
+    /// Do not allocate a pseudo-terminal, even in a terminal
+    #[arg(short = 'T', long, alias = "no-TTY")]
+    no_tty: bool,
+    /// Flags of Docker Compose that ask for what happens anyway
+    #[arg(long = "rm", short = 'i', short_alias = 't', hide = true, action = clap::ArgAction::Count)]
+    _defaults: u8,
+    #[command(flatten)]
+    load: one_off::LoadArgs,
+    /// Command that replaces that of a service, or arguments to append to that of a job
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     arguments: Vec<String>,
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    match job(args, context).await {
+    match start(args, context).await {
         Ok(0) => Ok(()),
         Ok(code) => Err(Failure::silent(Exit::Failure).with_code(code)),
         Err(failure) => Err(failure.with_code(CLIENT_FAILURE_EXIT_CODE)),
     }
 }
 
-/// Returns the exit code of the job.
-async fn job(mut args: Args, context: &Context) -> Result<u8, Failure> {
+/// Returns the exit code of the command.
+async fn start(mut args: Args, context: &Context) -> Result<u8, Failure> {
     targets::expand([&mut args.name], context).await?;
+    let mut found = context.client.component(&args.name).await;
+    let is_undeployed = match &found {
+        Ok(view) => one_off::kind(&view.definition).is_some(),
+        // A project token is denied any name that is not yet in its project.
+        Err(ClientError::Api(error)) => {
+            matches!(error.code, ErrorCode::NotFound | ErrorCode::Unauthorized)
+        }
+        Err(_) => false,
+    };
+    if is_undeployed
+        && let Some(files) = local_project()
+        && let Some(service) = args.name.strip_prefix(&format!("{}-", files.name))
+        && files.component(service).is_some()
+    {
+        one_off::define(&files.name, &args.name, &args.load, context).await?;
+        found = context.client.component(&args.name).await;
+    }
+    let definition = found?.definition;
+    let kind = one_off::kind(&definition).unwrap_or_else(|| &definition["kind"]);
+    if kind == "job" && args.entrypoint.is_none() {
+        job(args, context).await
+    } else {
+        service(args, context).await
+    }
+}
+
+async fn service(args: Args, context: &Context) -> Result<u8, Failure> {
+    if args.data.is_some() {
+        return Err(Failure::usage("--data applies only to jobs").hint("use standard input"));
+    }
+    let variable = |text: String| {
+        cli::pair(&text)
+            .ok()
+            .or_else(|| Some((text.clone(), std::env::var(text).ok()?)))
+    };
+    let entrypoint = args
+        .entrypoint
+        .as_deref()
+        .map(shell_words::split)
+        .transpose();
+    let exec = Exec {
+        command: args.arguments,
+        new: true,
+        user: args.user,
+        env: args.env.into_iter().filter_map(variable).collect(),
+        workdir: args.workdir,
+        entrypoint: entrypoint.map_err(|error| Failure::usage(format!("--entrypoint {error}")))?,
+        ..Exec::default()
+    };
+    let has_terminal = context.is_interactive() && !args.no_tty;
+    exec::attach(&args.name, exec, true, has_terminal, context).await
+}
+
+async fn job(args: Args, context: &Context) -> Result<u8, Failure> {
+    if !args.env.is_empty() || args.user.is_some() || args.workdir.is_some() {
+        return Err(Failure::usage(
+            "for a job, -e, -u and -w require --entrypoint",
+        ));
+    }
     let body = args.data.as_deref().map(invoke::data).transpose()?;
     let mut headers = HeaderMap::new();
     headers.insert(header::ACCEPT, HeaderValue::from_static(MULTIPLEXED_STREAM));

@@ -169,7 +169,8 @@ impl ExecSessions {
         temporary: Option<&InstanceId>,
     ) -> Result<RunningCommand, SessionError> {
         let (spec, address, permit) = if let Some(id) = temporary {
-            let spec = self.spec(id)?.into_temporary()?;
+            let spec = self.spec(id)?;
+            let idle = spec.clone().into_temporary()?;
             if self.agent.volume_guard.is_fenced(&spec.component).await {
                 return Err(SessionError::Fenced);
             }
@@ -178,7 +179,7 @@ impl ExecSessions {
             let progress: ProgressCallback = Arc::new(|_| {});
             let synced = self.agent.sync_seeds(&spec.component, &progress).await;
             synced.map_err(MountError::Runtime)?;
-            let started = self.agent.context.runtime.start(&spec, progress).await;
+            let started = self.agent.context.runtime.start(&idle, progress).await;
             let started = started.map_err(|error| explain(error, &request.component))?;
             // Recheck for a volume move that began during the start. Any later move sees the
             // container and does not copy.
@@ -313,7 +314,9 @@ impl ExecSessions {
 
 /// Describes the command for the event log. Omits arguments, which may contain passwords.
 fn describe(exec: &Exec) -> String {
-    let program = exec.command.first().map_or("a shell", String::as_str);
+    let default = if exec.new { "its command" } else { "a shell" };
+    let mut words = exec.entrypoint.iter().flatten().chain(&exec.command);
+    let program = words.next().map_or(default, String::as_str);
     let place = if exec.new { "a temporary" } else { "this" };
     let action = match exec.copy {
         Some(FileCopy::Download { .. }) => "copied files from".to_owned(),

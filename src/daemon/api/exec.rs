@@ -92,7 +92,8 @@ fn place_session(
             let wakes = matches!(component.kind, Kind::Service | Kind::Function);
             if !exec.new && (!wakes || component.overrides.is_stopped) {
                 let message = format!("component {name} has no running instances");
-                let hint = format!("start a temporary instance with `maelctl exec --new {name}`");
+                let hint =
+                    format!("start a temporary instance with `maelctl run --entrypoint sh {name}`");
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
             (first_node(&context.view, &component)?, None)

@@ -82,12 +82,8 @@ pub(super) async fn invoke(
     event_headers.insert(EVENT, HeaderValue::from_static("call"));
     if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
         if definition.kind != Kind::Job {
-            let message =
-                format!("component {component} is not a job; `maelctl run` supports only jobs");
-            let hint = format!(
-                "to run a command in a new instance, as `docker compose run` does, use `maelctl exec --new {component} -- COMMAND`"
-            );
-            return Err(ApiError::invalid(message).hint(hint));
+            let message = format!("component {component} is not a job, so it takes no arguments");
+            return Err(ApiError::invalid(message));
         }
         event_headers.insert(ARGUMENTS_HEADER, arguments.clone());
     }

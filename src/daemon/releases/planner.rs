@@ -28,7 +28,9 @@ use maelstrom_base::time::Wall;
 use maelstrom_deploy::plan::{self, Facts, Operation, Refusal, Request, Scope, Service};
 use maelstrom_deploy::release::{Project, ProjectResources};
 use maelstrom_io::clock::Clock;
-use maelstrom_model::component::{Kind, RESTART_LABEL, UpdateOrder, VolumeKind, merge};
+use maelstrom_model::component::{
+    Kind, ONE_OFF_LABEL, RESTART_LABEL, UpdateOrder, VolumeKind, merge,
+};
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
@@ -253,12 +255,15 @@ impl<'a> ReleasePlanner<'a> {
                 }
             }
         }
-        for name in facts.deployed.keys() {
+        for (name, old) in &facts.deployed {
             if request.removed.contains(name) {
                 let effect = "stops all instances; volumes are kept";
                 plan.changes
                     .push(planned(PlannedAction::Remove, "component", name, effect));
-            } else if request.scope == Scope::Project && !request.services.contains_key(name) {
+            } else if request.scope == Scope::Project
+                && !request.services.contains_key(name)
+                && !old.component.labels.contains_key(ONE_OFF_LABEL)
+            {
                 plan.warnings.push(format!(
                     "component {name} is no longer in the project but was kept; remove it with `--prune`"
                 ));

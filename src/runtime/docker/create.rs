@@ -16,7 +16,7 @@ use maelstrom_model::cfg::DIRECTORY_VARIABLE;
 use maelstrom_model::component::{
     CREATE, Component, ContainerOptions, Image, Kind, NOCOPY, Volume, VolumeKind, ulimit,
 };
-use maelstrom_model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
+use maelstrom_model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL, Workload};
 use maelstrom_model::failure::Phase;
 use maelstrom_supervisor::gate::{GATE_DIR, PARKED_ARG};
 use serde_json::Value;
@@ -417,21 +417,29 @@ fn wrap_command(
     component: &Component,
     metadata: &ImageMetadata,
 ) {
+    let (entrypoint, command) = command_line(component, metadata);
+    body.entrypoint = Some(vec![wrapper.to_owned()]);
+    body.cmd = Some([entrypoint, command].concat());
+}
+
+/// The entrypoint and the command of a component, with the defaults of its image.
+pub(super) fn command_line<'a>(
+    component: &'a Component,
+    metadata: &'a ImageMetadata,
+) -> (&'a [String], &'a [String]) {
+    let Workload::Image(image) = &component.workload else {
+        return (&[], &[]);
+    };
     // As in Docker, overriding the entrypoint also discards the image's command. AWS Lambda images
     // take the handler as their command.
-    let handler: Vec<_> = component.handler.iter().cloned().collect();
-    let own_command = body
-        .cmd
-        .take()
-        .or_else(|| Some(handler).filter(|words| !words.is_empty()));
-    let own_entrypoint = body.entrypoint.take();
-    let command = match &own_entrypoint {
-        Some(words) if !words.is_empty() => own_command.unwrap_or_default(),
-        Some(_) | None => own_command.unwrap_or_else(|| metadata.command.clone()),
+    let (entrypoint, default): (&[_], &[_]) = match &image.entrypoint[..] {
+        [] => (&metadata.entrypoint, &metadata.command),
+        [word] if word.is_empty() => (&[], &metadata.command),
+        words => (words, &[]),
     };
-    let entrypoint = own_entrypoint.unwrap_or_else(|| metadata.entrypoint.clone());
-    body.entrypoint = Some(vec![wrapper.to_owned()]);
-    body.cmd = Some(entrypoint.into_iter().chain(command).collect());
+    let own = [&image.command, component.handler.as_slice()];
+    let command = own.into_iter().find(|words| !words.is_empty());
+    (entrypoint, command.unwrap_or(default))
 }
 
 /// Makes a container wait on the socket in `dir` before it runs its command.

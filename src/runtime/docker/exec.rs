@@ -19,7 +19,7 @@ use tokio_util::io::StreamReader;
 
 use super::Shared;
 use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
-use super::create::EXEC_SUPERVISOR;
+use super::create::{EXEC_SUPERVISOR, command_line};
 use crate::exec::{Pipes, arguments, static_supervisor};
 use crate::{ExecError, InstanceSpec, RuntimeError};
 
@@ -37,13 +37,23 @@ pub(super) async fn start(
         let copy = || copy_supervisor(shared, container);
         instance.has_supervisor.get_or_try_init(copy).await?;
     }
+    let metadata = instance.image.get().cloned().unwrap_or_default();
+    let (entrypoint, command) = command_line(&spec.component, &metadata);
+    let env = exec
+        .env
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"));
     let config = ExecConfig {
-        cmd: Some(arguments(EXEC_SUPERVISOR, exec)),
+        cmd: Some(arguments(EXEC_SUPERVISOR, exec, entrypoint, command)),
+        env: Some(env.collect()),
         user: exec.user.clone().or_else(|| {
             (exec.copy.is_some() && root_overrides_permissions(spec)).then(|| "0:0".to_owned())
         }),
         // As with `docker cp`, paths are relative to the root directory.
-        working_dir: exec.copy.as_ref().map(|_| "/".to_owned()),
+        working_dir: exec
+            .workdir
+            .clone()
+            .or_else(|| exec.copy.as_ref().map(|_| "/".to_owned())),
         attach_stdin: Some(true),
         attach_stdout: Some(true),
         // stderr carries only startup errors from Docker or the loader.

@@ -41,6 +41,8 @@ pub(super) struct Instance {
     pub(super) check: OnceLock<super::image::ImageCheck>,
     /// Image and host CPU architectures, if they differ.
     pub(super) architectures: OnceLock<(String, String)>,
+    /// Not set for an adopted instance.
+    pub(super) image: OnceLock<super::image::ImageMetadata>,
     /// Set once the exec supervisor was copied to a remote engine.
     pub(super) has_supervisor: tokio::sync::OnceCell<()>,
     /// Whether a task is waiting to see if the container survives an OOM kill.
@@ -81,6 +83,7 @@ impl Instance {
             host_port: OnceLock::new(),
             check: OnceLock::new(),
             architectures: OnceLock::new(),
+            image: OnceLock::new(),
             has_supervisor: tokio::sync::OnceCell::new(),
             is_oom_pending: AtomicBool::new(false),
             state: Mutex::default(),

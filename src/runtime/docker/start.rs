@@ -306,6 +306,7 @@ pub(super) async fn prepare(
             ..RuntimeError::new(Phase::Start, reason)
         });
     }
+    _ = instance.image.set(metadata.clone());
     let is_supervised = spec.component.kind.is_supervised() && !spec.is_temporary();
     // Supervisors do not use the image's exposed port, which may be privileged and unavailable to
     // the image's user.

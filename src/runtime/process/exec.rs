@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use maelstrom_io::disk::try_on_disk;
+use maelstrom_model::component::Workload;
 use maelstrom_session::Exec;
 
 use super::{Inner, command, file_limit, tree};
@@ -44,7 +45,15 @@ fn spawn(
 ) -> Result<UnixStream, ExecError> {
     inner.get(&spec.id).ok_or(ExecError::ProcessGone)?;
     let program = supervisor::host_binary().display().to_string();
-    let mut command = inner.beside(spec, address, arguments(&program, exec))?;
+    let argv = match &spec.component.workload {
+        Workload::Command(command) => command.argv.as_slice(),
+        Workload::Image(_) => &[],
+    };
+    let mut command = inner.beside(spec, address, arguments(&program, exec, &[], argv))?;
+    command.envs(&exec.env);
+    if let Some(dir) = &exec.workdir {
+        command.current_dir(dir);
+    }
     let (ours, input) = UnixStream::pair()?;
     let output = input.try_clone()?;
     let newest = u64::try_from(output.as_raw_fd()).unwrap_or(u64::MAX);

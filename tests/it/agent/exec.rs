@@ -15,7 +15,8 @@ use crate::support::daemon::{Daemon, TEST_TIMEOUT, free_port};
 use crate::support::image::{self, TestImage};
 use crate::support::maelctl::{address, code_and_text, command, maelctl, maelctl_with_input};
 use crate::support::successor::SuccessorProcess;
-use crate::support::workstation::{Workstation, assert_has};
+use crate::support::tokens::token;
+use crate::support::workstation::{Workstation, assert_has, laptop};
 
 /// Starts two nodes with a scaled-to-zero service `web` constrained to the second.
 fn two_nodes(test: &str, idle: &Value) -> Cluster {
@@ -127,7 +128,10 @@ fn a_terminal_follows_the_size_of_the_local_one_which_is_restored_after_a_hangup
         r#"{"kind": "job", "command": ["false"]}"#,
     );
     let (code, text) = code_and_text(&daemon, &["exec", "job", "true"]);
-    assert!(code == 125 && text.contains("exec --new job"), "{text}");
+    assert!(
+        code == 125 && text.contains("run --entrypoint sh job"),
+        "{text}"
+    );
 
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let mut screen = File::from(rustix::pty::openpt(flags).expect("a terminal"));
@@ -151,7 +155,7 @@ fn a_terminal_follows_the_size_of_the_local_one_which_is_restored_after_a_hangup
     let socket = format!("unix:{}/maelstrom.sock", daemon.dir.display());
     let mut client = command(
         &socket,
-        &["exec", "--new", "-it", "job", "sh", "-c", script],
+        &["run", "--entrypoint=", "-it", "job", "sh", "-c", script],
     );
     let end = || terminal.try_clone().expect("a copy");
     let mut client = client.stdin(end()).stdout(end()).spawn().expect("it runs");
@@ -188,7 +192,7 @@ fn an_upgrade_ends_open_sessions_and_their_temporary_instances() {
         "job",
         r#"{"kind": "job", "command": ["false"]}"#,
     );
-    let (client, mark) = stubborn(&daemon, &["exec", "--new", "job"]);
+    let (client, mark) = stubborn(&daemon, &["run", "--entrypoint=", "job"]);
     daemon.signal("USR2");
     let _successor = SuccessorProcess::of(&daemon);
     assert_cut_off(client);
@@ -216,12 +220,20 @@ fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
     assert_eq!(outcome, (3, "0.0.0.0\n".into(), "wrong\n".into()));
     let args = [
         "exec",
-        "--new",
         "-t",
         &name,
         "/bin/sh",
         "-c",
         "test -t 1 && cat /data/note",
+    ];
+    assert_eq!(code_and_text(&daemon, &args), (0, "shared".into()));
+    let args = [
+        "run",
+        "--entrypoint=/bin/sh",
+        &name,
+        "--",
+        "-c",
+        "cat /data/note",
     ];
     assert_eq!(code_and_text(&daemon, &args), (0, "shared".into()));
     daemon.until("the new container is gone", || containers() == 1);
@@ -230,7 +242,7 @@ fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
     kill(client);
     daemon.until("nothing is left", || processes(&mark) == 0);
 
-    let (client, mark) = stubborn(&daemon, &["exec", "--new", &name]);
+    let (client, mark) = stubborn(&daemon, &["run", "--entrypoint=", &name]);
     assert_eq!((containers(), daemon.instances().len()), (2, 1));
     let dir = daemon.kill_9();
     assert_cut_off(client);
@@ -346,4 +358,121 @@ fn containers_allow_another_user_and_copying_without_a_shell() {
         std::fs::read(laptop.path("back")).expect("a file"),
         b"not a shell"
     );
+}
+
+#[test]
+fn a_one_off_command_on_another_node_has_its_own_input_variables_directory_and_exit_code() {
+    let cluster = two_nodes("run", &json!("5m"));
+    let script = "echo $MARK $A; pwd; cat; exit 7";
+    let args = [
+        "run", "--rm", "-T", "-e", "A=b=c", "-w", "/usr", "web", "sh", "-c", script,
+    ];
+    let outcome = maelctl_with_input(&cluster.nodes[0], &args, "input");
+    assert_eq!(outcome, (7, "kept b=c\n/usr\ninput".into(), String::new()));
+    assert!(cluster.nodes[1].instances().is_empty());
+}
+
+#[test]
+fn running_a_service_of_an_inactive_profile_changes_no_other_service() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let run = |code, line: &str| laptop.expect(code, node, line);
+    laptop.write(
+        "compose.yaml",
+        "name: shop
+services:
+  web: {environment: {PASSWORD: old-secret}, x-maelstrom: {command: [sleep, '600']}}
+  tool: {profiles: [tools], depends_on: [web], x-maelstrom: {command: [echo, first]}}
+  job: {profiles: [tools], x-maelstrom: {kind: job, command: [echo, fixed]}}
+  broken: {profiles: [tools], build: missing, privileged: true}",
+    );
+    run(0, "deploy");
+    run(5, "comp show tool");
+    let release = || node.get_json("/v1/projects/shop")["number"].clone();
+    let instance = node.instances()[0]["id"].clone();
+    laptop.edit("compose.yaml", "old-secret", "new-secret");
+    assert_has(&run(0, "run tool"), &["first\n"]);
+    assert!(run(0, "run tool -- echo other").ends_with("other\n"));
+    assert_eq!(release(), 2);
+    laptop.edit("compose.yaml", "first", "second");
+    assert_has(&run(0, "run tool"), &["second\n"]);
+    assert_eq!(node.instances().len(), 1);
+    assert_eq!(node.instances()[0]["id"], instance);
+    assert_has(&run(0, "run web printenv PASSWORD"), &["old-secret"]);
+    assert_has(&run(0, "run job -- more"), &["fixed more"]);
+    assert_has(&run(125, "run -e A=1 job"), &["--entrypoint"]);
+    assert_has(&run(125, "run typo"), &["component typo"]);
+    assert!(!run(0, "deploy").contains("no longer in the project"));
+    run(0, "deploy --prune");
+    run(5, "comp show tool");
+}
+
+#[test]
+#[ignore = "requires Docker"]
+fn one_off_containers_keep_their_entrypoint_and_need_consent_and_authorization() {
+    let node = &Daemon::start("docker");
+    let laptop = laptop();
+    let name = format!("oneoff{}", std::process::id());
+    laptop.write(".env", &format!("COMPOSE_PROJECT_NAME={name}"));
+    laptop.write("site/index.html", "deployed");
+    laptop.write(
+        "tool/Dockerfile",
+        r#"FROM sample-web:1
+VOLUME /scratch
+ENTRYPOINT ["busybox", "env", "VIA=entrypoint"]
+CMD ["sh", "-c", "echo default $VIA"]"#,
+    );
+    laptop.write(
+        "compose.yaml",
+        "services:
+  web:
+    image: sample-web:1
+    entrypoint: [busybox]
+    command: httpd -f -p 81 -h /site
+    init: true
+    ports: ['8000:81']
+    volumes: ['./site:/site']
+  tool:
+    profiles: [tools]
+    build: tool
+    container_name: ${COMPOSE_PROJECT_NAME}-fixed
+    ports: ['8001:80']
+    restart: always
+    healthcheck: {test: 'false'}
+    volumes: ['./site:/site']
+  root: {profiles: [tools], image: 'sample-web:1', privileged: true}",
+    );
+    let ci = token(node, "ci", "deploy", &[&name]);
+    let other = token(node, "other", "deploy", &["other"]);
+    let run = |code, line: &str| laptop.expect(code, node, &format!("--token {ci} {line}"));
+    assert!(!run(0, "deploy --host one-off.localhost").contains("building"));
+    assert_has(&run(0, "run -u 7:8 web id"), &["uid=7", "gid=8"]);
+    assert_has(&run(0, "run -w /site web cat index.html"), &["deployed"]);
+
+    laptop.write("site/index.html", "only local");
+    assert_has(&run(0, "run tool"), &["default entrypoint"]);
+    assert_has(
+        &run(0, "run -e A=1 tool busybox env"),
+        &["VIA=entrypoint", "A=1"],
+    );
+    assert!(!run(0, "run --entrypoint busybox tool env").contains("VIA="));
+    assert!(run(0, "run tool busybox wget -qO- web:81").ends_with("deployed"));
+    assert_eq!(node.get_json(&format!("/v1/projects/{name}"))["number"], 2);
+
+    laptop.expect(125, node, &format!("--token {other} run tool"));
+    assert_has(&run(125, "run root"), &["--allow"]);
+    assert_has(
+        &run(125, "run --allow privileged root"),
+        &["token", "privileged"],
+    );
+    laptop.expect(5, node, "comp show root");
+    // The idle job must not block a deployment that changes the users of its volume.
+    laptop.edit(
+        "compose.yaml",
+        "  root:",
+        "  new: {extends: web, ports: !reset []}\n  root:",
+    );
+    run(0, "deploy");
+    assert!(run(0, "run tool cat /site/index.html").ends_with("only local"));
+    run(0, "project rm --yes");
 }

@@ -181,7 +181,7 @@ fn deploy_token_runs_an_unprivileged_component() {
     });
     node.put("components", "shop", &job);
     let token = token(&node, "ci", "deploy", &["shop"]);
-    for line in ["run shop", "exec --new shop -- /bin/sh -c id"] {
+    for line in ["run shop", "run --entrypoint /bin/sh shop -- -c id"] {
         assert_has(
             &expect(0, &node, &format!("--token {token} {line}")),
             &["uid=65534"],

@@ -14,9 +14,11 @@ use crate::context::Context;
 use crate::exit::Failure;
 
 /// Adds the seeds to the project's mounts and blobs. Returns a file that changed while it was archived.
+/// With `keeps_deployed`, only new volumes get local files.
 pub(super) async fn attach(
     name: &str,
     project: &mut Project,
+    keeps_deployed: bool,
     context: &Context,
 ) -> Result<Option<PathBuf>, Failure> {
     if project.folders.is_empty() {
@@ -59,7 +61,7 @@ pub(super) async fn attach(
         };
         let seed = match deployed.get(volume).map(|seed| seed.0) {
             Some(old)
-                if (old.index == index.digest || lacks_data(old))
+                if (keeps_deployed || old.index == index.digest || lacks_data(old))
                     && is_stored(old, context).await? =>
             {
                 if is_empty && !old.is_empty {

@@ -112,6 +112,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
             name: args.project_name.clone(),
             preview: args.preview.clone(),
             profiles: args.profiles.clone(),
+            one_off: None,
             environment: crate::input::environment(),
             working_dir: dir.clone(),
         },

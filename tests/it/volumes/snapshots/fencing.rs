@@ -61,7 +61,7 @@ fn former_owner_is_fenced_at_boot_and_keeps_its_diverged_copy() {
     assert_eq!(fleet.node(0).ask("db", "/").0, 503);
     assert!(fleet.node(0).instances().is_empty());
     assert!(fleet.ok(0, "comp show db").contains("node unfence n0"));
-    fleet.fails(0, "exec --new db -- true", "fenced");
+    fleet.fails(0, "run db -- true", "fenced");
 
     fleet.ok(0, "node unfence n0");
     assert_eq!(fleet.read(0, "db"), "diverged");
