@@ -24,13 +24,13 @@ const CONCURRENT_SHAPES: usize = 3;
 #[test]
 #[ignore = "requires root, dockerd and docker-compose"]
 fn projects_behave_as_under_docker_compose() {
-    compare("shapes");
+    compare("shapes", &[]);
 }
 
 #[test]
-#[ignore = "requires root, dockerd, docker-compose, etcd, Redis, nginx and Traefik"]
+#[ignore = "requires root, dockerd, docker-compose, etcd, Redis, nginx, Caddy and Traefik"]
 fn real_programs_behave_as_under_docker_compose() {
-    compare("programs");
+    compare("programs", &["--https", "--acme-ca", "none"]);
 }
 
 #[test]
@@ -93,12 +93,12 @@ fn build_image(laptop: &Workstation, engine: &str) {
     assert_eq!(code, 0, "{output}");
 }
 
-/// Runs the scripts in a directory of `tests/differential`.
-fn compare(directory: &str) {
+/// Runs the scripts in a directory of `tests/differential`, on daemons with these `flags`.
+fn compare(directory: &str, flags: &[&str]) {
     let sources = sources();
     // The last host runs Docker Compose, and builds the images for both tools.
     let machines = DockerHosts::start(directory, NODES as u8 + 1);
-    let cluster = machines.cluster_of(NODES);
+    let cluster = machines.cluster_with(NODES, flags);
     let laptop = Workstation::new();
     let engine = machines.engines[NODES].host();
     let node = maelctl::address(&cluster.nodes[0]);
