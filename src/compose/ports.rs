@@ -193,7 +193,10 @@ impl Service<'_> {
             };
             may_be_http && !port.is_udp && seen.insert(port.target)
         });
-        if ports.iter().any(|port| port.has_number(80)) {
+        if ports
+            .iter()
+            .any(|port| port.has_number(80) && port.bound_address().is_none())
+        {
             ports.retain(|port| !port.has_number(443));
         }
         ports
@@ -253,14 +256,14 @@ impl Service<'_> {
         ports.first().copied()
     }
 
-    /// Publishes the entries of `ports` that need it. Returns whether the ingress takes over TLS
-    /// from the service.
-    pub(super) fn read_ports(&mut self, kind: Kind, is_direct: bool) -> bool {
+    /// Publishes the entries of `ports` that need it. Returns the service's HTTPS port, if the
+    /// ingress takes over from it.
+    pub(super) fn read_ports(&mut self, kind: Kind, is_direct: bool) -> Option<u16> {
         let routed = self.read_routed_ports();
         if self.extension("network").and_then(Node::text) == Some("host") {
-            return false;
+            return None;
         }
-        let mut gives_up_tls = false;
+        let mut tls_port = None;
         let explicit = self.node.list("x-maelstrom.publish").iter();
         let explicit: Vec<_> = explicit
             .filter_map(|entry| PortMapping::parse(entry.text()?))
@@ -277,7 +280,7 @@ impl Service<'_> {
                 && port.has_number(443)
                 && !routed.contains(&port.target)
             {
-                gives_up_tls = true;
+                tls_port = Some(port.target);
                 let text = format!(
                     "port {} is not published: TLS now ends at the ingress, so {} gets plain HTTP, only for the hostnames of its routes, and must not redirect that to HTTPS; see {OWN_PROXY_RECIPE}",
                     port.target, self.name
@@ -304,7 +307,7 @@ impl Service<'_> {
             };
             self.keep_private(&port, reason);
         }
-        gives_up_tls
+        tls_port
     }
 
     fn keep_private(&self, port: &PublishedPort, reason: &str) {
@@ -369,13 +372,15 @@ pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &st
     if sources.any(|(_, source)| serves_root(&source, host)) {
         return;
     }
-    // A file with routes says what is public: the rest of a routed service and loopback ports are not.
+    // A file with routes says what is public: the rest of a routed service and private ports are not.
     let has_routes = services.iter().any(|it| it.has_own_source("http"));
     let servers = (0..services.len())
         .filter(|index| kinds[*index] != Kind::Worker && !services[*index].has_own_source("http"));
     let candidates = servers.flat_map(|index| {
         let ports = services[index].http_candidates().into_iter();
-        let ports = ports.filter(|port| !has_routes || port.bound_address().is_none());
+        let ports = ports.filter(|port| {
+            !has_routes || (port.published.is_some() && port.bound_address().is_none())
+        });
         ports.map(move |port| (index, port))
     });
     let candidates = preferred(candidates.collect(), |(_, port)| port);

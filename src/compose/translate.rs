@@ -133,13 +133,19 @@ impl ComposeFiles {
             for (index, service) in services.iter_mut().enumerate() {
                 service.join_networks(&self.name, &top, kinds[index], direct[index]);
                 service.set_peers(&peers[index]);
-                if service.read_ports(kinds[index], direct[index]) {
+                let tls_port = service.read_ports(kinds[index], direct[index]);
+                if tls_port.is_some() {
                     project.former_tls_servers.push(service.component.clone());
                 }
-                service.apply_defaults(kinds[index]);
-                service.warn_about_proxy_labels();
+                service.apply_defaults(kinds[index], tls_port);
                 if direct[index] {
                     service.set("project", &service.node.clone(), self.name.as_str());
+                }
+            }
+            // The project's own proxy reads the labels of its direct services.
+            for (service, is_direct) in services.iter().zip(direct) {
+                if project.former_tls_servers.is_empty() || !is_direct {
+                    service.warn_about_proxy_labels();
                 }
             }
         }
@@ -326,8 +332,9 @@ impl Service<'_> {
         }
     }
 
-    /// Applies Docker Compose's implicit defaults where Maelstrom's differ.
-    fn apply_defaults(&mut self, kind: Kind) {
+    /// Applies Docker Compose's implicit defaults where Maelstrom's differ. The service need not keep
+    /// listening on its former `tls_port`.
+    fn apply_defaults(&mut self, kind: Kind, tls_port: Option<u16>) {
         let node = self.node.clone();
         let is_container = self.doc.get("image").is_some();
         let unsupported: &[&str] = match kind {
@@ -342,7 +349,7 @@ impl Service<'_> {
             Kind::Function => return,
             Kind::Service => {
                 let mut ports = self.declared_ports();
-                ports.retain(|port| self.doc["port"] != *port);
+                ports.retain(|port| self.doc["port"] != *port && tls_port != Some(*port));
                 self.set(
                     "expose",
                     &node,

@@ -63,7 +63,7 @@ pub use volumes::undeclared as undeclared_volumes;
 
 pub use super::volume::CopyError;
 pub use copier::{PendingImport, VolumeCopier};
-pub use inventory::Inventory;
+pub use inventory::{ExistingNetwork, Inventory};
 pub use parking::ParkedContainers;
 pub use project_networks::{NetworkOwner, ProjectNetworks};
 pub use quiesce::run_thaw_watchdog;

@@ -75,6 +75,7 @@ fn released_rpcs_are_compatible() {
     check::<volumes::rpc::FindData>();
     check::<volumes::rpc::ListVolumes>();
     check::<volumes::rpc::RemoveVolume>();
+    check::<releases::rpc::GetInventory>();
     check::<releases::rpc::GetLockHolder>();
     check::<releases::rpc::HasStopped>();
     check::<releases::rpc::PullImage>();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_model::Component;
 use maelstrom_model::component::ProjectNetwork;
-use maelstrom_runtime::docker::Inventory;
+use maelstrom_runtime::docker::{ExistingNetwork, Inventory};
 
 use super::rpc::GetInventory;
 use crate::context::Context;
@@ -35,12 +35,15 @@ impl Claim {
 
     /// Describes what is in the way on the host `node`, and the remedy.
     fn obstacle(&self, project: &ProjectName, node: &str, host: &Inventory) -> Option<String> {
-        let networks = host.networks.iter();
-        let mut networks = networks.filter(|it| it.project.as_ref() != Some(project));
+        let own = |network: &ExistingNetwork| {
+            let (owner, options) = network.owner.clone()?;
+            (owner == *project).then_some(options)
+        };
+        let mut networks = host.networks.iter();
         let mut containers = host.containers.iter();
         Some(match self {
             Self::Neighbors(name) => {
-                networks.find(|it| it.name == *name)?;
+                networks.find(|it| it.name == *name && own(it).is_none())?;
                 let neighbor = containers.find(|it| {
                     it.networks.contains(name)
                         && it.compose_project.as_deref() != Some(project.as_str())
@@ -51,9 +54,13 @@ impl Claim {
                 )
             }
             Self::Subnets(wanted) => {
-                let other = networks.find(|it| it.subnets.iter().any(|it| wanted.overlaps(it)))?;
+                let other = networks.find(|it| {
+                    let is_replaced =
+                        own(it).is_some_and(|old| old == *wanted || old.excludes(wanted));
+                    !is_replaced && it.subnets.iter().any(|subnet| wanted.overlaps(subnet))
+                })?;
                 format!(
-                    "the subnet of network {} is used by Docker network {other} on node {node}; choose another subnet, or, if nothing needs that network, run `docker network rm {other}` there",
+                    "the subnet of network {} is used by Docker network {other} on node {node}; choose another subnet, or, if Docker Compose left that network behind, run `docker network rm {other}` there",
                     wanted.name,
                     other = other.name
                 )
@@ -91,7 +98,11 @@ pub(crate) async fn host_conflicts(
     if claims.is_empty() {
         return conflicts;
     }
-    for (node, host) in context.cluster.gather_all(&GetInventory).await.responses {
+    let hosts = context.cluster.gather_all(&GetInventory).await;
+    for node in context.cluster.names(&hosts.missing) {
+        warnings.push(format!("cannot check the Docker networks of node {node}"));
+    }
+    for (node, host) in hosts.responses {
         for (claim, home) in &claims {
             let obstacle = claim.obstacle(project, &context.cluster.name(node), &host);
             let is_elsewhere = home.is_some_and(|home| home != node);
@@ -112,12 +123,16 @@ mod tests {
     use super::*;
 
     fn obstacles(more: &Value) -> String {
+        let own = ProjectNetwork {
+            name: "shop_own".to_owned(),
+            ..ProjectNetwork::default()
+        };
         let host = json!({
             "networks": [
                 {"name": "shared", "subnets": ["10.1.0.0/16"]},
                 {"name": "empty", "subnets": []},
                 {"name": "shop_old", "subnets": []},
-                {"name": "shop_own", "subnets": ["10.2.0.0/24"], "project": "shop"},
+                {"name": "shop_own", "subnets": ["10.2.0.0/24"], "owner": ["shop", own]},
             ],
             "containers": [
                 {"name": "olddb", "networks": ["shared", "shop_own"]},

@@ -31,7 +31,7 @@ impl ProjectNodeController {
         }
         let members = definitions.direct_services(project);
         let members: Vec<_> = members.iter().map(|member| &**member).collect();
-        let avoid = definitions.port_conflicts(&members);
+        let avoid = definitions.conflicting_nodes(&members);
         drop(definitions);
         let placement = self.0.view.placement();
         let live = self.0.cluster.live_nodes();

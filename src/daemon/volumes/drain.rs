@@ -183,7 +183,7 @@ fn destination(
     // Read the modes from the cluster state, because node status lags behind a drain request.
     let mut avoid: Vec<_> = context.cluster.live_nodes().into_iter().collect();
     avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
-    avoid.extend(context.catalog.read().port_conflicts(&components));
+    avoid.extend(context.catalog.read().conflicting_nodes(&components));
     choose(&avoid).ok_or(NoDestination::NoFit)?;
     let mut with_copy = avoid.clone();
     let status = context.view.status();

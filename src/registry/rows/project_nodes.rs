@@ -86,8 +86,8 @@ impl Definitions {
         })
     }
 
-    /// The nodes on which another component publishes a port of `members`.
-    pub fn port_conflicts(&self, members: &[&Component]) -> Vec<NodeId> {
+    /// The nodes on which another component has a published port or a subnet of `members`.
+    pub fn conflicting_nodes(&self, members: &[&Component]) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         for mapping in members
             .iter()
@@ -96,6 +96,15 @@ impl Definitions {
             let others = self.publishers().filter(|other| {
                 let mut theirs = other.workload.published_ports().iter();
                 theirs.any(|published| published.conflicts_with(mapping))
+                    && members.iter().all(|member| member.name != other.name)
+            });
+            nodes.extend(others.filter_map(|other| Some(other.home.as_ref()?.node)));
+        }
+        let endpoints = members.iter().flat_map(|member| &member.network_options);
+        for entry in endpoints.flat_map(|endpoint| &endpoint.network.subnets) {
+            let others = self.components().map(|other| &other.value).filter(|other| {
+                let mut theirs = other.network_options.iter();
+                theirs.any(|endpoint| endpoint.network.overlaps(&entry.subnet))
                     && members.iter().all(|member| member.name != other.name)
             });
             nodes.extend(others.filter_map(|other| Some(other.home.as_ref()?.node)));

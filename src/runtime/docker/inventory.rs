@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use maelstrom_base::id::ProjectName;
+use maelstrom_model::component::ProjectNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::create::LABEL_CLUSTER;
@@ -23,7 +24,7 @@ pub struct ExistingNetwork {
     pub name: String,
     pub subnets: Vec<IpNet>,
     /// `None` if this cluster did not create the network for a project.
-    pub project: Option<ProjectName>,
+    pub owner: Option<(ProjectName, ProjectNetwork)>,
 }
 
 /// A container that is no instance of this cluster.
@@ -44,7 +45,7 @@ impl ProjectNetworks {
         for network in list(shared).await? {
             inventory.networks.push(ExistingNetwork {
                 subnets: subnets(&network).collect(),
-                project: NetworkOwner::read(&network, shared).map(|owner| owner.project),
+                owner: NetworkOwner::read(&network, shared).map(|it| (it.project, it.network)),
                 name: network.name.unwrap_or_default(),
             });
         }

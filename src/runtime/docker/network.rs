@@ -43,6 +43,8 @@ pub(super) struct PrivateNetwork {
     pub(super) starts: Arc<()>,
     /// The range for the subnets of project networks, if it is configured.
     pub(super) pool: OnceLock<Ipv4Net>,
+    /// Whether the shared network had IPv6 when it was last inspected.
+    has_ipv6: AtomicBool,
     has_warned: AtomicBool,
     /// Set once the metadata service could not be blocked.
     cannot_filter: AtomicBool,
@@ -99,7 +101,8 @@ impl PrivateNetwork {
         let why = match found.map(|network| network.options.unwrap_or_default()) {
             Ok(options) if is_same_kind && options.get(ICC).is_some_and(|icc| icc == "false") => {
                 if !is_internal {
-                    self.filter(BRIDGE_PREFIX, has_ipv6).await?;
+                    self.has_ipv6.store(has_ipv6, Ordering::Relaxed);
+                    self.filter_shared().await?;
                 }
                 return Ok(Some(name.to_owned()));
             }
@@ -126,6 +129,11 @@ impl PrivateNetwork {
     /// Whether containers on the bridges that were prepared so far cannot reach the metadata service.
     pub(super) fn blocks_metadata(&self) -> bool {
         !self.cannot_filter.load(Ordering::Relaxed)
+    }
+
+    pub(super) async fn filter_shared(&self) -> Result<(), CallError> {
+        let has_ipv6 = self.has_ipv6.load(Ordering::Relaxed);
+        self.filter(BRIDGE_PREFIX, has_ipv6).await
     }
 
     /// Runs before every start, because a firewall reload removes the rules. They cover `bridge`

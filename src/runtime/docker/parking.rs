@@ -242,14 +242,8 @@ impl Parked {
             image.resolved_reference().contains('@')
                 || image_id(shared, image).await == self.image_id
         };
-        let firewall = async {
-            !self.is_on_shared_network
-                || shared
-                    .network
-                    .filter(super::network::BRIDGE_PREFIX)
-                    .await
-                    .is_ok()
-        };
+        let firewall =
+            async { !self.is_on_shared_network || shared.network.filter_shared().await.is_ok() };
         let (is_same_image, inodes, is_filtered) =
             tokio::join!(image, inodes(&self.sources), firewall);
         is_same_image && inodes == self.inodes && is_filtered

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use http::header::{HOST, LOCATION};
-use maelstrom_admin::api::ProjectSpec;
-use maelstrom_admin::client::InvokeRequest;
+use maelstrom_admin::api::{InvokeRequest, ProjectSpec};
 use maelstrom_compose::OWN_PROXY_RECIPE;
 
 use crate::context::Context;

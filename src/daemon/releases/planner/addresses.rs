@@ -70,7 +70,7 @@ impl ReleasePlanner<'_> {
             if target.preview.is_none() && definitions.previews.of(name).is_none() {
                 let mut holders = definitions.components().map(|entry| &entry.value);
                 let is_taken = holders.any(|other| {
-                    other.container_name.as_deref() == Some(container)
+                    other.fixed_container_name() == Some(container)
                         && !own.contains_key(&other.name)
                 });
                 if !is_taken {
