@@ -509,10 +509,12 @@ impl MountTranslator<'_> {
         } else {
             ""
         };
-        diagnostics.warn(
-            node,
-            format!("bind mount {source} is converted to volume {name}{advice}"),
-        );
+        let text = format!("bind mount {source} is converted to volume {name}{advice}");
+        if mount.read_only {
+            diagnostics.note(node, text);
+        } else {
+            diagnostics.warn(node, text);
+        }
         local_volume(service, mount, &name, path);
         if may_read {
             // The upload reports unreadable files.

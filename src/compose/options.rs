@@ -179,7 +179,7 @@ impl Service<'_> {
         if is_socket {
             let text = "the mounted Docker socket exposes only the local node's containers; \
                         tools that find containers by name or stop them may not work, because \
-                        Maelstrom names its containers maelstrom-INSTANCE and replaces any \
+                        Maelstrom names most containers maelstrom-INSTANCE and replaces any \
                         that are stopped";
             self.diagnostics.warn(mount, text);
         }

@@ -151,7 +151,7 @@ const REJECTED: &str = "**Not supported:** `maelctl deploy` rejects the Compose 
 /// Workarounds for unsupported keys, by the first key of the table row.
 #[rustfmt::skip]
 const ALTERNATIVES: &[(&str, &str)] = &[
-    ("networks.*.ipv4_address", "Maelstrom assigns the addresses, so connect to a service by its name"),
+    ("networks.*.link_local_ips", "Maelstrom assigns the addresses, so connect to a service by its name"),
     ("cpu_rt_period", "To limit CPU and memory usage, use `cpus` and `mem_limit`"),
     ("deploy.placement.max_replicas_per_node", "To limit the replicas per node, set `x-maelstrom: {instances: {per_node: N}}`"),
     ("post_start", "Move lifecycle hook commands into the container's entrypoint script or into a job"),
@@ -292,7 +292,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("ports: ['5432:5432']"),
-            "note: compose.yaml:4: port 5432 is not published, because it belongs to a database",
+            "warning: compose.yaml:4: port 5432 is not published, because it belongs to a database",
         ),
         (
             service("labels: ['traefik.http.routers.a.rule=Host(`a`)']"),
@@ -320,7 +320,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("volumes: [./data:/x]\nvolumes: {data: }"),
-            "note: compose.yaml:4: bind mount ./data is converted to volume p_data__local",
+            "warning: compose.yaml:4: bind mount ./data is converted to volume p_data__local",
         ),
         (service("depends_on: [a]"), "dependency cycle between a"),
         (service("extends: a"), "the reference is circular"),

@@ -283,9 +283,11 @@ fn partial_drain_error(node: &NodeView, can_move: bool) -> Failure {
     let text =
         format!("drain incomplete: node {name} still runs {bound}, which no other node can run");
     let remedy = if can_move {
-        "move the rest as described above, or "
+        format!(
+            "move the volumes with `maelctl node drain {name} --move-volumes` (with `--yes`, also published ports), or "
+        )
     } else {
-        ""
+        String::new()
     };
     Failure::new(Exit::Partial, text).hint(format!(
         "all other instances were drained; {remedy}use `maelctl node drain {name} --force` to \

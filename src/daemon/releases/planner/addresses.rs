@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     fn service(index: u64, prefix: u64, last_byte: Option<u64>) -> (ComponentName, Vec<Endpoint>) {
-        let name = format!("s{index}").parse().expect("a name");
+        let name = format!("shop-s{index}").parse().expect("a name");
         let doc = json!({
             "image": "app", "min": 1, "max": 1, "project": "shop",
             "network_aliases": ["a@own", "a@default"],

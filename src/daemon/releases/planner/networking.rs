@@ -165,7 +165,10 @@ impl ReleasePlanner<'_> {
 pub(crate) fn describe_ports(component: &Component) -> Option<String> {
     let mappings = component.workload.published_ports();
     let place = match &component.home {
-        _ if component.direct_project().is_some() => "pins its project to the node".to_owned(),
+        Some(binding) if component.direct_project().is_some() => format!(
+            "is open to other machines and projects on node {}, pins its project there",
+            binding.name
+        ),
         Some(binding) => format!("is pinned to node {}", binding.name),
         None => "is limited to one instance per node".to_owned(),
     };
