@@ -53,6 +53,14 @@ impl Claim {
                     neighbor.name
                 )
             }
+            Self::Subnets(wanted)
+                if let Some(route) = host.routes.iter().find(|it| wanted.overlaps(it)) =>
+            {
+                format!(
+                    "the subnet of network {} would cut node {node} off from its network {route}; choose another subnet",
+                    wanted.name
+                )
+            }
             Self::Subnets(wanted) => {
                 let other = networks.find(|it| {
                     let is_replaced =
@@ -134,6 +142,7 @@ mod tests {
                 {"name": "shop_old", "subnets": []},
                 {"name": "shop_own", "subnets": ["10.2.0.0/24"], "owner": ["shop", own]},
             ],
+            "routes": ["192.168.0.0/16"],
             "containers": [
                 {"name": "olddb", "networks": ["shared", "shop_own"]},
                 {"name": "shop-web-1", "networks": ["shop_old"], "compose_project": "shop"},
@@ -169,6 +178,7 @@ mod tests {
                 "network: shared",
             ),
             (json!({"container_name": "olddb"}), "container_name olddb"),
+            (subnet("192.168.7.0/24"), "would cut node n1 off"),
             (subnet("10.1.7.0/24"), "network rm shared"),
             (subnet("10.0.0.0/8"), "network rm shared"),
         ] {

@@ -272,6 +272,7 @@ impl<'a> ReleasePlanner<'a> {
         for name in steps.forward.components(Operation::Stop) {
             let changes = plan.changes.iter_mut();
             for change in changes.filter(|change| change.name == name.as_str()) {
+                change.effect = change.effect.replace(STARTS_FIRST, "");
                 change
                     .effect
                     .push_str("; stops before a volume, port, address or name changes hands");
@@ -420,7 +421,7 @@ impl<'a> ReleasePlanner<'a> {
                 let service = service.unwrap_or_else(|| new.name.as_str());
                 format!("replaces the instance; {service} will be unavailable {time}{advice}")
             }
-            1 => "replaces the instance; the new one starts first".to_owned(),
+            1 => format!("replaces the instance{STARTS_FIRST}"),
             count if new.update_order == UpdateOrder::StopFirst && new.max_per_node.get() > 1 => {
                 format!(
                     "replaces {count} instances; on each node, old instances stop before new ones start"
@@ -438,6 +439,8 @@ impl<'a> ReleasePlanner<'a> {
         }
     }
 }
+
+const STARTS_FIRST: &str = "; the new one starts first";
 
 const START_FIRST_ADVICE: &str = " (if two versions can run at once and share their volumes, unlike \
     a database, `deploy.update_config.order: start-first` avoids that)";

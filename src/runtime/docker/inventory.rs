@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use maelstrom_base::id::ProjectName;
 use maelstrom_model::component::ProjectNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::create::LABEL_CLUSTER;
 use super::events::{instance_of, is_running};
-use super::project_networks::{NetworkOwner, ProjectNetworks, list, subnets};
+use super::project_networks::{NetworkOwner, ProjectNetworks, host_routes, list, subnets};
 use super::volumes::name_of;
 use crate::RuntimeError;
 
@@ -17,6 +17,8 @@ use crate::RuntimeError;
 pub struct Inventory {
     pub networks: Vec<ExistingNetwork>,
     pub containers: Vec<ForeignContainer>,
+    /// The destinations that the host routes, apart from Docker's networks.
+    pub routes: Vec<IpNet>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,13 +44,16 @@ impl ProjectNetworks {
     pub async fn inventory(&self) -> Result<Inventory, RuntimeError> {
         let shared = &self.0;
         let mut inventory = Inventory::default();
+        let mut routes = host_routes(shared);
         for network in list(shared).await? {
+            routes.retain(|route| subnets::<Ipv4Net>(&network).all(|subnet| subnet != *route));
             inventory.networks.push(ExistingNetwork {
                 subnets: subnets(&network).collect(),
                 owner: NetworkOwner::read(&network, shared).map(|it| (it.project, it.network)),
                 name: network.name.unwrap_or_default(),
             });
         }
+        inventory.routes = routes.into_iter().map(IpNet::V4).collect();
         let cluster = shared.owner.cluster.to_string();
         for container in shared.client.list_labelled(Vec::new()).await? {
             let label = |key: &str| container.labels.as_ref()?.get(key);

@@ -236,7 +236,10 @@ fn bridge(network: &Network) -> Option<&String> {
 
 /// The destinations of the host's main routing table. Docker does not check an explicit subnet
 /// against them, and a bridge would make such a network unreachable.
-fn host_routes() -> Vec<Ipv4Net> {
+pub(super) fn host_routes(shared: &Shared) -> Vec<Ipv4Net> {
+    if !shared.client.is_local() {
+        return Vec::new();
+    }
     let routes = procfs::net::route().unwrap_or_default().into_iter();
     let routes =
         routes.filter_map(|route| Ipv4Net::with_netmask(route.destination, route.mask).ok());
@@ -290,9 +293,7 @@ async fn choose_subnet(
 ) -> Result<Ipv4Net, CallError> {
     let pools = pools(shared).await?;
     let mut taken: Vec<_> = existing.iter().flat_map(subnets).collect();
-    if shared.client.is_local() {
-        taken.extend(host_routes());
-    }
+    taken.extend(host_routes(shared));
     free_subnet(&pools, &taken).ok_or_else(|| {
         CallError::other(format!(
             "cannot create network {name}: every /24 of {pools:?} is in use or routed elsewhere; set `subnet_pool` in the node's configuration to a free private range"

@@ -95,7 +95,7 @@ fn host_numbers(
     let mut reserved = BTreeSet::new();
     for (name, endpoints) in &services {
         let subnets = endpoints.iter().flat_map(|it| &it.network.subnets);
-        reserved.extend(subnets.filter_map(|subnet| subnet.gateway));
+        reserved.extend(subnets.filter_map(|it| it.gateway.or_else(|| it.subnet.hosts().next())));
         for address in endpoints.iter().flat_map(Endpoint::static_addresses) {
             if !reserved.insert(address) {
                 return Err(ApiError::invalid(format!(
