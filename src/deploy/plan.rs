@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
-use maelstrom_model::component::{Kind, ONE_OFF_LABEL, Workload};
+use maelstrom_model::component::{Kind, Workload};
 use serde::{Deserialize, Serialize};
 
 mod effects;
@@ -283,12 +283,7 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
 /// A service that has left the file keeps running unless it is pruned, so it cannot hand anything over.
 fn refuse_orphans(facts: &Facts, request: &Request) -> Result<(), Refusal> {
     let is_orphan = |name| !request.services.contains_key(name) && !request.removed.contains(name);
-    let mut all = handovers(&facts.deployed, &request.services);
-    // A one-off job is still in the file, and shares its volumes on purpose.
-    all.retain(|handover| {
-        let from = &facts.deployed[handover.from].component;
-        !from.labels.contains_key(ONE_OFF_LABEL)
-    });
+    let all = handovers(&facts.deployed, &request.services);
     match all.into_iter().find(|handover| is_orphan(handover.from)) {
         Some(handover) => Err(Refusal::Orphan {
             from: handover.from.clone(),

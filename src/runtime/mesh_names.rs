@@ -67,6 +67,9 @@ pub struct MeshNames {
     pub hostname: Option<String>,
     /// The address at which a function reaches the Invoke API.
     pub invoke_api: Option<Ipv4Addr>,
+    /// Whether this is a one-off container, for which its service's names mean the running instances.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_temporary: bool,
     /// Whether the instance uses host networking.
     pub is_on_host: bool,
     /// The ports on which the instance is known to listen itself.
@@ -187,6 +190,7 @@ impl MeshNames {
                     CONTAINER_INVOKE_API
                 }
             }),
+            is_temporary: spec.is_temporary(),
             is_on_host,
             own_ports: component.declared_ports().collect(),
         };

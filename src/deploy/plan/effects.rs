@@ -6,7 +6,7 @@ use std::path::Path;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
-use maelstrom_model::component::{PortMapping, ProjectNetwork};
+use maelstrom_model::component::{ONE_OFF_LABEL, PortMapping, ProjectNetwork};
 
 use super::{Service, Services};
 
@@ -80,6 +80,10 @@ pub(super) fn handovers<'a>(old: &'a Services, new: &'a Services) -> Vec<Handove
     let taken = used_only_in(new, old);
     let mut handovers = Vec::new();
     for (from, given) in used_only_in(old, new) {
+        // A one-off job is still in the file, and is defined anew before it runs.
+        if old[from].component.labels.contains_key(ONE_OFF_LABEL) {
+            continue;
+        }
         let takers = taken.iter().filter(|(_, taken)| given.blocks(taken));
         handovers.extend(takers.map(|(to, resource)| Handover {
             from,

@@ -174,7 +174,9 @@ pub(super) fn body(
     let (host, domain) = qualified_hostname(component)
         .and_then(|name| name.split_once('.'))
         .unzip();
-    let hostname = host.or(container.hostname.as_deref()).map(str::to_owned);
+    let mut hostname = host.or(container.hostname.as_deref()).map(str::to_owned);
+    // In /etc/hosts, it would hide the service from a command such as `psql -h db`.
+    hostname.take_if(|name| spec.is_temporary() && component.peer_names().contains_key(name));
     // A temporary container runs next to the instance that has the ports.
     for mapping in container.publish.iter().filter(|_| !spec.is_temporary()) {
         let protocol = if mapping.is_udp { "udp" } else { "tcp" };

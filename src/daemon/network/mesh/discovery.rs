@@ -120,7 +120,7 @@ impl Directory {
         let mut address_of = BTreeMap::new();
         for (name, callee) in &self.names {
             // As in Docker, so that a server can bind to its own name.
-            let address = if callee == caller {
+            let address = if callee == caller && !mesh.is_temporary {
                 OWN_ADDRESS
             } else {
                 // The mesh address stays valid for clients that have cached it.

@@ -337,6 +337,9 @@ fn a_project_fits_beside_the_networks_and_containers_of_its_host() {
     let laptop = laptop();
     let node = &cluster.nodes[0];
     let docker = |line: &str| docker(&machines, 0, line);
+    let copy = "docker save sample-web:1 | docker --host $0 load";
+    let copied = outcome(Command::new("sh").args(["-c", copy, &machines.engines[0].host()]));
+    assert_eq!(copied.0, 0, "{}", copied.1);
     docker("network create --subnet 10.6.0.0/16 legacy");
     docker("run -d --init --name old --network legacy sample-web:1 httpd -f -p 8080 -h /etc");
     let file = "name: p
@@ -366,6 +369,7 @@ networks:
             &format!("exec p-web -- wget -qO- {name}:8080/hostname"),
         );
     }
+    laptop.expect(0, node, "run db -- wget -qO- db:8080/hostname");
     let interface = || docker("exec database ip address show eth0");
     assert_has(&interface(), &["mtu 1400", "10.5.0.2/24"]);
     node.until("the alias has both addresses", || {
@@ -376,6 +380,10 @@ networks:
     laptop.edit("compose.yaml", "1400", "1300");
     laptop.expect(0, node, deploy);
     assert_has(&interface(), &["mtu 1300", "10.5.0.2/24"]);
+    let lan = format!("24}}, {{subnet: {}/24}}", machines.hosts.site(0).host);
+    laptop.edit("compose.yaml", "24}", &lan);
+    assert_has(&laptop.expect(6, node, deploy), &["would cut node n0 off"]);
+    laptop.edit("compose.yaml", &lan, "24}");
     let staging = laptop.expect(3, node, "deploy -p staging --dry-run");
     assert_has(
         &staging,
