@@ -15,11 +15,12 @@ use maelstrom_model::component::STOP_SIGNAL;
 use maelstrom_model::failure::Phase;
 
 use super::client::{CallError, LONG_TIMEOUT};
-use super::create::{LABEL_INSTANCE, owner_filter};
-use super::events::instance_of;
+use super::create::container_name;
+use super::events::{instance_of, list};
 use super::instance::Instance;
 use super::retry::RetryBackoff;
 use super::signals::{self, SignalTargets};
+use super::volumes::name_of;
 use super::{Shared, parking, thaw};
 use crate::{RuntimeError, RuntimeEvent};
 
@@ -145,10 +146,11 @@ pub(super) async fn find_own(
     shared: &Shared,
     id: &InstanceId,
 ) -> Result<Option<String>, CallError> {
-    let mut labels = owner_filter(&shared.owner);
-    labels.push(format!("{LABEL_INSTANCE}={id}"));
-    let mut listed = shared.client.list_labelled(labels).await?.into_iter();
-    Ok(listed.find_map(|container| instance_of(&container).and(container.id)))
+    let mut listed = list(shared, &shared.owner).await?.into_iter();
+    let found = listed.find(|container| {
+        name_of(container) == container_name(id) || instance_of(container).as_ref() == Some(id)
+    });
+    Ok(found.and_then(|container| container.id))
 }
 
 /// Stops a container gracefully, and kills it if it has not exited after `grace`.
