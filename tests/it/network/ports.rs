@@ -135,7 +135,7 @@ fn published_ports_keep_client_addresses_and_their_bind_address() {
     assert_has(&apply(1, 27), &["address already in use"]);
     node.until("the release is rolled back", || ping(host, 25).is_ok());
 
-    laptop.expect(0, node, &format!("node drain n{index}"));
+    laptop.expect(0, node, &format!("node drain n{index} --yes"));
     node.until("the other node takes over", || {
         ping(hosts.site(1 - index).host, 25).is_ok()
     });
