@@ -322,8 +322,16 @@ async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> 
         (old.node, &old.project) == (owner.node, &owner.project) && old.network.excludes(wanted)
     };
     // The release has stopped their services. If another container keeps one, that matters only
-    // if the subnets overlap, which Docker then reports.
+    // if the subnets overlap.
     _ = remove_all(shared, is_replaced).await;
+    // The plan checks this too, but a project can fail over to another node.
+    let mut routes = host_routes(shared).into_iter().map(IpNet::V4);
+    if let Some(route) = routes.find(|route| wanted.overlaps(route)) {
+        return Err(CallError::other(format!(
+            "cannot create network {}: its subnet overlaps {route}, which this node already uses; choose another subnet",
+            wanted.name
+        )));
+    }
     let existing = list(shared).await?;
     let given = wanted.subnets.iter();
     let mut config: Vec<_> = given.map(|it| ipam_config(it.subnet, it.gateway)).collect();
