@@ -69,8 +69,7 @@ pub(crate) struct Monitor {
     summaries: Mutex<SummaryCache>,
     local: Mutex<LocalProblems>,
     faults: Mutex<health::Faults>,
-    /// The problems that a dead node explains, by key, with the node and when that last held.
-    symptoms: Mutex<BTreeMap<String, (String, Wall)>>,
+    symptoms: Mutex<problems::Symptoms>,
     disks: watch::Receiver<Disks>,
     files: Arc<MetricsStore>,
     minutes: mpsc::Sender<MetricsBlock>,

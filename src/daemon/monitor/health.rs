@@ -2,22 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::{Now, Wall};
 use maelstrom_model::Component;
-use maelstrom_model::alert::{LocalProblem, ProblemKind};
+use maelstrom_model::alert::ProblemKind;
 use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::instance::InstanceState;
 use maelstrom_observe::health::{self, ComponentState, Fault};
 use maelstrom_placement::scheduler::needs;
 
 use super::Monitor;
-
-/// Time for which a component may be unavailable, or a node stopped, before that is a problem.
-/// Covers a daemon restart, and leaves time to notify within a minute.
-pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(30);
+use super::problems::OpenProblems;
 
 /// The components that differ from their desired state, each with the time since when.
 pub(super) type Faults = BTreeMap<ComponentName, (Now, Fault)>;
@@ -47,27 +43,6 @@ impl Monitor {
         });
         let faults = faults.collect();
         *self.faults.lock() = faults;
-    }
-
-    /// The faults that have outlasted the grace period, or were problems before a restart.
-    pub(super) fn unavailable_components(&self) -> Vec<LocalProblem> {
-        let faults = self.faults.lock().clone();
-        let now = self.context.clock.mono();
-        let kind = ProblemKind::Unavailable;
-        let lasting = faults.into_iter().filter(|(name, (since, _))| {
-            now.since(since.mono) >= GRACE_PERIOD || self.is_open(kind, name.as_str())
-        });
-        let problems = lasting.map(|(name, (since, fault))| LocalProblem {
-            kind,
-            subject: name.to_string(),
-            since: since.wall,
-            text: if fault == Fault::Missing {
-                "The component does not exist but is referenced by an event source. Deploy the component or remove the event source.".to_owned()
-            } else {
-                fault.sentence()
-            },
-        });
-        problems.collect()
     }
 
     pub(super) fn definition(&self, name: &ComponentName) -> Option<Arc<Component>> {
@@ -219,11 +194,11 @@ impl Monitor {
     }
 
     /// The cause of a component's problem, if it is the component's own node or the fault of a
-    /// declared dependency. `open` holds all open problems by key.
+    /// declared dependency.
     pub(super) fn root_cause(
         &self,
         component: &ComponentName,
-        open: &BTreeMap<String, LocalProblem>,
+        open: &OpenProblems,
     ) -> Option<(ComponentName, Fault)> {
         if let Some(own @ (Fault::NodeDown { .. } | Fault::NodeRemoved(_))) = self.fault(component)
         {

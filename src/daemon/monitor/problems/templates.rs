@@ -1,0 +1,147 @@
+//! The title and the suggested commands of each kind of problem.
+
+use maelstrom_admin::api::ProblemView;
+use maelstrom_model::alert::{LocalProblem, ProblemKind};
+
+use crate::sources::event_queue::QUEUE_SUFFIX;
+
+/// Describes an open problem that affects `component`.
+pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemView {
+    let LocalProblem { kind, subject, .. } = found;
+    let (what, title, commands) = of(found);
+    let fill = |text: &str| {
+        text.replace("{component}", component.as_deref().unwrap_or_default())
+            .replace("{}", subject)
+    };
+    let commands = commands.iter().map(|command| command.map(fill));
+    let runbook = [kind.runbook_command(), "read the runbook".to_owned()];
+    ProblemView {
+        key: format!("{kind}/{subject}"),
+        kind: *kind,
+        what: what.to_owned(),
+        subject: subject.clone(),
+        title: fill(title),
+        text: found.text.clone(),
+        since: found.since.0,
+        until: None,
+        down_node: None,
+        release: None,
+        commands: commands.chain([runbook]).collect(),
+        component,
+    }
+}
+
+/// Returns a problem's subject kind, title and suggested commands. `{}` is a placeholder for the
+/// subject.
+pub(super) fn of(
+    problem: &LocalProblem,
+) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
+    const LOGS: [&str; 2] = ["maelctl logs {component}", "view logs"];
+    const EXPLAIN: [&str; 2] = ["maelctl explain {}", "explain scaling and placement"];
+    const SCALE: [&str; 2] = ["maelctl comp show {}", "show scaling limits"];
+    const INSTANCES: [&str; 2] = ["maelctl ps {}", "list instances"];
+    const RUNS: [&str; 2] = ["maelctl es show {}", "view run history"];
+    const RUN: [&str; 2] = ["maelctl es run {}", "trigger a run now"];
+    const QUEUES: [&str; 2] = ["maelctl es show {}", "show the backlog and errors"];
+    const CERTIFICATES: [&str; 2] = [
+        "maelctl cert ls -o wide",
+        "show the error and the next retry",
+    ];
+    const NODES: [&str; 2] = ["maelctl node ls", "check node status"];
+    const REMOVE: [&str; 2] = ["maelctl node rm {}", "remove the node if permanently lost"];
+    match problem.kind {
+        ProblemKind::Crash => ("component", "{} is crashing or failing to start", &[LOGS]),
+        ProblemKind::Rollback => ("component", "Rollout of {} failed", &[LOGS]),
+        ProblemKind::Errors => ("component", "{} is failing", &[LOGS]),
+        ProblemKind::Unavailable => ("component", "{} has too few instances", &[EXPLAIN]),
+        ProblemKind::LostUpload => (
+            "component",
+            "No live node has the uploaded code or image of {}",
+            &[NODES],
+        ),
+        ProblemKind::Overloaded => ("component", "{} is overloaded", &[EXPLAIN, SCALE]),
+        ProblemKind::Unhealthy => ("component", "{} is failing health checks", &[LOGS]),
+        ProblemKind::Outlier => (
+            "component",
+            "An instance of {} was ejected from load balancing",
+            &[LOGS, INSTANCES],
+        ),
+        ProblemKind::FailedRun => ("source", "The last run of {} failed", &[RUNS, RUN]),
+        ProblemKind::MissingRun => ("source", "A scheduled run of {} is overdue", &[RUNS, RUN]),
+        ProblemKind::Queue => (
+            "source",
+            "Queue of {} is backlogged, stuck or unreadable",
+            &[QUEUES, LOGS],
+        ),
+        ProblemKind::DeadLetter if problem.subject.ends_with(QUEUE_SUFFIX) => (
+            "queue",
+            "Queue {} has dead letters",
+            &[
+                [
+                    "maelctl queue peek {} --dlq -o wide",
+                    "show the events and their errors",
+                ],
+                ["maelctl queue redrive {}", "deliver them again"],
+                ["maelctl queue purge {} --dlq", "delete them"],
+            ],
+        ),
+        ProblemKind::DeadLetter => ("source", "{} has dead-lettered messages", &[QUEUES, LOGS]),
+        ProblemKind::Listener => (
+            "source",
+            "{} cannot listen on its TCP port",
+            &[["maelctl es ls", "list event sources and ports"]],
+        ),
+        ProblemKind::OomKill => (
+            "component",
+            "A process in {} was OOM-killed",
+            &[
+                [
+                    "maelctl comp show {}",
+                    "compare memory usage with the limit",
+                ],
+                LOGS,
+            ],
+        ),
+        ProblemKind::Snapshot => (
+            "volume",
+            "Snapshots of volume {} are failing, overdue or corrupt",
+            &[
+                ["maelctl volume show {}", "list snapshots"],
+                ["maelctl volume snapshot {}", "retry after fixing the error"],
+                [
+                    "maelctl volume set {} --every off",
+                    "disable snapshots (only if the data is disposable)",
+                ],
+            ],
+        ),
+        ProblemKind::Offsite => (
+            "backup",
+            "The off-site backup is failing, overdue or paused",
+            &[["maelctl backup show", "show backup age and errors"]],
+        ),
+        ProblemKind::Certificate => (
+            "certificate",
+            "The certificate for {} needs attention",
+            &[CERTIFICATES],
+        ),
+        ProblemKind::Fenced => (
+            "node",
+            "Node {} is fenced",
+            &[
+                NODES,
+                [
+                    "maelctl node unfence {}",
+                    "unfence the node (unsafe if its volumes were restored on another node)",
+                ],
+            ],
+        ),
+        ProblemKind::DivergedVolume => (
+            "node",
+            "Node {} has a diverged copy of a volume",
+            &[["maelctl volume ls", "list volumes and stale copies"]],
+        ),
+        ProblemKind::Node => ("node", "Node {} is down", &[NODES, REMOVE]),
+        ProblemKind::Disk => ("node", "Node {} is low on disk space", &[NODES]),
+        ProblemKind::Clock => ("node", "Clock skew detected on node {}", &[NODES]),
+    }
+}
