@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
 
-pub use outage::OutageDetector;
+pub use outage::{OUTAGE_PERCENT, OutageDetector};
 
 /// The reason why a component does not work as desired.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use maelstrom_io::clock::Clock;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::source::Trigger;
 use maelstrom_observe::events::{EventRecord, Filter};
-use maelstrom_observe::health::Fault;
+use maelstrom_observe::health::{Fault, OUTAGE_PERCENT};
 use maelstrom_observe::metrics::{MetricCounters, MetricsWindow};
 
 use super::{Monitor, NodeSample};
@@ -26,9 +26,6 @@ const RECENT_EVENTS_MAX: usize = 200;
 
 /// Time for the scheduler to react to a change, during which a fault does not affect the verdict.
 const SCHEDULING_DELAY: Duration = Duration::from_secs(3);
-
-/// Errors per second below which a majority of failed requests does not affect the verdict.
-const ERROR_RATE_MIN: f64 = 1.0;
 
 pub(crate) fn recent_rates(
     samples: &BTreeMap<NodeId, NodeSample>,
@@ -126,18 +123,7 @@ impl Monitor {
                 None | Some(Fault::Stopped | Fault::BelowMinimum { actual: 1.., .. })
             );
         }
-        let open = overview
-            .problems
-            .values()
-            .filter(|view| view.until.is_none());
-        overview.health = match (open.count(), recent_errors(&overview)) {
-            // A problem opens only once failures have lasted, but "healthy" would be wrong until then.
-            (0, Some(summary)) => HealthView {
-                verdict: Verdict::Unknown,
-                summary,
-            },
-            (count, _) => HealthView::new(count, self.uncertainty(&overview, is_visible)),
-        };
+        overview.health = health(&overview, self.uncertainty(&overview, is_visible));
         overview
     }
 
@@ -322,19 +308,30 @@ impl Monitor {
     }
 }
 
-/// Describes a component that has just failed most of its requests.
+/// The verdict. `uncertainty` is the reason why problems may be missing from `overview`.
+fn health(overview: &Overview, uncertainty: Option<String>) -> HealthView {
+    let open = overview
+        .problems
+        .values()
+        .filter(|view| view.until.is_none());
+    match (open.count(), recent_errors(overview)) {
+        // A problem opens only once failures have lasted, but "healthy" would be wrong until then.
+        (0, Some(summary)) => HealthView {
+            verdict: Verdict::Unknown,
+            summary,
+        },
+        (count, _) => HealthView::new(count, uncertainty),
+    }
+}
+
+/// Describes a component whose current error rate would be a problem if it lasted.
 fn recent_errors(overview: &Overview) -> Option<String> {
-    let (name, rates) = overview.rates.iter().find(|(name, rates)| {
-        let is_stopped = overview
-            .components
-            .get(*name)
-            .is_none_or(|component| component.stopped);
-        !is_stopped && rates.errors >= ERROR_RATE_MIN.max(rates.requests / 2.0)
-    })?;
-    let percent = rates.errors / rates.requests * 100.0;
-    Some(format!(
-        "{percent:.0}% of requests to {name} failed in the last 10 seconds."
-    ))
+    overview.rates.iter().find_map(|(name, rates)| {
+        let percent = (rates.errors / rates.requests * 100.0).round();
+        let is_stopped = overview.components.get(name)?.stopped;
+        (!is_stopped && percent >= OUTAGE_PERCENT as f64)
+            .then(|| format!("{percent}% of requests to {name} failed in the last 10 seconds."))
+    })
 }
 
 fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
@@ -408,5 +405,61 @@ pub(crate) fn rates(counters: &MetricCounters, length: Duration) -> RequestRates
         cold_starts: counters.cold_starts,
         in_flight: counters.peak.in_flight,
         waiting: counters.peak.waiting,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use maelstrom_model::component::Kind;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The health of components with these numbers of successful and failed requests in 10 seconds.
+    fn health_of(traffic: &[(u32, u32)], stopped: bool) -> HealthView {
+        let mut overview = Overview::default();
+        for (index, (succeeded, failed)) in traffic.iter().enumerate() {
+            let summary = ComponentSummary {
+                kind: Kind::Service,
+                project: None,
+                revision: 1,
+                rolling: None,
+                source: None,
+                max: 1,
+                stopped,
+                completed: false,
+                unavailable: false,
+                limit: None,
+            };
+            let rates = RequestRates {
+                requests: f64::from(succeeded + failed) / 10.0,
+                errors: f64::from(*failed) / 10.0,
+                ..RequestRates::default()
+            };
+            overview.components.insert(format!("c{index}"), summary);
+            overview.rates.insert(format!("c{index}"), rates);
+        }
+        health(&overview, None)
+    }
+
+    proptest! {
+        #[test]
+        fn the_verdict_is_healthy_unless_a_quarter_of_the_requests_to_a_component_fail(
+            traffic in prop::collection::vec((0..40u32, 0..10u32), 0..4),
+        ) {
+            let is_failing = |(succeeded, failed): &(u32, u32)| *failed > 0 && failed * 3 >= *succeeded;
+            let is_healthy = health_of(&traffic, false).verdict == Verdict::Healthy;
+            prop_assert_eq!(is_healthy, !traffic.iter().any(is_failing));
+        }
+    }
+
+    #[test]
+    fn a_quiet_site_that_fails_is_named_beside_a_busy_one_unless_it_was_stopped() {
+        let traffic = [(10_000, 0), (1, 2)];
+        assert_eq!(
+            health_of(&traffic, false).summary,
+            "67% of requests to c1 failed in the last 10 seconds."
+        );
+        assert_eq!(health_of(&traffic, true).verdict, Verdict::Healthy);
     }
 }

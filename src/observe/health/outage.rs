@@ -22,7 +22,7 @@ const WINDOW_REQUESTS: u64 = 6;
 const FAILURES_MIN: u64 = 3;
 
 /// Percentages of requests at which a problem opens, and below which it is resolved.
-const OPEN_PERCENT: u64 = 25;
+pub const OUTAGE_PERCENT: u64 = 25;
 const RESOLVE_PERCENT: u64 = 15;
 
 /// Time without a failure after which a problem is resolved, if a request has succeeded since and
@@ -116,7 +116,7 @@ impl OutageDetector {
         if episode.is_over(now.mono) {
             self.0 = None;
         } else if failed >= FAILURES_MIN
-            && episode.percent() >= OPEN_PERCENT
+            && episode.percent() >= OUTAGE_PERCENT
             && episode.last_failure.since(episode.began.mono) >= SUSTAINED
         {
             episode.kind.get_or_insert(if shed * 2 > failed {
