@@ -197,7 +197,10 @@ class Play:
                            lambda overview: error_share(overview, 'shop-checkout') >= 0.01)
         going_back = self.see('its rollback', '[data-project=shop][data-release="2"] .bad:has-text("was rolled back")',
                               'projects/shop', lambda project: project['state'] == 'failed')
-        await asyncio.gather(failing, going_back, self.deploy('shop', check=False))
+        # The spike is over before a problem opens, so only the rate can take the tick away.
+        no_tick = self.see('no tick beside the errors', '.checks li:has-text("% errors") .icon:not(.good)', 'overview',
+                           lambda overview: error_share(overview, 'shop-checkout') >= 0.01)
+        await asyncio.gather(failing, no_tick, going_back, self.deploy('shop', check=False))
         await self.shows_at_a_glance('[data-project=shop] .bad:has-text("Release 3")',
                                      '[data-project=shop] code:text-is("maelctl logs shop-checkout")')
         await self.shows('.side .entry:has-text("shop-checkout failed") code')

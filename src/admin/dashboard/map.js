@@ -6,7 +6,7 @@
 import { cluster, named, redraw } from './cluster.js';
 import { h, lazy } from './dom.js';
 import { command, componentLink, icon, meter } from './parts.js';
-import { ago, bytes, counted, duration, errorShare, percent, rate, shell, when, whole } from './words.js';
+import { ago, bytes, counted, duration, errorShare, isFailing, percent, rate, shell, when, whole } from './words.js';
 
 /** With more nodes a column has no room for words. */
 const LABELLED_NODES = 8;
@@ -214,7 +214,7 @@ function rowFacts({ name, isIll, ids }, places) {
     rest: own.length === 0 && whyNoInstance(component, ownSchedules),
     groups: groupsByNode(component, own, places),
     gaps: [requests, requests * errors].map(dotGap),
-    isFailing: errors >= 0.01,
+    isFailing: isFailing(rates[name]),
     numbers: requests ? [rate(requests), percent(errors), p95_ms ? duration(p95_ms) : ''] : ['', '', ''],
   };
 }

@@ -17,12 +17,14 @@ import {
   section,
 } from './parts.js';
 import { area, axis, filledSteps, place, rangeLinks, RANGES } from './timeline.js';
-import { clock, counted, DAY, day, errorShare, MINUTE, percent, rate, when } from './words.js';
+import { clock, counted, DAY, day, errorShare, isFailing, MINUTE, percent, rate, when } from './words.js';
 
 /** Further problems take one line each, so that the map stays in sight. */
 const CARDS_MAX = 2;
 /** With more nodes the map needs the whole width. */
 const NARROW_MAP_NODES = 8;
+/** The share of failed requests that becomes a problem if it lasts. */
+const OUTAGE_SHARE = 0.25;
 
 export const nowView = {
   title: () => 'Overview',
@@ -91,9 +93,10 @@ function checks() {
     'ul.checks',
     check(has('node', 'clock', 'fenced'), '#/nodes', isIncomplete ? `${answering} of ${members}` : members, isIncomplete),
     check(
-      has('errors', 'overloaded'),
+      has('errors', 'overloaded') || errorShare(total) >= OUTAGE_SHARE,
       '#/',
       total.requests ? `${rate(total.requests)} req/s, ${failures}` : idle,
+      isFailing(total),
     ),
     schedules.length > 0 &&
       check(has('failed-run', 'missing-run'), '#/schedules', `${counted(schedules.length, 'schedule')}, ${runs}`),

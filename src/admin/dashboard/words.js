@@ -60,6 +60,8 @@ export function percent(share) {
 }
 
 export const errorShare = (rates) => (rates?.requests ? Math.min(1, rates.errors / rates.requests) : 0);
+/** Whether so many requests fail that their rate must not look fine. */
+export const isFailing = (rates) => errorShare(rates) >= 0.01;
 
 export function bytes(count) {
   const power = Math.min(4, Math.floor(Math.log2(count || 1) / 10));
