@@ -187,12 +187,18 @@ impl PlacementSnapshot {
 
     /// Explains in a sentence why no node can run the component.
     pub fn explain_no_fit(&self, needs: &NodeRequirements<'_>) -> String {
-        let live_nodes = self
+        let (live, mut dead): (Vec<_>, Vec<_>) = self
             .nodes
             .values()
-            .filter(|planned| planned.node.presence.can_act());
+            .partition(|planned| planned.node.presence.can_act());
+        // A dead node matters only to what is pinned to it, and is then the main reason.
+        dead.retain(|planned| {
+            needs.is_pinned() && needs.unmet_requirement(&planned.node).is_none()
+        });
         let name = |node: NodeId| self.nodes.get(&node).map(|planned| &planned.node.name);
-        let mut reasons: Vec<String> = live_nodes
+        let mut reasons: Vec<String> = dead
+            .into_iter()
+            .chain(live)
             .filter_map(|PlannedNode { node, .. }| {
                 let rejection = needs.unschedulable_reason(node)?.named(&node.name, name);
                 Some(format!("node {} {rejection}", node.name))

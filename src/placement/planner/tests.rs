@@ -623,3 +623,23 @@ fn the_first_instance_starts_where_its_image_is() {
         "then it does not count"
     );
 }
+
+#[test]
+fn a_dead_node_is_the_first_reason_only_for_what_is_pinned_to_it() {
+    let mut view = samples::cluster(8, 65_536, 0, &mut Rng::from_seed(5));
+    let dead = view.nodes.values_mut().last().expect("a node");
+    dead.presence = NodeLiveness::Down;
+    dead.labels.insert("node".to_owned(), "db1".to_owned());
+    let reason = format!("node {} is down", dead.name);
+    let nodes = PlacementSnapshot::of(&Planner::of(&view));
+    let explain = |constraint: &str| {
+        nodes.explain_no_fit(&NodeRequirements {
+            engine: Engine::Docker,
+            constraints: vec![constraint.parse().expect("a constraint")].into(),
+            reserve: 1 << 20,
+        })
+    };
+    assert!(explain("node=db1").starts_with(&reason));
+    assert!(!explain("node=db2").contains("is down"));
+    assert!(!explain("disk=none").contains("is down"));
+}

@@ -184,9 +184,15 @@ pub(crate) fn failed(
             Some(*phase),
             Some(component),
         ),
-        F::NoRoom { component, .. } | F::Nowhere { component, .. } => (
+        F::NoRoom { component, .. } => (
             StatusCode::SERVICE_UNAVAILABLE,
             "no_capacity",
+            Some(Phase::Start),
+            Some(component),
+        ),
+        F::Nowhere { component, .. } => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "unavailable",
             Some(Phase::Start),
             Some(component),
         ),
@@ -259,9 +265,8 @@ fn client_message(
             return (failure.to_string(), None);
         }
         F::NoComponent(_) => "the service does not exist",
-        F::QueueFull { .. } | F::NoRoom { .. } | F::Nowhere { .. } => {
-            "the service has no capacity; try again later"
-        }
+        F::QueueFull { .. } | F::NoRoom { .. } => "the service has no capacity; try again later",
+        F::Nowhere { .. } => "the service is unavailable; try again later",
         F::Deadline { .. } => "timed out waiting for the service to respond",
         F::NotStarted { .. } => "the service could not be started",
         F::Stopped(_) => "the service is stopped",
@@ -513,6 +518,20 @@ mod tests {
                 retry
             );
         }
+    }
+
+    #[tokio::test]
+    async fn a_dead_node_is_not_reported_as_a_lack_of_capacity() {
+        let failure = Failure::Nowhere {
+            component: "db".parse().expect("a name"),
+            reason: "its node n1 is unavailable".into(),
+        };
+        let response = super::failed(&failure, &format("*/*"), |_, _| ErrorDisclosure::Id(None));
+        let body = http_body_util::BodyExt::collect(response.into_body()).await;
+        let body: serde_json::Value =
+            serde_json::from_slice(&body.expect("a body").to_bytes()).expect("JSON");
+        assert_eq!(body["code"], "unavailable");
+        assert_eq!(body["error"], "the service is unavailable; try again later");
     }
 
     #[test]
