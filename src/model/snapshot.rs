@@ -42,6 +42,10 @@ const INITIAL_DELAY: Duration = Duration::from_secs(300);
 /// Delay before missing replicas are replaced. Doubles with each unsuccessful attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
+/// Delay after an attempt that hit `max_freeze`. Each such attempt pauses the application for that
+/// long, and the next one is likely to fail as well.
+const FREEZE_RETRY_DELAY: Duration = DAY;
+
 /// Number of intervals after which a snapshot is overdue.
 const OVERDUE_INTERVALS: u32 = 3;
 
@@ -147,6 +151,9 @@ pub struct ScheduleStatus {
     pub warning: Option<String>,
     /// Consecutive attempts in which staging or an upload failed.
     pub failures: u32,
+    /// The `max_freeze` at which the last attempt was aborted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exceeded_freeze: Option<Duration>,
 }
 
 impl ScheduleStatus {
@@ -160,7 +167,15 @@ impl ScheduleStatus {
             error: None,
             warning: None,
             failures: 0,
+            exceeded_freeze: None,
         }
+    }
+
+    /// Whether scheduled attempts wait, because a recent one needed more than `max_freeze`.
+    pub fn is_suspended(&self, max_freeze: Duration, now: Wall) -> bool {
+        self.exceeded_freeze
+            .is_some_and(|exceeded| max_freeze <= exceeded)
+            && (self.attempted..self.attempted.after(FREEZE_RETRY_DELAY)).contains(&now)
     }
 }
 

@@ -32,6 +32,8 @@ pub(crate) struct VolumeStatus {
     error: Option<String>,
     /// Whether snapshots have stopped, as opposed to missing some destinations for a while.
     has_stopped: bool,
+    /// Whether the last attempt hit `max_freeze`.
+    has_exceeded_freeze: bool,
     /// The latest snapshot of the current data. During an outage, the latest one stored elsewhere.
     snapshot: Option<SnapshotView>,
 }
@@ -93,6 +95,7 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
             snapshot: latest.map(|snapshot| snapshot_view(context, &name, snapshot)),
             error,
             has_stopped,
+            has_exceeded_freeze: status.is_some_and(|status| status.exceeded_freeze.is_some()),
             name,
             node,
             node_name,
@@ -198,7 +201,12 @@ impl VolumeStatus {
         let cause = if self.has_stopped {
             let error = self.error.as_deref();
             let error = error.unwrap_or("none has completed for three intervals");
-            format!("Snapshots are failing: {error}")
+            let state = if self.has_exceeded_freeze {
+                "are tried only once a day"
+            } else {
+                "are failing"
+            };
+            format!("The volume is unprotected, and snapshots {state}: {error}")
         } else {
             let snapshot = self.snapshot.as_ref()?;
             if snapshot.damaged_on.is_empty() || snapshot.stored_on.len() >= REPLICAS {
@@ -304,6 +312,7 @@ mod tests {
             backed_up_at: Some(Wall(60 * 60_000)),
             error: None,
             has_stopped: false,
+            has_exceeded_freeze: false,
             snapshot: Some(snapshot),
         }
     }
@@ -321,6 +330,29 @@ mod tests {
         assert!(text(&volume).ends_with("the disk is full. The latest snapshot is 12m old."));
         volume.outage = Some(NodeOutage::Down);
         assert_eq!(volume.problem(NOW), None);
+    }
+
+    #[test]
+    fn hitting_max_freeze_is_a_problem_that_names_the_ways_out() {
+        let error = maelstrom_runtime::docker::CopyError::FreezeBudget {
+            volume: "data".to_owned(),
+            budget: Duration::from_secs(30),
+        };
+        let text = text(&VolumeStatus {
+            error: Some(error.to_string()),
+            has_stopped: true,
+            has_exceeded_freeze: true,
+            ..volume()
+        });
+        for part in [
+            "is unprotected",
+            "once a day",
+            "volume set data --max-freeze 60s",
+            "XFS or btrfs",
+            "examples/postgres-ha",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
     }
 
     #[test]

@@ -193,6 +193,23 @@ fn retries_back_off_up_to_the_interval() {
 }
 
 #[test]
+fn hitting_max_freeze_suspends_the_schedule_for_a_day_unless_the_limit_is_raised() {
+    let limit = Duration::from_secs(30);
+    let mut status = ScheduleStatus::new(OWNER, 0, at(5));
+    status.failures = 1;
+    assert!(!status.is_suspended(limit, at(5)), "another failure");
+
+    status.exceeded_freeze = Some(limit);
+    // A restarted daemon has only the stored row.
+    let status: ScheduleStatus = serde_json::from_value(serde_json::json!(status)).unwrap();
+    let first_attempt = |limit| (5..100).find(|hour| !status.is_suspended(limit, at(*hour)));
+    assert_eq!(first_attempt(limit), Some(29));
+    assert_eq!(first_attempt(limit / 2), Some(29));
+    assert_eq!(first_attempt(limit * 2), Some(5));
+    assert!(!status.is_suspended(limit, at(4)), "the clock was set back");
+}
+
+#[test]
 fn retries_of_an_upload_neither_take_nor_delay_a_snapshot() {
     let mut history = hourly(0..1, PEERS);
     let minute = |minutes: u64| Wall(minutes * 60_000);

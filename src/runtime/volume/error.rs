@@ -30,9 +30,9 @@ pub enum CopyError {
     )]
     NoStagingSpace(String),
     #[error(
-        "cannot snapshot volume {volume}: its containers would be paused for longer than the maximum freeze time of {budget:?}; raise the \
-         limit with `maelctl volume set {volume} --max-freeze {}s`. A file system with reflinks, such as XFS, \
-         needs much shorter pauses",
+        "cannot snapshot volume {volume} without pausing its containers for more than {budget:?}. Raise the \
+         limit with `maelctl volume set {volume} --max-freeze {}s`, put Docker's data root on XFS or btrfs, or \
+         turn snapshots off and let the database replicate and archive itself, as in examples/postgres-ha",
         budget.as_secs().saturating_mul(2).max(10)
     )]
     FreezeBudget { volume: String, budget: Duration },

@@ -463,6 +463,10 @@ async fn record_attempt(
         Ok(stored) => (None, stored.warning.clone(), stored.has_failed),
         Err(error) => (Some(error.to_string()), None, true),
     };
+    let exceeded_freeze = match result {
+        Err(SnapshotError::Copy(CopyError::FreezeBudget { budget, .. })) => Some(*budget),
+        _ => None,
+    };
     let me = context.me.node;
     let edit = snapshots::update(volumes, move |_, history, now| {
         let Some(status) = history.status.as_mut().filter(|status| status.node == me) else {
@@ -474,6 +478,7 @@ async fn record_attempt(
             0
         };
         status.attempted = now;
+        status.exceeded_freeze = exceeded_freeze;
         status.error = error.clone();
         status.warning = warning.clone();
     });

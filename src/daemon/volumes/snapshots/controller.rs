@@ -74,6 +74,10 @@ impl SnapshotController {
         let Some(status) = history.status.as_ref().filter(|_| !is_moving) else {
             return false;
         };
+        let policy = context.catalog.read().snapshot_policies.get(volume);
+        if status.is_suspended(policy.max_freeze, Clock::wall()) {
+            return false;
+        }
         let lacks_replica = history
             .current(status.epoch)
             .is_some_and(|current| replicas::is_under_replicated(context, volume, current));

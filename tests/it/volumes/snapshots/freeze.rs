@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::Fleet;
+use crate::support::daemon::consistently;
 use crate::support::engine::IMAGE;
 use crate::support::maelctl;
 
@@ -122,6 +123,39 @@ fn all_writers_are_thawed_if_the_daemon_hangs_or_dies_during_a_freeze() {
     assert_eq!(fleet.node(0).get("db"), 200);
     let log = fleet.node(0).log();
     assert!(!log.contains("health check failed"), "{log}");
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_snapshot_that_hit_max_freeze_is_retried_only_with_a_higher_limit() {
+    let mut fleet = Fleet::start("freeze-limit", 1);
+    fleet.deploy("db", "data");
+    // A large file that keeps changing cannot be copied without a freeze.
+    fs::write(fleet.volume_dir(0, "data").join("lines"), vec![1; 64 << 20]).expect("a file");
+    let engine = &fleet.machines.engines[0];
+    let sidecar = json!({"Image": IMAGE, "Env": ["WITNESS=/data/lines"], "HostConfig": {"Binds": ["data:/data"]}});
+    engine.call("POST", "/containers/create?name=sidecar", Some(&sidecar));
+    engine.call("POST", "/containers/sidecar/start", None);
+
+    fleet.ok(0, "volume set data --every 10s --max-freeze 1ms");
+    fleet.until("the volume is reported as unprotected", || {
+        fleet.run(0, "status").1.contains("unprotected")
+    });
+    let attempts = |fleet: &Fleet| fleet.ok(0, "events").matches("snapshot failed").count();
+    assert_eq!(attempts(&fleet), 1);
+    fleet.kill_daemon(0);
+    fleet.boot(0);
+    fleet.await_ready("db");
+    let before = attempts(&fleet);
+    fleet.ok(0, "volume set data --keep 2d");
+    consistently(Duration::from_secs(15), "it is not retried", || {
+        attempts(&fleet) == before
+    });
+
+    fleet.ok(0, "volume set data --max-freeze 1m");
+    fleet.until("the schedule has resumed", || {
+        !fleet.snapshots(0, "data").is_empty()
+    });
 }
 
 #[test]
