@@ -4,12 +4,14 @@ use arc_swap::ArcSwap;
 use maelstrom_base::id::{ClusterId, ProjectName};
 use maelstrom_crdt::{Hlc, Registry, Write};
 use maelstrom_deploy::plan::Dependency;
-use maelstrom_deploy::release::{Release, Stage};
+use maelstrom_deploy::release::{Release, ReleaseFailure, SnapshotState, Stage};
+use maelstrom_model::snapshot::SnapshotHistory;
 use maelstrom_node::binding::DataLocations;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_registry::rows::components::ComponentRows;
 use maelstrom_registry::rows::projects::ProjectRows;
 use maelstrom_registry::rows::releases::{ReleaseRows, SnapshotKind};
+use maelstrom_registry::rows::snapshots::SnapshotRows;
 use maelstrom_registry::rows::{Rows as _, json_row};
 use maelstrom_registry::secrets::ClusterKey;
 use maelstrom_transport::token::Secret;
@@ -207,6 +209,46 @@ fn a_volume_is_at_risk_if_a_renamed_service_gets_another_image() {
         let volumes = catalog.read().volumes_at_risk(&target);
         assert_eq!(volumes.contains("data"), is_at_risk, "{image}");
     }
+}
+
+#[test]
+fn a_failed_release_suggests_a_restore_only_if_it_ran_with_the_volume() {
+    let docs =
+        json!({"web": {"image": "web:2"}, "db": {"image": "db:2", "volumes": ["data:/data"]}});
+    let snapshot = json!({
+        "id": "0a1b2c3d", "epoch": 0, "sequence": 1, "taken": 1, "verified": 1, "node": NodeId(1),
+        "trigger": "release", "components": [], "bytes": 1, "apparent_bytes": 1, "version": 1,
+        "key": "", "replicas": [],
+    });
+    let mut history = SnapshotHistory::default();
+    history.insert(serde_json::from_value(snapshot).unwrap());
+    let stored = SnapshotKind::Target.row_name(&shop(), 1);
+    let mut rows = component_rows(&docs);
+    rows.push(ReleaseRows::write(&stored, Some(json_row(&target(&docs)))).unwrap());
+    rows.push(SnapshotRows::write(&"data".to_owned(), Some(json_row(&history))).unwrap());
+    let catalog = catalog(rows);
+    let commands = |started: &[&str]| {
+        let taken = SnapshotState::Finished {
+            at: Wall(1),
+            result: Ok("0a1b2c3d".to_owned()),
+        };
+        let release = Release {
+            stage: Stage::Failed(ReleaseFailure::of(&"db".parse().unwrap(), "it failed")),
+            is_locked: true,
+            snapshots: [("data".to_owned(), taken)].into(),
+            started: started.iter().map(|name| name.parse().unwrap()).collect(),
+            ..Release::new(None, 1, Wall(1), NodeId(1))
+        };
+        let project = Project::begin(None, release, target(&docs).members());
+        let owner = ReleaseOwner::Project(shop());
+        catalog.read().restore_commands(&owner, &project)
+    };
+    assert_eq!(commands(&[]), [""; 0]);
+    assert_eq!(commands(&["web"]), [""; 0]);
+    assert_eq!(
+        commands(&["db"]),
+        ["maelctl volume restore data --at 0a1b2c3d"]
+    );
 }
 
 #[test]
