@@ -64,7 +64,12 @@ pub(super) async fn remove_volume(
     Query(query): Query<VolumeQuery>,
 ) -> ApiResult<VolumeView> {
     let (volume, others, missing_nodes) = find_volume(&context, &name, &query).await?;
-    let is_last = match removal::plan(&context, &volume, &others, missing_nodes)? {
+    let unavailable = missing_nodes
+        .into_iter()
+        .map(|node| (node, context.cluster.name(node)))
+        .collect();
+    let plan = removal::plan(&context.catalog.read(), &volume, &others, &unavailable)?;
+    let is_last = match plan {
         Removal::Forget { unbind } => {
             forget_volume(&context, &volume, unbind).await?;
             return Ok(Json(volume));

@@ -1,10 +1,11 @@
 //! The rules that keep the removal of a volume from destroying data that is still needed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use maelstrom_admin::api::{ApiError, ErrorCode, InstanceView, NodeOutage, VolumeView};
 use maelstrom_base::id::NodeId;
+use maelstrom_registry::rows::Definitions;
 
 use super::conflict;
 use super::rpc::ListVolumes;
@@ -17,7 +18,7 @@ const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
 const UNUSED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How a volume is removed.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Removal {
     /// Only from the cluster state. With `unbind`, that includes node bindings.
     Forget { unbind: bool },
@@ -25,23 +26,23 @@ pub(crate) enum Removal {
     Delete { is_last: bool },
 }
 
-/// Decides whether `volume` may be removed, given all other volumes and the nodes that did not list
-/// theirs.
+/// Decides whether `volume` may be removed, given all other volumes and the names of the nodes that
+/// did not list theirs.
 pub(crate) fn plan(
-    context: &Context,
+    definitions: &Definitions,
     volume: &VolumeView,
     others: &[VolumeView],
-    missing_nodes: BTreeSet<NodeId>,
+    unavailable: &BTreeMap<NodeId, String>,
 ) -> Result<Removal, ApiError> {
     let name = &volume.name;
-    let users = context.catalog.read().users(name);
-    context.catalog.read().require_readable(&users)?;
+    let users = definitions.users(name);
+    definitions.require_readable(&users)?;
     let existing = |name: &String| {
         let name = name.parse().ok()?;
-        context.catalog.read().component(&name).map(|_| name)
+        definitions.component(&name).map(|_| name)
     };
-    let last = context.catalog.read().volume_moves.get(name).cloned();
-    if volume.moving || last.as_ref().is_some_and(|last| last.is_in_progress()) {
+    let last = definitions.volume_moves.get(name);
+    if volume.moving || last.is_some_and(|last| last.is_in_progress()) {
         let message = format!("volume {name} is being moved; try again after the move");
         return Err(conflict(message));
     }
@@ -58,7 +59,7 @@ pub(crate) fn plan(
     }
     if let Some(user) = user.as_ref().filter(|_| !volume.stale && !volume.missing) {
         let message = format!("volume {name} is in use by component {user}");
-        let removal = match context.catalog.read().projects.containing(user) {
+        let removal = match definitions.projects.containing(user) {
             Some((project, _)) => format!(
                 "remove the service from the Compose file and run `maelctl deploy --prune`, or run `maelctl project rm {project}`"
             ),
@@ -99,7 +100,7 @@ pub(crate) fn plan(
     // The checks above compare stale copies with the current volume, so they are valid only if the
     // nodes holding those copies responded.
     let has_counterpart = |node: &NodeId| {
-        last.as_ref().is_some_and(|last| {
+        last.is_some_and(|last| {
             if volume.stale {
                 last.holder() == *node
             } else {
@@ -107,8 +108,7 @@ pub(crate) fn plan(
             }
         })
     };
-    if let Some(node) = missing_nodes.into_iter().find(has_counterpart) {
-        let node = context.cluster.name(node);
+    if let Some((_, node)) = unavailable.iter().find(|(node, _)| has_counterpart(node)) {
         let reason =
             format!("cannot verify the volume's copy on node {node}: the node is not responding");
         let hint = format!(
