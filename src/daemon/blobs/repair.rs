@@ -1,6 +1,8 @@
 //! Keeps referenced blobs replicated on two nodes and garbage-collects the rest.
-//! Every node checks the artifacts that it stores. `placement::replicas` chooses the repair
-//! coordinator and targets.
+//! Every node checks the artifacts that it stores. This module gathers the facts and acts on
+//! them, and `plan` decides.
+
+mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,9 +13,9 @@ use maelstrom_base::time::{Backoff, Mono};
 use maelstrom_base::wire;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::disk::on_disk;
-use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_model::blob::Artifact;
 use maelstrom_placement::controller::Scope;
-use maelstrom_placement::replicas::{self, UnderReplication};
+use maelstrom_placement::replicas::UnderReplication;
 use maelstrom_proxy::PeerStream;
 use maelstrom_runtime::ProgressCallback;
 use maelstrom_runtime::blobs::BLOB_RETENTION;
@@ -23,6 +25,7 @@ use super::{ClusterBlobs, TransferError};
 use crate::cluster::rpc::stream::StreamRequest;
 use crate::context::controller::{BoxError, Controller, SingletonKey};
 use crate::deadline::within;
+use plan::{Artifacts, Survey};
 
 /// Timeout for a peer to replicate an artifact. The peer detects stalls itself.
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -53,48 +56,38 @@ impl ClusterBlobs {
 
     /// The artifacts referenced by definitions and releases, with their blob lists where known
     /// locally.
-    async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, TransferError> {
+    async fn needed(&self) -> Result<Artifacts, TransferError> {
         let catalog = Arc::clone(&self.context.catalog);
         self.on_disk(move |store| {
             let all = catalog.artifacts().into_iter();
             Ok(all
                 .filter_map(|artifact| Some((artifact, store.blobs(artifact)?)))
-                .collect::<Vec<_>>())
+                .collect())
         })
         .await
     }
 
-    /// Counts the needed artifacts that only draining nodes have, and that another node could take,
-    /// now or once it is back.
+    /// Counts the needed artifacts that a drain of this node must wait for.
     pub(crate) async fn count_leaving(&self) -> Result<usize, TransferError> {
-        let deficits = self.replication_deficits(&self.needed().await?).await;
+        let survey = self.survey(self.needed().await?).await;
         let is_any_down = !self.context.cluster.down_nodes().is_empty();
-        let is_leaving = |deficit: &UnderReplication| {
-            deficit.asker.is_some() && deficit.kept == 0 && (deficit.count > 0 || is_any_down)
-        };
-        Ok(deficits
-            .iter()
-            .filter(|(_, deficit)| is_leaving(deficit))
-            .count())
+        Ok(survey.count_leaving(is_any_down))
     }
 
     /// Updates [`Self::lost`]. `needed` lists the blobs of the artifacts that are known here.
-    async fn find_lost(&self, needed: Vec<(Artifact, Vec<Digest>)>) {
+    async fn find_lost(&self, needed: Artifacts) {
         let mut users = Vec::new();
         for entry in self.context.catalog.read().components() {
             let artifacts = entry.value.artifacts().into_iter();
             users.extend(artifacts.map(|artifact| (artifact, entry.value.name.clone())));
         }
-        let mut all: BTreeMap<_, _> = users
+        let mut all: Artifacts = users
             .iter()
             .map(|(artifact, _)| (*artifact, vec![artifact.digest()]))
             .collect();
         all.extend(needed);
-        let mut deficits = self
-            .replication_deficits(&all.into_iter().collect::<Vec<_>>())
-            .await;
-        deficits.retain(|(_, deficit)| deficit.asker.is_none());
-        users.retain(|(artifact, _)| deficits.iter().any(|(lost, _)| lost == artifact));
+        let missing = self.survey(all).await.lost();
+        users.retain(|(artifact, _)| missing.contains(artifact));
         let mut lost = self.lost.lock();
         let since = |name: &ComponentName| lost.get(name).copied().unwrap_or_else(Clock::wall);
         *lost = users
@@ -108,36 +101,31 @@ impl ClusterBlobs {
         let Ok(needed) = self.needed().await else {
             return;
         };
-        // A field that this version does not know may refer to any blob.
-        if self.context.catalog.read().unreadable().next().is_some() {
+        let has_unreadable = self.context.catalog.read().unreadable().next().is_some();
+        let Some(retained) = plan::retained(&needed, has_unreadable) else {
             return;
-        }
-        let needed = self.here(needed.into_iter().flat_map(|(_, blobs)| blobs).collect());
-        let needed: BTreeSet<_> = needed.await.into_iter().collect();
-        let swept = self.on_disk(move |store| Ok(store.sweep(&needed, after, Clock::wall())));
+        };
+        let retained = self.here(retained.into_iter().collect());
+        let retained: BTreeSet<_> = retained.await.into_iter().collect();
+        let swept = self.on_disk(move |store| Ok(store.sweep(&retained, after, Clock::wall())));
         if let Ok(count @ 1..) = swept.await {
             tracing::info!(count, "removed unreferenced blobs");
         }
     }
 
-    async fn replication_deficits(
-        &self,
-        all: &[(Artifact, Vec<Digest>)],
-    ) -> Vec<(Artifact, UnderReplication)> {
-        let digests: BTreeSet<_> = all.iter().flat_map(|(_, blobs)| blobs).copied().collect();
-        if digests.is_empty() {
-            return Vec::new();
-        }
-        let found = self.locate(&digests.into_iter().collect::<Vec<_>>()).await;
-        let eligible = self.eligible_nodes();
-        let deficit = |(artifact, blobs): &(Artifact, Vec<Digest>)| {
-            let holders = found.iter();
-            let holders = holders.filter(|(_, has)| blobs.iter().all(|blob| has.contains(blob)));
-            let holders = holders.map(|(node, _)| *node).collect();
-            let deficit = replicas::under_replication(artifact.digest(), &holders, &eligible);
-            (*artifact, deficit)
+    /// Asks the live nodes which blobs of `artifacts` they have.
+    async fn survey(&self, artifacts: Artifacts) -> Survey {
+        let digests: BTreeSet<_> = artifacts.values().flatten().copied().collect();
+        let found = if digests.is_empty() {
+            BTreeMap::new()
+        } else {
+            self.locate(&Vec::from_iter(digests)).await
         };
-        all.iter().map(deficit).collect()
+        Survey {
+            artifacts,
+            found,
+            eligible: self.eligible_nodes(),
+        }
     }
 
     /// Replicates an artifact to two nodes before a release references it. Returns a warning if
@@ -154,16 +142,13 @@ impl ClusterBlobs {
         }
         let blobs = self.on_disk(move |store| Ok(store.blobs(artifact))).await?;
         let blobs = blobs.ok_or_else(|| TransferError::NotAManifest(artifact.digest()))?;
-        let all = [(artifact, blobs)];
+        let all = Artifacts::from([(artifact, blobs)]);
         let mut problem = None;
-        for (_, deficit) in self.replication_deficits(&all).await {
+        for (_, deficit) in self.survey(all.clone()).await.deficits() {
             problem = self.copy(artifact, deficit).await;
         }
-        let is_held = |(_, deficit): &(_, UnderReplication)| deficit.asker.is_some();
         match problem {
-            Some(problem) if !self.replication_deficits(&all).await.iter().any(is_held) => {
-                Err(problem)
-            }
+            Some(problem) if self.survey(all).await.lost().contains(&artifact) => Err(problem),
             warning => Ok(warning),
         }
     }
@@ -270,7 +255,7 @@ impl Controller for BlobController {
         let needed = if has_store {
             blobs.needed().await?
         } else {
-            Vec::new()
+            Artifacts::new()
         };
         blobs.find_lost(needed.clone()).await;
         if !blobs.lost.lock().is_empty() {
@@ -280,10 +265,9 @@ impl Controller for BlobController {
             return Ok(());
         }
         let mut result = Ok(());
-        for (artifact, deficit) in blobs.replication_deficits(&needed).await {
-            if deficit.asker == Some(blobs.context.me.node)
-                && let Some(problem) = blobs.copy(artifact, deficit).await
-            {
+        let survey = blobs.survey(needed).await;
+        for (artifact, deficit) in survey.repairs(blobs.context.me.node) {
+            if let Some(problem) = blobs.copy(artifact, deficit).await {
                 result = Err(format!("cannot replicate {}: {problem}", artifact.digest()).into());
             }
         }
