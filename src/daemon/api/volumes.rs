@@ -64,8 +64,10 @@ pub(super) async fn remove_volume(
     Query(query): Query<VolumeQuery>,
 ) -> ApiResult<VolumeView> {
     let (volume, others, missing_nodes) = find_volume(&context, &name, &query).await?;
+    // A node that was shut down is not reported as missing, but still has its volumes.
     let unavailable = missing_nodes
         .into_iter()
+        .chain(context.cluster.stopped_nodes())
         .map(|node| (node, context.cluster.name(node)))
         .collect();
     let plan = removal::plan(&context.catalog.read(), &volume, &others, &unavailable)?;

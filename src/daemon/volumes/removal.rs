@@ -1,17 +1,21 @@
 //! The rules that keep the removal of a volume from destroying data that is still needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use maelstrom_admin::api::{ApiError, ErrorCode, InstanceView, NodeOutage, VolumeView};
 use maelstrom_base::id::NodeId;
-use maelstrom_registry::rows::Definitions;
+use maelstrom_model::volume_move::VolumeMove;
+use maelstrom_registry::rows::{Definitions, volume_restores};
 
 use super::conflict;
 use super::rpc::ListVolumes;
 use crate::agent::rpc::ListInstances;
 use crate::cluster::rpc::RpcError;
 use crate::context::Context;
+
+#[cfg(test)]
+mod tests;
 
 /// Timeout and poll interval for a volume's last instances to exit before it is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,16 +41,17 @@ pub(crate) fn plan(
     let name = &volume.name;
     let users = definitions.users(name);
     definitions.require_readable(&users)?;
-    let existing = |name: &String| {
-        let name = name.parse().ok()?;
-        definitions.component(&name).map(|_| name)
-    };
     let last = definitions.volume_moves.get(name);
-    if volume.moving || last.is_some_and(|last| last.is_in_progress()) {
+    if volume.moving || last.is_some_and(VolumeMove::is_in_progress) {
         let message = format!("volume {name} is being moved; try again after the move");
         return Err(conflict(message));
     }
-    let user = volume.components.iter().find_map(existing);
+    // The volume's node may not know of a new component yet.
+    let reported = volume.components.iter();
+    let user = reported
+        .filter_map(|name| name.parse().ok())
+        .chain(users)
+        .find(|name| definitions.component(name).is_some());
     if volume.recreated && user.is_some() {
         let message = format!(
             "cannot remove volume {name}: it was recreated outside Maelstrom and may contain manually restored data"
@@ -69,7 +74,9 @@ pub(crate) fn plan(
         return Err(conflict(message).hint(hint));
     }
     let mut copies = others.iter().filter(|other| other.name == *name);
-    let is_last = !volume.stale && copies.clone().next().is_none();
+    let counterparts = counterparts(definitions, volume);
+    let unverified = counterparts.iter().find_map(|node| unavailable.get(node));
+    let is_last = !volume.stale && copies.clone().next().is_none() && unverified.is_none();
     if volume.stale
         && let Some(missing) = copies.clone().find(|copy| copy.missing)
     {
@@ -94,21 +101,9 @@ pub(crate) fn plan(
         let hint = format!("run `maelctl volume rm {name} --on {}` first", old.node);
         return Err(conflict(message).hint(hint));
     }
-    if volume.node_outage == Some(NodeOutage::Removed) {
-        return Ok(Removal::Forget { unbind: is_last });
-    }
     // The checks above compare stale copies with the current volume, so they are valid only if the
     // nodes holding those copies responded.
-    let has_counterpart = |node: &NodeId| {
-        last.is_some_and(|last| {
-            if volume.stale {
-                last.holder() == *node
-            } else {
-                last.stale.contains(node)
-            }
-        })
-    };
-    if let Some((_, node)) = unavailable.iter().find(|(node, _)| has_counterpart(node)) {
+    if let Some(node) = unverified {
         let reason =
             format!("cannot verify the volume's copy on node {node}: the node is not responding");
         let hint = format!(
@@ -116,7 +111,24 @@ pub(crate) fn plan(
         );
         return Err(not_removed(volume, &reason).hint(hint));
     }
+    if volume.node_outage == Some(NodeOutage::Removed) {
+        return Ok(Removal::Forget { unbind: is_last });
+    }
     Ok(Removal::Delete { is_last })
+}
+
+/// The nodes on which the cluster state expects the current volume, and, unless `volume` is stale,
+/// its stale copies.
+fn counterparts(definitions: &Definitions, volume: &VolumeView) -> BTreeSet<NodeId> {
+    let last = definitions.volume_moves.get(&volume.name);
+    let mut nodes = if volume.stale {
+        // A copy that a new binding left behind has no record of a move.
+        volume_restores::owners(definitions, &volume.name)
+    } else {
+        last.map(|last| last.stale.clone()).unwrap_or_default()
+    };
+    nodes.extend(last.map(VolumeMove::holder));
+    nodes
 }
 
 /// Waits until none of the volume's components has an instance on its node. A starting instance has
