@@ -36,6 +36,8 @@ pub enum Fault {
     },
     /// The node to which the component is bound was removed. Another one may have its name.
     NodeRemoved(String),
+    /// An operator is moving or restoring a volume that the component needs, or has just done so.
+    Moving,
 }
 
 impl Fault {
@@ -50,7 +52,8 @@ impl Fault {
             | Self::Unschedulable(_)
             | Self::NoQuorum(_)
             | Self::NodeDown { .. }
-            | Self::NodeRemoved(_) => 3,
+            | Self::NodeRemoved(_)
+            | Self::Moving => 3,
         }
     }
 
@@ -74,6 +77,7 @@ impl Fault {
             Self::BelowMinimum { actual, min } => {
                 format!("{it} has {actual} of {min} required instances")
             }
+            Self::Moving => format!("{it} was interrupted to move or restore a volume"),
             Self::Stopped => format!("{it} is stopped"),
             Self::Missing => format!("{it} does not exist"),
             Self::Unschedulable(reason) => format!("{it} cannot be scheduled: {reason}"),

@@ -342,6 +342,9 @@ pub struct ProblemView {
     /// see the node's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_node: Option<String>,
+    /// Whether the cause is that an operator moves or restores a volume. Alerts omit such a problem.
+    #[serde(default)]
+    pub planned: bool,
     /// The component's last release. It need not be the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<ReleaseSummary>,

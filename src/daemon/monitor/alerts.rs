@@ -193,7 +193,7 @@ impl Controller for AlertController {
             if view.kind == ProblemKind::Rollback {
                 now.wall.since(Wall(view.since)) < EVENT_DURATION
             } else {
-                view.until.is_none() && !(covers_nodes && view.down_node.is_some())
+                view.until.is_none() && !view.planned && !(covers_nodes && view.down_node.is_some())
             }
         });
         let stored = context.catalog.read().notification_logs.of(name);

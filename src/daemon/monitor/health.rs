@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::{Now, Wall};
+use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::alert::ProblemKind;
 use maelstrom_model::component::{Kind, Singleton};
@@ -193,14 +194,40 @@ impl Monitor {
         down.collect()
     }
 
-    /// The cause of a component's problem, if it is the component's own node or the fault of a
-    /// declared dependency.
+    /// A component's fault, as the cause of problems. A move explains every fault but a lost node.
+    fn cause(&self, name: &ComponentName) -> Option<Fault> {
+        match self.fault(name) {
+            lost @ Some(Fault::NodeDown { .. } | Fault::NodeRemoved(_)) => lost,
+            _ if self.is_moving(name) => Some(Fault::Moving),
+            fault => fault,
+        }
+    }
+
+    /// Whether a move or restore interrupts a component. The direct services of a project move
+    /// together.
+    fn is_moving(&self, name: &ComponentName) -> bool {
+        let Some(component) = self.definition(name) else {
+            return false;
+        };
+        let definitions = self.context.catalog.read();
+        let group = match component.direct_project() {
+            Some(project) => definitions.direct_services(project),
+            None => vec![component],
+        };
+        let now = Clock::wall();
+        let mut volumes = group.iter().flat_map(|member| member.named_volumes());
+        volumes.any(|volume| definitions.volume_moves.is_interrupted(&volume.source, now))
+    }
+
+    /// The cause of a component's problem, if it is the component's own node, a move, or the fault
+    /// of a declared dependency.
     pub(super) fn root_cause(
         &self,
         component: &ComponentName,
         open: &OpenProblems,
     ) -> Option<(ComponentName, Fault)> {
-        if let Some(own @ (Fault::NodeDown { .. } | Fault::NodeRemoved(_))) = self.fault(component)
+        if let Some(own @ (Fault::NodeDown { .. } | Fault::NodeRemoved(_) | Fault::Moving)) =
+            self.cause(component)
         {
             return Some((component.clone(), own));
         }
@@ -216,7 +243,7 @@ impl Monitor {
         };
         let fault = |name: &ComponentName| {
             let has = |kind: ProblemKind| open.contains_key(&format!("{kind}/{name}"));
-            self.fault(name)
+            self.cause(name)
                 .filter(|fault| !matches!(fault, Fault::BelowMinimum { actual: 1.., .. }))
                 .or_else(|| has(ProblemKind::Overloaded).then_some(Fault::Overloaded))
                 .or_else(|| {

@@ -180,13 +180,13 @@ impl Monitor {
     fn write_cluster(&self, text: &mut TextEncoder) {
         text.metric(
             "maelstrom_problems",
-            "Number of unresolved problems, such as crashing components or unreachable nodes, by `kind` (cluster-wide).",
+            "Number of unresolved problems that no volume move explains, such as crashing components or unreachable nodes, by `kind` (cluster-wide).",
         );
         let problems = Arc::clone(&self.problems.borrow());
         for &kind in ProblemKind::VARIANTS {
-            let open = problems
-                .iter()
-                .filter(|problem| problem.kind == kind && problem.until.is_none());
+            let open = problems.iter().filter(|problem| {
+                problem.kind == kind && problem.until.is_none() && !problem.planned
+            });
             text.sample(format_args!("{{kind=\"{kind}\"}}"), open.count());
         }
         let members = self.context.cluster.members.load();

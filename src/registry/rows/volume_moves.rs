@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, NodeId};
-use maelstrom_base::time::Wall;
+use maelstrom_base::time::{Wall, millis};
 use maelstrom_crdt::{Kind, Register, Write};
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
@@ -24,6 +24,9 @@ use crate::edit::{Edit, EditError, EditOutcome};
 /// Time allowed for a change of a volume's owner to take effect on all nodes. The new owner's disk
 /// may still be busy after the copy.
 const HANDOVER_WINDOW: Duration = Duration::from_secs(10);
+
+/// Time after a move or restore in which components start again and their problems close.
+const RECOVERY_WINDOW: Duration = Duration::from_secs(60);
 
 /// The latest move of each volume, if one was ever attempted, and the time of its last write.
 #[derive(Debug, Default)]
@@ -79,6 +82,19 @@ impl VolumeMoveRows {
             };
             is_in_handover.then(|| last.holder())
         })
+    }
+
+    /// Whether a move or restore has stopped the users of `volume`, and they have not had time to
+    /// recover.
+    pub fn is_interrupted(&self, volume: &str, now: Wall) -> bool {
+        self.0
+            .get(volume)
+            .is_some_and(|(last, written)| match last.stage {
+                Stage::Preparing => false,
+                Stage::Copying => true,
+                // The writer's clock may be ahead.
+                Stage::Failed | Stage::Done => now.0.abs_diff(written.0) < millis(RECOVERY_WINDOW),
+            })
     }
 
     /// Whether `check` holds for every volume in `numbers`. `check` receives the volume's latest
@@ -250,4 +266,26 @@ pub(super) fn rebind(
 
 pub(super) fn write(volume: &String, last: &VolumeMove) -> Result<Write, EditError> {
     VolumeMoveRows::write(volume, Some(json_row(last)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_interrupts_from_the_copy_until_a_minute_after_its_end() {
+        let is_interrupted = |last: &VolumeMove| {
+            let row = (Arc::new(last.clone()), Wall(1_000_000));
+            let rows = VolumeMoveRows([("data".to_owned(), row)].into());
+            assert!(!rows.is_interrupted("other", Wall(1_000_000)));
+            [0, 1_000_000, 1_059_000, 1_060_000].map(|now| rows.is_interrupted("data", Wall(now)))
+        };
+        let preparing = VolumeMove::begin(None, NodeId(1), NodeId(2)).expect("a move");
+        let copying = preparing.advanced();
+        assert_eq!(is_interrupted(&preparing), [false; 4]);
+        assert_eq!(is_interrupted(&copying), [true; 4]);
+        for ended in [copying.advanced(), copying.failed("the disk is full")] {
+            assert_eq!(is_interrupted(&ended), [false, true, true, false]);
+        }
+    }
 }

@@ -262,6 +262,7 @@ fn explain(diagnosis: Diagnosis) -> ProblemView {
     if !view.text.starts_with(&sentence) {
         view.text = format!("{sentence} {}", view.text);
     }
+    view.planned = fault == Fault::Moving;
     if let Fault::NodeDown { node, .. } = fault {
         view.down_node = Some(node);
     }

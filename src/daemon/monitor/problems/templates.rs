@@ -25,6 +25,7 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
         since: found.since.0,
         until: None,
         down_node: None,
+        planned: false,
         release: None,
         commands: commands.chain([runbook]).collect(),
         component,
@@ -110,7 +111,7 @@ pub(super) fn of(
                 ["maelctl volume snapshot {}", "retry after fixing the error"],
                 [
                     "maelctl volume set {} --every off",
-                    "disable snapshots (only if the data is disposable)",
+                    "disable snapshots (only if the data is disposable or replicated)",
                 ],
             ],
         ),

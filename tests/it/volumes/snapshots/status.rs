@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::fs::symlink;
 
+use serde_json::json;
+
 use super::Fleet;
+use crate::support::components::container_with;
 use crate::support::{netns, webhook};
 
 /// Waits until `maelctl` prints `part`. Returns its exit code and output.
@@ -107,4 +110,32 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
             .contains("kept for 7 days, and the latest snapshot is ")
     );
     assert!(fleet.ok(peer, "volume ls").contains("no volumes"));
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_drain_sends_no_alert_until_its_dependents_had_time_to_recover() {
+    let fleet = Fleet::start("drain-alert", 2);
+    let owner = fleet.deploy("db", "data");
+    let node = fleet.node(1 - owner);
+    let (url, notifications) = webhook::receiver(200);
+    node.put("alerts", "team", &json!({"url": url, "on": ["crash"]}));
+    fleet.ok(owner, &format!("node drain n{owner} --move-volumes --wait"));
+
+    let worker = json!({"uses": ["db"], "min": 1, "env": {"EXIT_AT_ONCE": "1"}});
+    node.put("components", "worker", &container_with(&worker));
+    let problem = || node.get_json("/v1/overview")["problems"]["crash/worker"].clone();
+    fleet.until("the crash is blamed on the move", || {
+        let problem = problem();
+        problem["planned"] == true && problem["text"].to_string().contains("depends on db")
+    });
+    fleet.until("the move no longer explains the crash", || {
+        let alerts = webhook::alerts(&notifications);
+        let is_planned = problem()["planned"] == true;
+        assert!(alerts.is_empty() || !is_planned, "{alerts:?}");
+        !is_planned
+    });
+    fleet.until("the lasting crash is notified", || {
+        !webhook::alerts(&notifications).is_empty()
+    });
 }

@@ -106,6 +106,7 @@ fn faults() -> impl Strategy<Value = Fault> {
         Fault::NoQuorum(vec!["n2".to_owned()]),
         Fault::NodeRemoved("n2".to_owned()),
         node_down(),
+        Fault::Moving,
     ])
 }
 
@@ -282,6 +283,21 @@ fn a_dead_node_is_blamed_for_what_it_takes_down_until_that_had_time_to_recover()
         let view = monitor.get("errors/web");
         assert_eq!(view.down_node.is_some(), is_symptom);
         assert_eq!(view.release.is_none(), is_symptom);
+    }
+}
+
+#[test]
+fn a_problem_is_planned_only_while_a_move_explains_it() {
+    let mut monitor = TestMonitor::default();
+    monitor.report(ProblemKind::Crash, "worker", 0);
+    for (cause, is_planned) in [
+        (Some(Fault::Moving), true),
+        (None, false),
+        (Some(node_down()), false),
+    ] {
+        monitor.cause = cause.map(|fault| (name("db"), fault));
+        assert_eq!(monitor.open_at(0), ["crash/worker"]);
+        assert_eq!(monitor.get("crash/worker").planned, is_planned);
     }
 }
 
