@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use maelstrom_base::id::{ComponentName, NodeId};
-use maelstrom_base::time::{Now, Wall};
+use maelstrom_base::time::{Mono, Wall};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::alert::ProblemKind;
@@ -17,7 +17,7 @@ use super::Monitor;
 use super::problems::OpenProblems;
 
 /// The components that differ from their desired state, each with the time since when.
-pub(super) type Faults = BTreeMap<ComponentName, (Now, Fault)>;
+pub(super) type Faults = BTreeMap<ComponentName, (Mono, Fault)>;
 
 impl Monitor {
     /// Evaluates the components that have a minimum or an enabled event source, or are bound to a
@@ -36,7 +36,7 @@ impl Monitor {
             names.extend(targets.chain(definitions.kept()).cloned());
             names
         };
-        let now = self.context.clock.now();
+        let now = self.context.clock.mono();
         let faults = names.into_iter().filter_map(|name| {
             let fault = self.fault(&name).filter(|fault| *fault != Fault::Stopped)?;
             let since = self.faults.lock().get(&name).map_or(now, |known| known.0);
@@ -186,7 +186,7 @@ impl Monitor {
         let down = nodes.filter_map(|node| {
             let since = match members.all.iter().find(|member| member.peer.node == *node) {
                 Some(member) if member.state.is_live() => return None,
-                Some(member) => self.wall_of(member.since, self.context.clock.now().wall),
+                Some(member) => self.wall_of(member.since, Clock::wall()),
                 None => self.started,
             };
             Some((self.context.cluster.name_or_id(*node), (*node, since)))

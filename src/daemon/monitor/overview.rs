@@ -151,7 +151,7 @@ impl Monitor {
         }
         let faults = self.faults.lock();
         let (name, _) = faults.iter().find(|(name, (since, _))| {
-            is_visible(name.as_str()) && now.mono.since(since.mono) >= SCHEDULING_DELAY
+            is_visible(name.as_str()) && now.mono.since(*since) >= SCHEDULING_DELAY
         })?;
         Some(format!("{name} is waiting for an instance to start"))
     }

@@ -4,35 +4,91 @@
 //! Problems are derived from replicated state, so all nodes compute the same list without RPCs. The
 //! dashboard, `maelctl status`, Prometheus and alerts all use it.
 //!
-//! This file gathers the facts, and [`rules`] decides.
+//! [`Monitor`] gathers the facts. The pure functions [`detect`] and [`update`] decide.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_admin::api::{NodeOutage, ProblemView, ReleaseSummary};
 use maelstrom_base::id::ComponentName;
-use maelstrom_base::time::{Now, Wall, millis};
+use maelstrom_base::time::{Wall, millis};
 use maelstrom_deploy::release::Stage;
+use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
-use maelstrom_observe::events::Filter;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::{EventRecord, Filter, Subject};
+use maelstrom_observe::health::Fault;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::queued_events::EventState;
 use maelstrom_registry::rows::revisions;
 
 use super::Monitor;
+use super::health::Faults;
 use crate::sources::event_queue::QUEUE_SUFFIX;
 use crate::volumes::offsite;
 use crate::volumes::restore::takeover;
 use crate::volumes::status::{self, VolumeStatus};
 
-mod rules;
 mod templates;
+#[cfg(test)]
+mod tests;
 
-use rules::{Diagnosis, DownNode, Facts, GRACE_PERIOD};
-pub(super) use rules::{OpenProblems, Symptoms};
+/// Time for which a component may be unavailable, or a node stopped, before that is a problem.
+/// Covers a daemon restart, and leaves time to notify within a minute.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Time for which a crash stays a problem. Like every problem, it closes within 30 s of recovery.
+const CRASH_DURATION: Duration = Duration::from_secs(25);
+
+/// A component and its project log the same failed rollout within this time of each other.
+const SAME_ROLLOUT: Duration = Duration::from_secs(10);
+
+/// Number of components that a node's problem names. Notifications have a size limit.
+const LISTED_MAX: usize = 8;
+
+/// Maximum number of resolved problems retained. `RESOLVED_RETENTION` limits their age.
+const RESOLVED_MAX: usize = 200;
+const RESOLVED_RETENTION: Duration = Duration::from_secs(31 * 24 * 3600);
+
+/// Time in which an entry node detects failing or hung requests.
+const REDETECTION_TIME: Duration = Duration::from_secs(30);
+
+/// Time for which a problem is still attributed to a node that no longer causes it, so that it raises
+/// no alert of its own. Instances must start again, and the problem then takes up to 30 s to close.
+const SYMPTOM_DURATION: Duration = Duration::from_secs(60);
+
+/// Grace period after startup for receiving the peers' status.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// How far back the event log is searched for failed rollouts and repeated health check failures.
 const EVENT_LOOKBACK: Duration = Duration::from_secs(300);
+
+/// The open problems by key.
+pub(super) type OpenProblems = BTreeMap<String, LocalProblem>;
+
+/// The problems that a dead node explains, by key, with the node and when that last held.
+pub(super) type Symptoms = BTreeMap<String, (String, Wall)>;
+
+/// What this node knows about the cluster.
+#[derive(Default)]
+struct Facts {
+    now: Wall,
+    /// Whether the peers have had time to send their status since this daemon started.
+    is_informed: bool,
+    /// The conditions that are problems at once.
+    reported: Vec<LocalProblem>,
+    /// The conditions that a restart also causes, which are problems only if they last.
+    pending: Vec<LocalProblem>,
+    /// The recent events, oldest first.
+    events: Vec<Arc<EventRecord>>,
+    faults: Faults,
+    /// When this daemon started, and when each peer last changed its state.
+    node_changes: Vec<Wall>,
+}
+
+/// An open problem, with the component whose fault causes it: the affected one or a dependency.
+type Diagnosis = (ProblemView, Option<(ComponentName, Fault)>);
 
 pub(super) fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
     let subject = subject.to_owned();
@@ -48,55 +104,88 @@ impl Monitor {
     /// Recomputes the open problems and marks the rest as resolved.
     pub(super) fn update_problems(&self) {
         let volumes = status::statuses(&self.context);
-        let facts = self.facts(&volumes, self.context.clock.now());
+        let facts = self.facts(&volumes, Clock::wall());
         let known = Arc::clone(&self.problems.borrow());
-        let open = rules::detect(&facts, &known, |name| self.is_rolling_out_or_baking(name));
-        let diagnose = |problem| self.diagnose(problem, &open, &volumes, facts.now.wall);
+        let open = detect(&facts, &known, |name| self.is_rolling_out_or_baking(name));
+        let diagnose = |problem| self.diagnose(problem, &open, &volumes, facts.now);
         let diagnoses = open.values().map(diagnose).collect();
         self.problems.send_if_modified(|known| {
-            let all = rules::update(&facts, known, diagnoses, &mut self.symptoms.lock());
+            let all = update(&facts, known, diagnoses, &mut self.symptoms.lock());
             let is_changed = **known != all;
             *known = Arc::new(all);
             is_changed
         });
     }
 
-    fn facts(&self, volumes: &[VolumeStatus], now: Now) -> Facts {
-        let wall = now.wall;
-        let mut reported = self.reported_problems();
-        reported.extend(self.failed_starts());
-        reported.extend(self.offsite_problem(wall));
-        reported.extend(self.schedule_problems(wall));
-        reported.extend(self.dead_letters());
-        reported.extend(self.lost_uploads(wall));
-        reported.extend(self.certificate_problems(wall));
-        reported.extend(volumes.iter().filter_map(|volume| volume.problem(wall)));
-        let events = self.context.event_log.read(&Filter {
-            since: Some(Wall(wall.0.saturating_sub(millis(EVENT_LOOKBACK)))),
+    fn facts(&self, volumes: &[VolumeStatus], now: Wall) -> Facts {
+        let mut events = self.context.event_log.read(&Filter {
+            since: Some(Wall(now.0.saturating_sub(millis(EVENT_LOOKBACK)))),
             ..Filter::default()
         });
+        // Future-dated events from a skewed clock would stay recent for too long.
+        events.retain(|record| record.entry.at <= now.after(CRASH_DURATION));
         let faults = self.faults.lock().clone();
+        let mut reported = self.reported_problems();
+        reported.extend(self.failed_starts());
+        reported.extend(self.offsite_problem(now));
+        reported.extend(self.schedule_problems(now));
+        reported.extend(self.dead_letters());
+        reported.extend(self.certificate_problems(now));
+        reported.extend(volumes.iter().filter_map(|volume| volume.problem(now)));
+        let mut pending = self.lost_uploads();
+        for (name, (since, fault)) in &faults {
+            let text = if *fault == Fault::Missing {
+                "The component does not exist but is referenced by an event source. Deploy the component or remove the event source.".to_owned()
+            } else {
+                fault.sentence()
+            };
+            let since = self.wall_of(*since, now);
+            pending.push(problem(
+                ProblemKind::Unavailable,
+                name.as_str(),
+                since,
+                text,
+            ));
+        }
+        let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
         let cluster = &self.context.cluster;
         let members = cluster.members.load();
-        let down_node = |(name, (node, since))| DownNode {
-            name,
-            since,
-            is_stopped: members.stopped.contains_key(&node),
-            is_seen: members.all.iter().any(|member| member.peer.node == node),
-            reused_name: cluster.is_name_reused(node).then(|| cluster.name(node)),
-        };
+        for (name, (node, since)) in self.down_nodes() {
+            let (list, text) = if members.stopped.contains_key(&node) {
+                (
+                    &mut pending,
+                    "The node was shut down and has not been restarted or removed.",
+                )
+            } else {
+                (
+                    &mut reported,
+                    "The node's instances are rescheduled to other nodes, except those that are pinned to it by a volume or published port of theirs or of their project.",
+                )
+            };
+            let text = if cluster.is_name_reused(node) {
+                format!(
+                    "Another node now uses the name {}. {text}",
+                    cluster.name(node)
+                )
+            } else {
+                text.to_owned()
+            };
+            if is_informed || members.all.iter().any(|member| member.peer.node == node) {
+                list.push(problem(ProblemKind::Node, &name, since, text));
+            }
+        }
         let changes = members
             .all
             .iter()
-            .map(|member| self.wall_of(member.since, wall));
+            .map(|member| self.wall_of(member.since, now));
         Facts {
             now,
-            started: self.started,
+            is_informed,
             reported,
+            pending,
             events,
             faults,
-            down_nodes: self.down_nodes().into_iter().map(down_node).collect(),
-            member_changes: changes.collect(),
+            node_changes: changes.chain([self.started]).collect(),
         }
     }
 
@@ -125,13 +214,11 @@ impl Monitor {
         }
         let component = view.component.as_ref().and_then(|name| name.parse().ok());
         let component = component.filter(|_| problem.kind != ProblemKind::Snapshot);
-        Diagnosis {
+        view.release = component.as_ref().and_then(|name| self.last_release(name));
+        (
             view,
-            cause: component
-                .as_ref()
-                .and_then(|name| self.root_cause(name, open)),
-            release: component.and_then(|name| self.last_release(&name)),
-        }
+            component.and_then(|name| self.root_cause(&name, open)),
+        )
     }
 
     /// The unreachable volumes behind the problem of a node, or of a component that waits for it.
@@ -230,13 +317,13 @@ impl Monitor {
         problems.collect()
     }
 
-    fn lost_uploads(&self, now: Wall) -> Vec<LocalProblem> {
+    fn lost_uploads(&self) -> Vec<LocalProblem> {
         let text = "No new instance can start. Start a node that has the upload, or deploy again.";
         let lost = self.agent.blobs.lost.lock();
-        let lasting = (lost.iter()).filter(|(_, since)| now.since(**since) >= GRACE_PERIOD);
         let kind = ProblemKind::LostUpload;
-        let problems =
-            lasting.map(|(name, since)| problem(kind, name.as_str(), *since, text.into()));
+        let problems = lost
+            .iter()
+            .map(|(name, since)| problem(kind, name.as_str(), *since, text.into()));
         problems.collect()
     }
 
@@ -309,5 +396,205 @@ impl Monitor {
             at: release.began.0,
             rollback: format!("maelctl rollback {owner}"),
         })
+    }
+}
+
+/// Finds the open problems. `known` is the last result of [`update`]. The crashes of a component for
+/// which `is_baking` holds are left to its rollout.
+fn detect(facts: &Facts, known: &[ProblemView], is_baking: impl Fn(&str) -> bool) -> OpenProblems {
+    // A problem that was open before this daemon restarted gets no new grace period.
+    let has_lasted = |problem: &&LocalProblem| {
+        facts.now.since(problem.since) >= GRACE_PERIOD
+            || known.iter().any(|view| {
+                view.until.is_none() && view.kind == problem.kind && view.subject == problem.subject
+            })
+    };
+    let mut found = facts.reported.clone();
+    found.extend(facts.pending.iter().filter(has_lasted).cloned());
+    found.extend(recent_failures(facts));
+    found.retain(|problem| problem.kind != ProblemKind::Crash || !is_baking(&problem.subject));
+    // The first problem with a given key wins.
+    let mut open = OpenProblems::new();
+    for problem in found {
+        open.entry(format!("{}/{}", problem.kind, problem.subject))
+            .or_insert(problem);
+    }
+    open
+}
+
+/// Returns the open problems, followed by the resolved ones from the newest to the oldest.
+fn update(
+    facts: &Facts,
+    known: &[ProblemView],
+    open: Vec<Diagnosis>,
+    symptoms: &mut Symptoms,
+) -> Vec<ProblemView> {
+    let views = open.into_iter().map(explain);
+    let mut views: BTreeMap<_, _> = views.map(|view| (view.key.clone(), view)).collect();
+    attribute_to_nodes(facts, &mut views, symptoms);
+    let mut all = known.to_vec();
+    for known in all.iter_mut().filter(|known| known.until.is_none()) {
+        match views.remove(&known.key) {
+            Some(still) => {
+                *known = ProblemView {
+                    since: known.since,
+                    ..still
+                };
+            }
+            None if may_be_redetected(facts, known) => {}
+            None if facts.is_informed => known.until = Some(facts.now.0.max(known.since)),
+            None => {}
+        }
+    }
+    all.extend(views.into_values());
+    add_failed_rollouts(facts, &mut all);
+    all.sort_by_key(|view| std::cmp::Reverse(view.until.unwrap_or(u64::MAX)));
+    let open_count = all.iter().filter(|view| view.until.is_none()).count();
+    all.truncate(open_count + RESOLVED_MAX);
+    // Expire resolved problems relative to the latest resolution time instead of the current
+    // time, because the clock may be wrong.
+    let newest = all.iter().find_map(|view| view.until).unwrap_or_default();
+    all.retain(|view| {
+        view.until
+            .is_none_or(|until| Wall(newest).since(Wall(until)) < RESOLVED_RETENTION)
+    });
+    all
+}
+
+/// Crashes and repeated health check failures that have just happened to a current revision.
+fn recent_failures(facts: &Facts) -> Vec<LocalProblem> {
+    let mut found: Vec<LocalProblem> = Vec::new();
+    let mut unhealthy: BTreeMap<&str, Wall> = BTreeMap::new();
+    for EventRecord { entry, name, .. } in facts.events.iter().map(Arc::as_ref) {
+        let Some(component) = &entry.component else {
+            continue;
+        };
+        let is_change = matches!(
+            entry.what,
+            EventKind::Put | EventKind::Removed | EventKind::RolledBack
+        );
+        if is_change && matches!(entry.subject, Subject::Component(_)) {
+            found.retain(|problem| problem.subject != *component);
+            unhealthy.remove(component.as_str());
+        }
+        let (kind, since, text) = if entry.what == EventKind::Crashed {
+            let text = format!("An instance on node {name} {}.", entry.text);
+            (ProblemKind::Crash, entry.at, text)
+        } else if entry.what == EventKind::OomKilled {
+            let (_, instance) = entry.subject.parts();
+            let text = format!("In instance {instance} on node {name}, {}.", entry.text);
+            (ProblemKind::OomKill, entry.at, text)
+        } else if entry.what == EventKind::Unhealthy
+            && let Some(previous) = unhealthy.insert(component, entry.at)
+        {
+            // Replacing one unhealthy instance is routine, but this is the second.
+            let text = format!("On node {name}: {}.", entry.text);
+            (ProblemKind::Unhealthy, previous, text)
+        } else {
+            continue;
+        };
+        if facts.now.since(entry.at) < CRASH_DURATION {
+            found.push(problem(kind, component, since, text));
+        }
+    }
+    found
+}
+
+/// Starts a problem's text with its cause. Only a problem without one suggests a rollback.
+fn explain((mut view, cause): Diagnosis) -> ProblemView {
+    let Some((cause, fault)) = cause else {
+        return view;
+    };
+    view.release = None;
+    let sentence = if view.component.as_deref() == Some(cause.as_str()) {
+        fault.sentence()
+    } else {
+        fault.sentence_as_cause(&cause)
+    };
+    if !view.text.starts_with(&sentence) {
+        view.text = format!("{sentence} {}", view.text);
+    }
+    view.planned = fault == Fault::Moving;
+    if let Fault::NodeDown { node, .. } = fault {
+        view.down_node = Some(node);
+    }
+    view
+}
+
+/// Makes each dead node's problem list the components that it takes down.
+fn attribute_to_nodes(
+    facts: &Facts,
+    views: &mut BTreeMap<String, ProblemView>,
+    symptoms: &mut Symptoms,
+) {
+    let now = facts.now;
+    symptoms.retain(|_, (_, seen)| now.since(*seen) < SYMPTOM_DURATION);
+    let mut affected: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for view in views.values_mut() {
+        if let Some(node) = &view.down_node {
+            symptoms.insert(view.key.clone(), (node.clone(), now));
+            let components = affected.entry(node.clone()).or_default();
+            components.extend(view.component.clone());
+        } else {
+            view.down_node = symptoms.get(&view.key).map(|(node, _)| node.clone());
+            view.release.take_if(|_| view.down_node.is_some());
+        }
+    }
+    for (name, (_, fault)) in &facts.faults {
+        if let Fault::NodeDown { node, .. } = fault {
+            let components = affected.entry(node.clone()).or_default();
+            components.insert(name.to_string());
+        }
+    }
+    for (node, components) in affected {
+        let Some(view) = views.get_mut(&format!("{}/{node}", ProblemKind::Node)) else {
+            continue;
+        };
+        let mut names: Vec<_> = components.iter().take(LISTED_MAX).cloned().collect();
+        if components.len() > LISTED_MAX {
+            names.push(format!("and {} more", components.len() - LISTED_MAX));
+        }
+        view.text = format!("It takes down {}. {}", names.join(", "), view.text);
+    }
+}
+
+/// Whether a problem may have vanished only because the node that reported it has restarted or
+/// died. Detecting it again takes time, during which the cluster must not appear healthy.
+fn may_be_redetected(facts: &Facts, problem: &ProblemView) -> bool {
+    let now = facts.now;
+    matches!(problem.kind, ProblemKind::Errors | ProblemKind::Overloaded)
+        && facts.node_changes.iter().any(|change| {
+            (Wall(problem.since)..=now).contains(change) && now.since(*change) < REDETECTION_TIME
+        })
+}
+
+/// Records failed rollouts as problems that are already over. If one leaves a component broken,
+/// that is another problem.
+fn add_failed_rollouts(facts: &Facts, all: &mut Vec<ProblemView>) {
+    for EventRecord { entry, .. } in facts.events.iter().map(Arc::as_ref) {
+        let (EventKind::RolledBack | EventKind::RolloutFailed, Some(component)) =
+            (entry.what, &entry.component)
+        else {
+            continue;
+        };
+        let mut text = format!("{}.", entry.text);
+        if let Some(initial) = text.get_mut(..1) {
+            initial.make_ascii_uppercase();
+        }
+        let known = all.iter_mut().find(|view| {
+            view.kind == ProblemKind::Rollback
+                && view.subject == *component
+                && view.since.abs_diff(entry.at.0) < millis(SAME_ROLLOUT)
+        });
+        match known {
+            Some(known) => known.text = text,
+            None => all.push(ProblemView {
+                until: Some(entry.at.0),
+                ..templates::view(
+                    &problem(ProblemKind::Rollback, component, entry.at, text),
+                    Some(component.clone()),
+                )
+            }),
+        }
     }
 }

@@ -12,12 +12,8 @@ use super::*;
 /// The daemon has been running for this many seconds when a test begins.
 const UPTIME: u64 = 1000;
 
-fn at(second: u64) -> Now {
-    let elapsed = Duration::from_secs(UPTIME + second);
-    Now {
-        mono: Mono(0).after(elapsed),
-        wall: Wall(0).after(elapsed),
-    }
+fn at(second: u64) -> Wall {
+    Wall((UPTIME + second) * 1000)
 }
 
 fn name(text: &str) -> ComponentName {
@@ -28,6 +24,7 @@ fn name(text: &str) -> ComponentName {
 #[derive(Default)]
 struct TestMonitor {
     facts: Facts,
+    has_just_started: bool,
     is_baking: bool,
     /// The cause of every problem of a component.
     cause: Option<(ComponentName, Fault)>,
@@ -39,6 +36,7 @@ impl TestMonitor {
     /// Updates the problems, and returns the keys of the open ones.
     fn open_at(&mut self, second: u64) -> Vec<String> {
         self.facts.now = at(second);
+        self.facts.is_informed = !self.has_just_started;
         let open = detect(&self.facts, &self.problems, |_| self.is_baking);
         let diagnoses = open.values().map(|found| self.diagnose(found)).collect();
         self.problems = update(&self.facts, &self.problems, diagnoses, &mut self.symptoms);
@@ -48,15 +46,13 @@ impl TestMonitor {
 
     fn diagnose(&self, found: &LocalProblem) -> Diagnosis {
         let is_component = templates::of(found).0 == "component";
-        Diagnosis {
-            view: templates::view(found, is_component.then(|| found.subject.clone())),
-            cause: self.cause.clone().filter(|_| is_component),
-            release: is_component.then(|| ReleaseSummary {
-                name: "release 2".to_owned(),
-                at: 0,
-                rollback: "maelctl rollback shop".to_owned(),
-            }),
-        }
+        let mut view = templates::view(found, is_component.then(|| found.subject.clone()));
+        view.release = is_component.then(|| ReleaseSummary {
+            name: "release 2".to_owned(),
+            at: 0,
+            rollback: "maelctl rollback shop".to_owned(),
+        });
+        (view, self.cause.clone().filter(|_| is_component))
     }
 
     fn get(&self, key: &str) -> &ProblemView {
@@ -65,7 +61,7 @@ impl TestMonitor {
     }
 
     fn report(&mut self, kind: ProblemKind, subject: &str, second: u64) {
-        let found = problem(kind, subject, at(second).wall, "It broke.".to_owned());
+        let found = problem(kind, subject, at(second), "It broke.".to_owned());
         self.facts.reported.push(found);
     }
 
@@ -76,25 +72,20 @@ impl TestMonitor {
             name: "n1".to_owned(),
             incarnation: 0,
             number: 0,
-            entry: Entry::new(at(second).wall, what, subject, Some(component), "it broke"),
+            entry: Entry::new(at(second), what, subject, Some(component), "it broke"),
         }));
     }
 
-    fn lose_node(&mut self, is_stopped: bool) {
-        self.facts.down_nodes.push(DownNode {
-            name: "n2".to_owned(),
-            since: at(0).wall,
-            is_stopped,
-            is_seen: true,
-            reused_name: None,
-        });
+    fn add_pending(&mut self, kind: ProblemKind, subject: &str, second: u64) {
+        let found = problem(kind, subject, at(second), "It is gone.".to_owned());
+        self.facts.pending.push(found);
     }
 }
 
 fn node_down() -> Fault {
     Fault::NodeDown {
         node: "n2".to_owned(),
-        since: at(0).wall,
+        since: at(0),
     }
 }
 
@@ -138,14 +129,13 @@ proptest! {
     }
 
     #[test]
-    fn a_fault_or_a_stopped_node_is_a_problem_exactly_after_the_grace_period(
-        fault in faults(),
+    fn a_pending_condition_is_a_problem_exactly_after_the_grace_period(
         is_baking: bool,
         seconds in prop::collection::btree_set(0..60u64, 1..20),
     ) {
         let mut monitor = TestMonitor { is_baking, ..TestMonitor::default() };
-        monitor.facts.faults.insert(name("db"), (at(0), fault));
-        monitor.lose_node(true);
+        monitor.add_pending(ProblemKind::Unavailable, "db", 0);
+        monitor.add_pending(ProblemKind::Node, "n2", 0);
         for second in seconds {
             let expected = if second < 30 { &[][..] } else { &["node/n2", "unavailable/db"] };
             prop_assert_eq!(monitor.open_at(second), expected);
@@ -155,7 +145,6 @@ proptest! {
     #[test]
     fn nothing_is_open_30_seconds_after_the_cluster_has_recovered(
         reports in reports(),
-        fault in faults(),
         events in prop::collection::vec(
             select(vec![
                 EventKind::Crashed,
@@ -165,7 +154,6 @@ proptest! {
             ]),
             0..6,
         ),
-        is_stopped: bool,
         recovery in 30..300u64,
     ) {
         let mut monitor = TestMonitor::default();
@@ -175,13 +163,12 @@ proptest! {
         for what in events {
             monitor.log(what, "web", recovery);
         }
-        monitor.facts.faults.insert(name("db"), (at(0), fault));
-        monitor.lose_node(is_stopped);
+        monitor.add_pending(ProblemKind::Unavailable, "db", 0);
         prop_assert!(!monitor.open_at(recovery).is_empty());
 
         monitor.facts = Facts {
             events: monitor.facts.events,
-            member_changes: vec![at(recovery).wall],
+            node_changes: vec![at(recovery)],
             ..Facts::default()
         };
         prop_assert_eq!(monitor.open_at(recovery + 30), [""; 0]);
@@ -215,8 +202,8 @@ fn a_problem_keeps_its_start_until_it_is_resolved() {
     }
     monitor.open_at(20);
     let view = monitor.get("disk/n1");
-    assert_eq!(view.since, at(0).wall.0);
-    assert_eq!(view.until, Some(at(20).wall.0));
+    assert_eq!(view.since, at(0).0);
+    assert_eq!(view.until, Some(at(20).0));
 }
 
 #[test]
@@ -224,18 +211,17 @@ fn a_restart_resolves_no_problem_that_it_has_not_had_time_to_detect() {
     let mut monitor = TestMonitor::default();
     monitor.report(ProblemKind::Disk, "n1", 0);
     monitor.report(ProblemKind::Errors, "web", 0);
-    monitor
-        .facts
-        .faults
-        .insert(name("db"), (at(0), node_down()));
+    monitor.add_pending(ProblemKind::Unavailable, "db", 0);
     let all = monitor.open_at(100);
 
     monitor.facts = Facts {
-        started: at(101).wall,
-        faults: [(name("db"), (at(101), node_down()))].into(),
+        node_changes: vec![at(101)],
         ..Facts::default()
     };
+    monitor.add_pending(ProblemKind::Unavailable, "db", 101);
+    monitor.has_just_started = true;
     assert_eq!(monitor.open_at(102), all);
+    monitor.has_just_started = false;
     assert_eq!(monitor.open_at(110), ["errors/web", "unavailable/db"]);
     assert_eq!(monitor.open_at(131), ["unavailable/db"]);
 }
@@ -246,36 +232,26 @@ fn errors_stay_open_while_another_node_may_still_detect_them() {
     monitor.report(ProblemKind::Errors, "web", 0);
     monitor.open_at(30);
     monitor.facts.reported.clear();
-    monitor.facts.member_changes.push(at(40).wall);
+    monitor.facts.node_changes.push(at(40));
     assert_eq!(monitor.open_at(69), ["errors/web"]);
     assert_eq!(monitor.open_at(70), [""; 0]);
 }
 
 #[test]
-fn a_node_that_was_not_seen_since_startup_gets_time_to_respond() {
-    let mut monitor = TestMonitor::default();
-    monitor.facts.started = at(0).wall;
-    monitor.lose_node(false);
-    monitor.facts.down_nodes[0].is_seen = false;
-    assert_eq!(monitor.open_at(4), [""; 0]);
-    assert_eq!(monitor.open_at(5), ["node/n2"]);
-}
-
-#[test]
 fn a_dead_node_is_blamed_for_what_it_takes_down_until_that_had_time_to_recover() {
     let mut monitor = TestMonitor::default();
-    monitor.lose_node(false);
+    monitor.report(ProblemKind::Node, "n2", 0);
     monitor
         .facts
         .faults
-        .insert(name("db"), (at(0), node_down()));
+        .insert(name("db"), (Mono(0), node_down()));
     monitor.cause = Some((name("db"), node_down()));
     monitor.report(ProblemKind::Errors, "web", 0);
     assert_eq!(monitor.open_at(0), ["errors/web", "node/n2"]);
     let text = &monitor.get("node/n2").text;
     assert!(text.starts_with("It takes down db, web. "), "{text}");
 
-    monitor.facts.down_nodes.clear();
+    monitor.facts.reported.remove(0);
     monitor.facts.faults.clear();
     monitor.cause = None;
     for (second, is_symptom) in [(59, true), (60, false)] {
@@ -302,7 +278,7 @@ fn a_problem_is_planned_only_while_a_move_explains_it() {
 }
 
 #[test]
-fn a_crash_is_a_problem_unless_it_is_old_future_dated_or_superseded() {
+fn a_crash_is_a_problem_unless_it_is_old_or_superseded() {
     use EventKind::{Crashed, Put, RolledBack, Unhealthy};
     let open = |events: &[(EventKind, u64)]| {
         let mut monitor = TestMonitor::default();
@@ -313,7 +289,6 @@ fn a_crash_is_a_problem_unless_it_is_old_future_dated_or_superseded() {
     };
     assert_eq!(open(&[(Crashed, 76)]), "crash/web");
     assert_eq!(open(&[(Crashed, 75)]), "");
-    assert_eq!(open(&[(Crashed, 200)]), "");
     assert_eq!(open(&[(Crashed, 90), (RolledBack, 95)]), "");
     assert_eq!(open(&[(Put, 90), (Crashed, 95)]), "crash/web");
     assert_eq!(open(&[(Unhealthy, 90)]), "");
