@@ -32,8 +32,6 @@ pub(crate) struct VolumeStatus {
     error: Option<String>,
     /// Whether snapshots have stopped, as opposed to missing some destinations for a while.
     has_stopped: bool,
-    /// Whether the last attempt hit `max_freeze`.
-    has_exceeded_freeze: bool,
     /// The latest snapshot of the current data. During an outage, the latest one stored elsewhere.
     snapshot: Option<SnapshotView>,
 }
@@ -95,7 +93,6 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
             snapshot: latest.map(|snapshot| snapshot_view(context, &name, snapshot)),
             error,
             has_stopped,
-            has_exceeded_freeze: status.is_some_and(|status| status.exceeded_freeze.is_some()),
             name,
             node,
             node_name,
@@ -201,12 +198,7 @@ impl VolumeStatus {
         let cause = if self.has_stopped {
             let error = self.error.as_deref();
             let error = error.unwrap_or("none has completed for three intervals");
-            let state = if self.has_exceeded_freeze {
-                "are tried only once a day"
-            } else {
-                "are failing"
-            };
-            format!("The volume is unprotected, and snapshots {state}: {error}")
+            format!("The volume is unprotected, and snapshots are failing: {error}")
         } else {
             let snapshot = self.snapshot.as_ref()?;
             if snapshot.damaged_on.is_empty() || snapshot.stored_on.len() >= REPLICAS {
@@ -312,7 +304,6 @@ mod tests {
             backed_up_at: Some(Wall(60 * 60_000)),
             error: None,
             has_stopped: false,
-            has_exceeded_freeze: false,
             snapshot: Some(snapshot),
         }
     }
@@ -341,7 +332,6 @@ mod tests {
         let text = text(&VolumeStatus {
             error: Some(error.to_string()),
             has_stopped: true,
-            has_exceeded_freeze: true,
             ..volume()
         });
         for part in [

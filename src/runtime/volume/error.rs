@@ -32,7 +32,8 @@ pub enum CopyError {
     #[error(
         "cannot snapshot volume {volume} without pausing its containers for more than {budget:?}. Raise the \
          limit with `maelctl volume set {volume} --max-freeze {}s`, put Docker's data root on XFS or btrfs, or \
-         turn snapshots off and let the database replicate and archive itself, as in examples/postgres-ha",
+         turn snapshots off and let the database replicate and archive itself, as in examples/postgres-ha. \
+         The schedule retries this only once a day",
         budget.as_secs().saturating_mul(2).max(10)
     )]
     FreezeBudget { volume: String, budget: Duration },
