@@ -223,6 +223,11 @@ impl VolumeMove {
         self.stage < Stage::Failed
     }
 
+    /// Whether a restore must wait for this move, because its source can still complete it.
+    pub fn blocks_restore(&self, live: &BTreeSet<NodeId>) -> bool {
+        self.is_in_progress() && self.from != self.to && live.contains(&self.from)
+    }
+
     /// The node that has the data.
     pub fn holder(&self) -> NodeId {
         match self.stage {

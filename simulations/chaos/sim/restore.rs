@@ -1,9 +1,10 @@
-//! Simulates volume restores, following `src/daemon/volumes/restore/takeover.rs`, and checks fencing.
+//! Executes the steps of [`VolumeRestore`], and checks fencing.
 //!
 //! Rows replicate through the simulated network. A poll reads a peer's disk if both hosts are up and
-//! connected.
+//! connected. A restore also begins without a live majority, which the daemon refuses, because the
+//! protocol must not rely on that check.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use maelstrom_base::id::{ComponentName, NodeId};
@@ -11,7 +12,7 @@ use maelstrom_base::time::Mono;
 use maelstrom_crdt::{Key, Kind, Register};
 use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_model::volume_restore::{
-    BootGate, Epochs, RestoreQuorum, VolumeEpochs, read_proposal,
+    BootGate, Epochs, ProtocolError, Step, VolumeEpochs, VolumeRestore, read_proposal,
 };
 use serde_json::json;
 
@@ -20,9 +21,9 @@ use super::simulation::{SimTask, Simulation};
 use super::volume::{POLL_INTERVAL, VolumeCopy};
 use crate::net::Host;
 
-/// Time after the download at which a restore gives up. Shorter than in the daemon, so that
-/// simulated partitions outlast it.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Time after which a restore gives up on a step. Shorter than in the daemon, so that simulated
+/// partitions outlast it.
+const STEP_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Maximum age of a delivered frame. Unlike QUIC, simulated streams deliver frames to a process
 /// that started after they were sent.
@@ -31,20 +32,26 @@ const FRAME_AGE_MAX: Duration = Duration::from_secs(9);
 /// A running restore on its target host.
 #[derive(Debug)]
 pub struct Restore {
-    quorum: RestoreQuorum,
+    protocol: VolumeRestore,
     phase: Phase,
+    /// The steps of the phase that have not begun.
+    remaining: &'static [Step],
+    /// The step that has begun, and since when.
+    current: Option<(Step, Mono)>,
     downloaded_at: Mono,
+    /// The end of the proposal round, and the beginning of the last confirmation round.
+    download: (Mono, Mono),
     is_forced: bool,
     /// Whether the guarantees apply: the restore is not forced, and its host knows all nodes.
     is_safe: bool,
 }
 
+/// The work on the data that follows the remaining steps.
 #[derive(Debug, Clone, Copy)]
 enum Phase {
-    Proposing,
-    Downloading { since: Mono },
-    Confirming { download: (Mono, Mono) },
-    Replicating,
+    BeforeDownload,
+    BeforeSwap,
+    AfterSwap,
 }
 
 /// The oracle's record of a restore. The times are known only if it used a quorum.
@@ -64,7 +71,11 @@ impl Simulation {
         downloaded_at: Mono,
         is_forced: bool,
     ) {
+        let now = self.net.now();
         let base = self.epochs(host, name);
+        let Some(owners) = self.restorable_owners(host, name) else {
+            return;
+        };
         let hosts = self.machines.len();
         let is_up = self.responds(host, host);
         let Some(process) = self.process(host).filter(|_| is_up) else {
@@ -74,26 +85,26 @@ impl Simulation {
             return;
         }
         let restore = Restore {
-            quorum: RestoreQuorum::new(process.id, base),
-            phase: Phase::Proposing,
+            protocol: VolumeRestore::new(process.id, base, owners, is_forced),
+            phase: Phase::BeforeDownload,
+            remaining: &[Step::Propose],
+            current: None,
             downloaded_at,
+            download: (now, now),
             is_forced,
             is_safe: !is_forced && process.node.known().members(process.id).len() == hosts,
         };
-        let key = Key::new(Kind::RESTORE_PROPOSAL, name.as_str()).expect("a name");
-        if self.write(host, vec![(key, Some(row(&json!(restore.quorum.epoch()))))]) {
-            self.schedule_restore(host, name, restore);
-        }
-        self.tick(host);
+        process.restoring.insert(name.clone(), restore);
+        self.continue_restore(host, name);
     }
 
     pub fn continue_restore(&mut self, host: Host, name: &ComponentName) {
         if let Some(mut restore) = self
             .process(host)
             .and_then(|process| process.restoring.remove(name))
-            && let Some(phase) = self.next_phase(host, name, &mut restore)
+            && self.advance_restore(host, name, &mut restore).is_some()
         {
-            self.schedule_restore(host, name, Restore { phase, ..restore });
+            self.schedule_restore(host, name, restore);
         }
         self.tick(host);
     }
@@ -107,107 +118,149 @@ impl Simulation {
     }
 
     /// Returns `None` once the restore is over, whatever the outcome.
-    fn next_phase(
+    fn advance_restore(
         &mut self,
         host: Host,
         name: &ComponentName,
         restore: &mut Restore,
-    ) -> Option<Phase> {
+    ) -> Option<()> {
         let now = self.net.now();
-        if now > restore.downloaded_at.after(RESTORE_TIMEOUT) {
-            self.coverage.note("restore without a quorum");
-            return None;
-        }
-        let phase = restore.phase;
-        match phase {
-            Phase::Downloading { .. } if now < restore.downloaded_at => Some(phase),
-            Phase::Downloading { since } => {
-                let process = self.process(host)?;
-                if process.bindings.get(name)?.node == process.id {
-                    let last = process.moves.get(name).map(|last| &**last);
-                    let paused = VolumeMove::pause(last, process.id).ok()?;
-                    self.write_move(host, name, &paused).then_some(())?;
-                }
-                restore.quorum.confirm();
-                Some(Phase::Confirming {
-                    download: (since, now),
-                })
+        if let Some((step, since)) = restore.current {
+            let is_late = now > since.after(STEP_TIMEOUT);
+            if !self.is_step_complete(host, name, restore, step, is_late)? {
+                return Some(());
             }
-            _ if !self.poll_quorum(host, name, restore)? => Some(phase),
-            Phase::Proposing => Some(Phase::Downloading { since: now }),
-            Phase::Confirming { .. } if self.writers(host, name) > 0 => Some(phase),
-            Phase::Confirming { download } => {
-                if restore
-                    .quorum
-                    .restored_meanwhile(&self.epochs(host, name))
-                    .is_some()
-                {
+            match step {
+                Step::Propose => restore.download.0 = now,
+                Step::Confirm => restore.download.1 = since,
+                Step::Pause | Step::Commit => {}
+            }
+            restore.current = None;
+        }
+        if restore.remaining.is_empty() {
+            (restore.phase, restore.remaining) = match restore.phase {
+                Phase::BeforeDownload if now < restore.downloaded_at => return Some(()),
+                Phase::BeforeDownload => (Phase::BeforeSwap, restore.protocol.steps_before_swap()),
+                // The runtime refuses to replace a copy that is in use.
+                Phase::BeforeSwap if self.writers(host, name) > 0 => return None,
+                Phase::BeforeSwap => (Phase::AfterSwap, restore.protocol.steps_after_swap()),
+                Phase::AfterSwap => {
+                    self.acknowledge_restore(name, restore);
                     return None;
                 }
-                let download = restore.is_safe.then_some(download);
-                self.commit_restore(host, name, restore.quorum.epoch(), download)?;
-                restore.quorum.commit();
-                Some(Phase::Replicating)
+            };
+        }
+        let step = *restore.remaining.split_off_first()?;
+        restore.current = Some((step, now));
+        self.begin_step(host, name, restore, step)
+    }
+
+    /// Writes the row of a step. Returns `None` if that fails.
+    fn begin_step(
+        &mut self,
+        host: Host,
+        name: &ComponentName,
+        restore: &mut Restore,
+        step: Step,
+    ) -> Option<()> {
+        match step {
+            Step::Propose => {
+                let key = Key::new(Kind::RESTORE_PROPOSAL, name.as_str()).expect("a name");
+                let proposal = row(&json!(restore.protocol.epoch()));
+                self.write(host, vec![(key, Some(proposal))]).then_some(())
             }
-            Phase::Replicating => {
-                let committed = self
-                    .volume(name)?
-                    .restores
-                    .get_mut(&restore.quorum.epoch())?;
-                committed.acknowledged_at = restore.is_safe.then_some(now);
-                self.coverage.note(if restore.is_forced {
-                    "restore forced"
-                } else {
-                    "volume restored"
-                });
-                None
+            Step::Confirm => Some(()),
+            Step::Pause => {
+                let process = self.process(host)?;
+                let last = process.moves.get(name).map(|last| &**last);
+                let paused = VolumeMove::pause(last, process.id).ok()?;
+                self.write_move(host, name, &paused).then_some(())
             }
+            Step::Commit => self.commit_restore(host, name, restore),
         }
     }
 
-    /// Returns whether the round is complete, or `None` if the restore was superseded.
-    fn poll_quorum(
+    /// Returns `None` if the step has failed.
+    fn is_step_complete(
         &mut self,
         host: Host,
         name: &ComponentName,
         restore: &mut Restore,
+        step: Step,
+        is_late: bool,
     ) -> Option<bool> {
-        for peer in 0..self.machines.len() {
-            let node = self.machines[peer].id;
-            let epochs = self.epochs(peer, name);
-            if self.responds(host, peer) && restore.quorum.handle_response(node, &epochs).is_err() {
-                self.coverage.note("restore superseded");
-                return None;
-            }
+        if step == Step::Pause {
+            let writers = self.writers(host, name);
+            let is_unused = self.process(host)?.moves.get(name)?.may_read(writers);
+            return (!is_late).then_some(is_unused);
         }
+        let responses = (0..self.machines.len())
+            .filter(|peer| self.responds(host, *peer))
+            .map(|peer| (self.machines[peer].id, self.epochs(peer, name)))
+            .collect();
         let process = self.process(host)?;
         let members = process.node.known().members(process.id);
-        Some(restore.is_forced || restore.quorum.is_reached(&members))
+        let mut result = restore.protocol.handle_poll(&responses, &members, is_late);
+        if step == Step::Confirm && result == Ok(true) {
+            let owners = self.restorable_owners(host, name)?;
+            result = restore.protocol.check_owners(&owners).map(|()| true);
+        }
+        match result {
+            Ok(_) | Err(ProtocolError::OwnerChanged) => {}
+            Err(ProtocolError::Superseded(_)) => self.coverage.note("restore superseded"),
+            Err(ProtocolError::NoQuorum(_) | ProtocolError::Unacknowledged) => {
+                self.coverage.note("restore without a quorum");
+            }
+        }
+        result.ok()
+    }
+
+    /// The owner of the volume as `host` knows it, or `None` if it cannot be restored now.
+    fn restorable_owners(
+        &self,
+        host: Host,
+        name: &ComponentName,
+    ) -> Option<BTreeMap<String, NodeId>> {
+        let process = self.machines[host].process.as_ref()?;
+        let peers = process.node.membership().live_members();
+        let peers = peers.map(|member| member.peer.node);
+        let live = peers.chain([process.id]).collect();
+        let last = process.moves.get(name);
+        let is_blocked = last.is_some_and(|last| last.blocks_restore(&live));
+        let owner = process.bindings.get(name)?.node;
+        (!is_blocked).then(|| [(name.to_string(), owner)].into())
+    }
+
+    fn acknowledge_restore(&mut self, name: &ComponentName, restore: &Restore) {
+        let now = self.net.now();
+        let volume = self.volume(name).expect("a restored volume");
+        let committed = volume.restores.entry(restore.protocol.epoch()).or_default();
+        committed.acknowledged_at = restore.is_safe.then_some(now);
+        self.coverage.note(if restore.is_forced {
+            "restore forced"
+        } else {
+            "volume restored"
+        });
     }
 
     fn commit_restore(
         &mut self,
         host: Host,
         name: &ComponentName,
-        epoch: u64,
-        download: Option<(Mono, Mono)>,
+        restore: &mut Restore,
     ) -> Option<()> {
+        let epoch = restore.protocol.epoch();
+        let download = restore.is_safe.then_some(restore.download);
         let process = self.machines[host].process.as_ref()?;
         let from = process.bindings.get(name)?.node;
-        let last = process.moves.get(name);
-        let is_reachable = self.responds(host, self.at[&from]);
-        let next = VolumeMove::restored(
-            last.map(|last| &**last),
-            epoch,
-            from,
-            process.id,
-            is_reachable,
-        );
+        let last = process.moves.get(name).map(|last| &**last);
+        let next = restore.protocol.record(name.as_str(), last, from).ok()?;
         // The disk decides, because the power may fail between the write and its acknowledgment.
         self.write_move(host, name, &next);
         if self.epochs(host, name)[name.as_str()].committed != epoch {
             return None;
         }
+        restore.protocol.commit();
         self.coverage
             .count("volume restored in place", u64::from(from == next.to));
         let volume = self.volume(name)?;

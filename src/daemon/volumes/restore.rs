@@ -250,7 +250,7 @@ async fn execute(
     }
     let nodes = Nodes::of(context);
     check_target(&context.catalog.read(), &nodes, names, me, false)?;
-    let mut takeover = Takeover::begin(context, &nodes, names, options.force).await?;
+    let mut takeover = Takeover::begin(&manager.agent, &nodes, names, options.force).await?;
     let components = components(&context.catalog.read(), names);
     for component in &components {
         if let Workload::Image(image) = &component.workload {
@@ -388,7 +388,7 @@ async fn displace(
     progress: &Progress,
 ) -> Result<(), RestoreError> {
     progress.phase("stopping instances that write to the volume", None);
-    takeover.stop_writers(&manager.agent).await?;
+    takeover.stop_writers().await?;
     if !lock.volumes.is_empty() {
         let created = snapshots::create(manager, lock, Trigger::Restore, progress).await;
         created.map_err(RestoreError::UndoSnapshot)?;

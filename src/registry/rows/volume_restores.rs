@@ -7,9 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use maelstrom_base::id::NodeId;
 use maelstrom_crdt::{Kind, Register};
 use maelstrom_model::volume_move::VolumeMove;
-use maelstrom_model::volume_restore::{
-    Epochs, RestoreQuorum, Superseded, VolumeEpochs, read_proposal,
-};
+use maelstrom_model::volume_restore::{Epochs, VolumeEpochs, VolumeRestore, read_proposal};
 use maelstrom_runtime::VolumeState;
 
 use super::{Definitions, Rows, json_row, node_bindings, values, volume_claims, volume_moves};
@@ -69,9 +67,9 @@ pub fn owners(definitions: &Definitions, volume: &str) -> BTreeSet<NodeId> {
 }
 
 /// Proposes the epoch of a restore. A higher proposal is kept, and supersedes the restore.
-pub fn propose(quorum: &RestoreQuorum) -> Edit {
-    let volumes = quorum.volumes();
-    let epoch = quorum.epoch();
+pub fn propose(restore: &VolumeRestore) -> Edit {
+    let volumes = restore.volumes();
+    let epoch = restore.epoch();
     Edit::new(move |definitions, _| {
         let writes = (epochs(definitions, &volumes).into_iter())
             .filter(|(_, known)| known.proposed < epoch)
@@ -94,19 +92,11 @@ pub fn pause(volumes: BTreeSet<String>, me: NodeId) -> Edit {
 }
 
 /// Makes the local node `me`, which is called `name`, the owner of the restored volumes. Bindings
-/// keep their `node=` constraint, as after a move. Former owners outside `reachable` may diverge.
-pub fn commit(
-    quorum: &RestoreQuorum,
-    me: NodeId,
-    name: String,
-    reachable: BTreeSet<NodeId>,
-) -> Edit {
-    let quorum = quorum.clone();
+/// keep their `node=` constraint, as after a move.
+pub fn commit(restore: &VolumeRestore, me: NodeId, name: String) -> Edit {
+    let restore = restore.clone();
     Edit::new(move |definitions, _| {
-        let volumes = quorum.volumes();
-        if let Some(volume) = quorum.restored_meanwhile(&epochs(definitions, &volumes)) {
-            return Err(EditError::Rejected(Superseded(volume.clone()).to_string()));
-        }
+        let volumes = restore.volumes();
         let mut writes =
             volume_moves::rebind(&definitions.moving_group(volumes.clone()), me, &name)?;
         for volume in &volumes {
@@ -117,9 +107,9 @@ pub fn commit(
                 writes.extend(definitions.volume_claims.without(from, volume)?);
             }
             let last = definitions.volume_moves.get(volume);
-            let from = from.unwrap_or(me);
-            let next =
-                VolumeMove::restored(last, quorum.epoch(), from, me, reachable.contains(&from));
+            let next = restore
+                .record(volume, last, from.unwrap_or(me))
+                .map_err(|error| EditError::Rejected(error.to_string()))?;
             writes.push(volume_moves::write(volume, &next)?);
             writes.push(volume_claims::write(me, volume, VolumeState::Marked)?);
             if definitions.node_bindings.having(volume).next().is_none() {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use maelstrom_base::id::NodeId;
-use maelstrom_model::volume_restore::{RestoreQuorum, Superseded, is_majority};
+use maelstrom_model::volume_restore::{ProtocolError, Step, VolumeRestore, is_majority};
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::{Definitions, volume_restores};
 
@@ -30,21 +30,8 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The reason why a restore cannot take over its volumes. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
-    #[error(
-        "no quorum: a restore needs a majority of the {0} nodes. Start the unreachable nodes, or \
-         confirm that they are powered off and use `--force`"
-    )]
-    NoQuorum(usize),
-    #[error(
-        "the restore is committed on this node, but a majority of the nodes has not acknowledged \
-         it; the volume's previous node may keep accepting writes that will be missing from the \
-         restored volume. Reconnect the nodes, or power off the previous node"
-    )]
-    Unacknowledged,
     #[error("volume {0} is being moved; try again after the move")]
     Moving(String),
-    #[error("a volume was moved to another node during the restore; try again")]
-    OwnerChanged,
     #[error(
         "volume name conflict: several nodes use a volume named {0}; restore under a new name with `--as`"
     )]
@@ -59,7 +46,7 @@ pub(crate) enum TakeoverError {
     #[error("cannot inspect the volumes of node {0}: {1}")]
     Target(String, RpcError),
     #[error(transparent)]
-    Superseded(#[from] Superseded),
+    Protocol(#[from] ProtocolError),
     #[error(transparent)]
     Stop(#[from] MoveError),
     #[error(transparent)]
@@ -70,13 +57,8 @@ pub(crate) enum TakeoverError {
 /// aborts it: the move controller then resumes paused instances.
 #[derive(Debug)]
 pub(crate) struct Takeover<'a> {
-    context: &'a Context,
-    quorum: RestoreQuorum,
-    /// The owner of each volume before the restore. A new volume has none.
-    owners: BTreeMap<String, NodeId>,
-    /// The nodes that responded to the last poll.
-    reachable: BTreeSet<NodeId>,
-    force: bool,
+    agent: &'a Agent,
+    restore: VolumeRestore,
 }
 
 /// Whether this is a two-node cluster that has lost its quorum, so that every restore needs `force`.
@@ -95,7 +77,7 @@ pub(super) fn check(
     force: bool,
 ) -> Result<BTreeSet<String>, TakeoverError> {
     if !force && !is_majority(&nodes.live, &nodes.members) {
-        return Err(TakeoverError::NoQuorum(nodes.members.len()));
+        return Err(ProtocolError::NoQuorum(nodes.members.len()).into());
     }
     let owners = check_owners(definitions, &nodes.live, volumes, to)?;
     let mut incoming = volumes.clone();
@@ -119,11 +101,12 @@ impl<'a> Takeover<'a> {
     /// Proposes a new epoch, which supersedes all running restores of these volumes. Call before
     /// creating them. The application keeps running.
     pub(super) async fn begin(
-        context: &'a Context,
+        agent: &'a Agent,
         nodes: &Nodes,
         volumes: &BTreeSet<String>,
         force: bool,
     ) -> Result<Self, TakeoverError> {
+        let context = &agent.context;
         let me = context.me.node;
         let base = volume_restores::epochs(&context.catalog.read(), volumes);
         let incoming = check(&context.catalog.read(), nodes, volumes, me, force)?;
@@ -131,73 +114,73 @@ impl<'a> Takeover<'a> {
         check_probe(response, nodes.name(me))?;
         let live = context.cluster.live_nodes();
         let owners = check_owners(&context.catalog.read(), &live, volumes, me)?;
-        let mut takeover = Self {
-            context,
-            quorum: RestoreQuorum::new(me, base),
-            owners,
-            reachable: BTreeSet::new(),
-            force,
-        };
-        let proposal = volume_restores::propose(&takeover.quorum);
-        context.registry_writer.edit(proposal).await?;
-        takeover.await_quorum().await?;
+        let restore = VolumeRestore::new(me, base, owners, force);
+        let mut takeover = Self { agent, restore };
+        takeover.run(&[Step::Propose]).await?;
         Ok(takeover)
     }
 
     /// Confirms the restore, and stops the local instances that mount the volumes. On success, the
     /// caller may replace the data.
-    pub(crate) async fn stop_writers(&mut self, agent: &Agent) -> Result<(), TakeoverError> {
-        self.confirm().await?;
-        let context = &agent.context;
-        let mut local = self.quorum.volumes();
-        let me = context.me.node;
-        local.retain(|volume| match self.owners.get(volume) {
-            Some(owner) => *owner == me,
-            // A component without a binding could start here at any time.
-            None => !context.catalog.read().users(volume).is_empty(),
-        });
-        if local.is_empty() {
-            return Ok(());
-        }
-        let pause = volume_restores::pause(local.clone(), me);
-        context.registry_writer.edit(pause).await?;
-        until_unused(agent, &move_numbers(context, &local)).await?;
-        self.confirm().await
+    pub(crate) async fn stop_writers(&mut self) -> Result<(), TakeoverError> {
+        self.run(self.restore.steps_before_swap()).await
     }
 
     /// Makes this node the owner of the volumes, whose data must be durable. Returns once a majority
     /// knows of it, unless the restore is forced.
     pub(crate) async fn commit(mut self) -> Result<(), TakeoverError> {
-        if let Err(error) = self.commit_locally().await {
+        let result = self.run(self.restore.steps_after_swap()).await;
+        if !self.restore.is_committed() {
             self.remove_incoming().await;
-            return Err(error);
         }
-        self.quorum.commit();
-        match self.await_quorum().await {
-            Err(TakeoverError::NoQuorum(_)) => Err(TakeoverError::Unacknowledged),
-            result => result,
-        }
+        result
     }
 
-    async fn commit_locally(&mut self) -> Result<(), TakeoverError> {
-        let me = self.context.me.node;
-        // Flushing the data may have taken long. An in-place restore cannot yield any more, because
-        // it has replaced the owner's copy.
-        if self.owners.values().all(|owner| *owner != me) {
-            self.confirm().await?;
+    async fn run(&mut self, steps: &[Step]) -> Result<(), TakeoverError> {
+        let context = &self.agent.context;
+        let me = context.me.node;
+        for step in steps {
+            match step {
+                Step::Propose => {
+                    let proposal = volume_restores::propose(&self.restore);
+                    context.registry_writer.edit(proposal).await?;
+                    self.await_quorum().await?;
+                }
+                Step::Confirm => {
+                    self.await_quorum().await?;
+                    let live = context.cluster.live_nodes();
+                    let volumes = self.restore.volumes();
+                    let owners = check_owners(&context.catalog.read(), &live, &volumes, me)?;
+                    self.restore.check_owners(&owners)?;
+                }
+                Step::Pause => {
+                    let local = self.restore.volumes_to_pause(|volume| {
+                        !context.catalog.read().users(volume).is_empty()
+                    });
+                    if !local.is_empty() {
+                        let pause = volume_restores::pause(local.clone(), me);
+                        context.registry_writer.edit(pause).await?;
+                        until_unused(self.agent, &move_numbers(context, &local)).await?;
+                    }
+                }
+                Step::Commit => {
+                    let name = context.node_bindings().name(me);
+                    let commit = volume_restores::commit(&self.restore, me, name);
+                    context.registry_writer.edit(commit).await?;
+                    self.restore.commit();
+                    self.await_quorum().await?;
+                }
+            }
         }
-        let name = self.context.node_bindings().name(me);
-        let edit = volume_restores::commit(&self.quorum, me, name, self.reachable.clone());
-        self.context.registry_writer.edit(edit).await?;
         Ok(())
     }
 
     /// Removes the copies that this restore has created in vain.
     async fn remove_incoming(&self) {
-        let context = self.context;
-        let me = self.context.me.node;
-        for volume in self.quorum.volumes() {
-            let is_owned = self.owners.get(&volume) == Some(&me)
+        let context = &self.agent.context;
+        let me = context.me.node;
+        for volume in self.restore.volumes() {
+            let is_owned = self.restore.is_in_place(&volume)
                 || volume_restores::owners(&context.catalog.read(), &volume).contains(&me);
             if !is_owned && let Err(error) = context.runtime.remove_volume(&volume).await {
                 tracing::warn!(%error, volume, "cannot remove the volume left behind by a failed restore");
@@ -205,43 +188,18 @@ impl<'a> Takeover<'a> {
         }
     }
 
-    async fn confirm(&mut self) -> Result<(), TakeoverError> {
-        self.quorum.confirm();
-        self.await_quorum().await?;
-        let owners = check_owners(
-            &self.context.catalog.read(),
-            &self.context.cluster.live_nodes(),
-            &self.quorum.volumes(),
-            self.context.me.node,
-        )?;
-        if owners == self.owners {
-            Ok(())
-        } else {
-            Err(TakeoverError::OwnerChanged)
-        }
-    }
-
-    /// Polls the live nodes until a majority acknowledges the current round. A forced restore also
-    /// waits if a majority responds, so that it gives up no guarantee needlessly.
-    async fn await_quorum(&mut self) -> Result<(), TakeoverError> {
-        let Context { cluster, clock, .. } = self.context;
-        let request = GetEpochs(self.quorum.volumes());
-        let deadline = clock.mono().after(QUORUM_TIMEOUT);
+    /// Polls the live nodes until the current round is complete.
+    async fn await_quorum(&mut self) -> Result<(), ProtocolError> {
+        let context = &self.agent.context;
+        let request = GetEpochs(self.restore.volumes());
+        let deadline = context.clock.mono().after(QUORUM_TIMEOUT);
         let mut interval = POLL_INTERVAL_MIN;
         loop {
-            let responses = cluster.gather_all(&request).await.responses;
-            for (node, epochs) in &responses {
-                self.quorum.handle_response(*node, epochs)?;
-            }
-            self.reachable = responses.into_keys().collect();
-            let members = members(self.context);
-            let is_late = clock.mono() >= deadline;
-            let is_waived = self.force && (is_late || !is_majority(&self.reachable, &members));
-            if is_waived || self.quorum.is_reached(&members) {
+            let responses = context.cluster.gather_all(&request).await.responses;
+            let members = members(context);
+            let is_late = context.clock.mono() >= deadline;
+            if self.restore.handle_poll(&responses, &members, is_late)? {
                 return Ok(());
-            }
-            if is_late {
-                return Err(TakeoverError::NoQuorum(members.len()));
             }
             tokio::time::sleep(interval).await;
             interval = (interval * 2).min(POLL_INTERVAL_MAX);
@@ -269,11 +227,8 @@ fn check_owners(
 ) -> Result<BTreeMap<String, NodeId>, TakeoverError> {
     let mut owners = BTreeMap::new();
     for volume in volumes {
-        if let Some(last) = definitions.volume_moves.get(volume)
-            && last.is_in_progress()
-            && last.from != last.to
-            && live.contains(&last.from)
-        {
+        let last = definitions.volume_moves.get(volume);
+        if last.is_some_and(|last| last.blocks_restore(live)) {
             return Err(TakeoverError::Moving(volume.clone()));
         }
         let owner = match volume_restores::owners(definitions, volume)
