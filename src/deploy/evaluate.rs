@@ -159,7 +159,7 @@ fn evaluate_revision(
     let Some(revision) = all.get(number) else {
         return StartupVerdict::Pending;
     };
-    if revision.is_healthy() || revision.has_errors() {
+    if revision.is_settled() {
         return StartupVerdict::Settled;
     }
     if let Some(ready) = observed.ready {

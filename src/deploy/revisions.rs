@@ -86,6 +86,11 @@ impl Revision {
         self.outcome == Some(Outcome::Healthy)
     }
 
+    /// Whether the outcome is final. A revision that failed to start may still become healthy.
+    pub fn is_settled(&self) -> bool {
+        self.is_healthy() || self.has_errors()
+    }
+
     /// Whether the revision may still be rolled back: it is a change whose outcome is unknown.
     pub fn is_pending(&self) -> bool {
         self.outcome.is_none() && self.why == ChangeReason::Put && self.number > 1
@@ -141,15 +146,20 @@ impl Revisions {
             .map_or(1, |last| last.number.saturating_add(1))
     }
 
+    /// Decodes and merges the concurrently written siblings of a row. Skips unreadable ones.
+    pub fn read<'a>(siblings: impl IntoIterator<Item = &'a [u8]>) -> Self {
+        Self::merge(siblings.into_iter().filter_map(Self::parse))
+    }
+
     /// Decodes a row. Returns `None` if this version cannot read it.
-    pub fn parse(bytes: &[u8]) -> Option<Self> {
+    fn parse(bytes: &[u8]) -> Option<Self> {
         let read: Self = serde_json::from_slice(bytes).ok()?;
         Some(Self::merge([read]))
     }
 
     /// Merges concurrently written siblings. Distinct revisions with the same number are all kept,
     /// and the later ones are renumbered deterministically.
-    pub fn merge(siblings: impl IntoIterator<Item = Self>) -> Self {
+    fn merge(siblings: impl IntoIterator<Item = Self>) -> Self {
         let mut all: Vec<Revision> = siblings
             .into_iter()
             .flat_map(|copy| copy.revisions)

@@ -18,6 +18,7 @@ mod bootstrap;
 pub mod instances;
 mod known;
 mod load;
+mod rollout;
 pub mod status;
 mod status_sync;
 mod tick;

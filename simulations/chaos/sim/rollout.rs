@@ -1,6 +1,6 @@
-//! Simulates revisions that never start, and their rollback. Mirrors
-//! `src/daemon/releases/rollout.rs` around the `rollout` state machine, and checks the
-//! guarantees in `docs/guides/deploy-and-roll-back.md`.
+//! Simulates revisions that never start, and their rollback. Writes the rows for the decisions of
+//! `ClusterView::evaluate_rollout`, and checks the guarantees in
+//! `docs/guides/deploy-and-roll-back.md`.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use maelstrom_crdt::row::ROW_MAX;
 use maelstrom_crdt::{Key, Kind, Register, Row};
 use maelstrom_deploy::{
     CHECK_INTERVAL, ChangeReason, Outcome, Revision, Revisions, RolloutDecision, START_WINDOW,
-    decide,
 };
 use maelstrom_model::failure::Phase;
 use maelstrom_node::ComponentDefinitions as _;
@@ -44,8 +43,8 @@ pub fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, 
         .get(Kind::REVISIONS, name.as_str())
         .into_iter()
         .flat_map(Register::siblings);
-    let siblings = siblings.filter_map(|copy| Revisions::parse(&copy.row.as_ref()?.bytes));
-    let all = Revisions::merge(siblings).with(version.clone(), updated);
+    let siblings = siblings.filter_map(|copy| Some(&copy.row.as_ref()?.bytes[..]));
+    let all = Revisions::read(siblings).with(version.clone(), updated);
     let current = all.newest_of(&version)?.clone();
     Some((all, current))
 }
@@ -200,29 +199,10 @@ impl Simulation {
             .rollouts
             .poll(name, &Scope::owner(name), &election, now.mono)?;
         let (all, current) = revisions(process, name)?;
-        let status = view.status();
-        let instances = status.instance_reports(name);
-        let failures = status.start_failures(name);
-        let observed = process.rollout_tracker.observe(
-            name,
-            &current.fingerprint,
-            instances,
-            failures,
-            now.mono,
-        );
         let component = process.components.component(name)?.0;
-        let bake = status.bake(name, &current.fingerprint);
-        let age = now.wall.since(current.at());
+        let tracker = &mut process.rollout_tracker;
         // Pass a predicate that accepts every revision, because settings are not simulated.
-        let revision = (current.number, age);
-        let decision = decide(
-            &component,
-            &all,
-            revision,
-            &observed?,
-            bake.as_ref(),
-            |_| true,
-        )?;
+        let decision = view.evaluate_rollout(tracker, &component, &all, &current, now, |_| true)?;
         Some((all, current, decision))
     }
 

@@ -1,14 +1,14 @@
 //! Rollout controller: monitors each component's rollout, records the outcome and rolls back on
 //! failure.
 //!
-//! Runs on every node, but only a component's owner acts. The decision logic is in `rollout`.
+//! Runs on every node, but only a component's owner acts. `ClusterView::evaluate_rollout` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_crdt::Version;
-use maelstrom_deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker, decide};
+use maelstrom_deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker};
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::edit::Edit;
 use maelstrom_registry::rows::{components, revisions};
@@ -46,7 +46,7 @@ impl RolloutController {
             return Some(false);
         }
         let revision = revisions::current_revision(&definitions, name)?;
-        let is_settled = revision.is_healthy() || revision.has_errors();
+        let is_settled = revision.is_settled();
         if is_settled {
             self.tracker.retain(|open| open != name);
             self.settled.insert(name.clone(), versions);
@@ -65,30 +65,16 @@ impl RolloutController {
         let all = definitions.revisions(name)?;
         drop(definitions);
         let number = revision.number;
-        let fingerprint = &revision.fingerprint;
-        let age = now.wall.since(revision.at());
-        let status = self.context.view.status();
-        let instances = status.instance_reports(name);
-        let failures = status.start_failures(name);
-        let observed = self
-            .tracker
-            .observe(name, fingerprint, instances, failures, now.mono)?;
-        let bake = status.bake(name, fingerprint);
-        drop(status);
         let is_other = |good: &Revision| {
-            revisions::has_different_definition(
-                &self.context.catalog.read(),
-                name,
-                good,
-                fingerprint,
-            )
+            let definitions = self.context.catalog.read();
+            revisions::has_different_definition(&definitions, name, good, &revision.fingerprint)
         };
-        let RolloutDecision { outcome, back_to } = decide(
+        let RolloutDecision { outcome, back_to } = self.context.view.evaluate_rollout(
+            &mut self.tracker,
             &component,
             &all,
-            (number, age),
-            &observed,
-            bake.as_ref(),
+            &revision,
+            now,
             is_other,
         )?;
         if let Some(problem) = outcome.problem() {

@@ -46,7 +46,7 @@ impl Definitions {
     pub fn revisions(&self, name: &ComponentName) -> Option<Revisions> {
         let entry = self.component(name)?;
         let siblings = self.revisions.0.get(name).into_iter().flat_map(values);
-        let kept = Revisions::merge(siblings.filter_map(Revisions::parse));
+        let kept = Revisions::read(siblings);
         // Include the settings' update times, because a setting change starts a revision without
         // writing the component's row.
         let settings = self.settings.resolve(&entry.value).into_iter();
@@ -59,7 +59,7 @@ impl Definitions {
     /// Returns the documents in a component's history, and its current one if that is unreadable.
     pub fn unparsed_documents(&self, name: &ComponentName) -> Vec<Value> {
         let siblings = self.revisions.0.get(name).into_iter().flat_map(values);
-        let kept = Revisions::merge(siblings.filter_map(Revisions::parse));
+        let kept = Revisions::read(siblings);
         let docs = kept.iter().filter_map(|revision| revision.doc.clone());
         docs.chain(self.unreadable_document(name)).collect()
     }
