@@ -121,7 +121,6 @@ impl ClusterBlobs {
     /// Returns the subset of `digests` held by each live node, including this one. Omits nodes that
     /// do not respond.
     pub(crate) async fn locate(&self, digests: &[Digest]) -> BTreeMap<NodeId, BTreeSet<Digest>> {
-        // Ignoring a missing node is safe: it can only cause a redundant upload or replica.
         let request = FindBlobs(digests.to_vec());
         self.context.cluster.gather_all(&request).await.responses
     }

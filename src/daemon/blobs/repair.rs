@@ -71,7 +71,7 @@ impl ClusterBlobs {
     pub(crate) async fn count_leaving(&self) -> Result<usize, TransferError> {
         let survey = self.survey(self.needed().await?).await;
         let is_any_down = !self.context.cluster.down_nodes().is_empty();
-        Ok(survey.count_leaving(is_any_down))
+        Ok(survey.count_leaving(self.context.me.node, is_any_down))
     }
 
     /// Updates [`Self::lost`]. `needed` lists the blobs of the artifacts that are known here.
@@ -105,8 +105,8 @@ impl ClusterBlobs {
         let Some(retained) = plan::retained(&needed, has_unreadable) else {
             return;
         };
-        let retained = self.here(retained.into_iter().collect());
-        let retained: BTreeSet<_> = retained.await.into_iter().collect();
+        // Restart their retention period. One that cannot be opened right now must still be kept.
+        self.here(retained.iter().copied().collect()).await;
         let swept = self.on_disk(move |store| Ok(store.sweep(&retained, after, Clock::wall())));
         if let Ok(count @ 1..) = swept.await {
             tracing::info!(count, "removed unreferenced blobs");

@@ -6,6 +6,9 @@ use maelstrom_base::id::NodeId;
 use maelstrom_model::blob::{Artifact, Digest};
 use maelstrom_placement::replicas::{self, UnderReplication};
 
+#[cfg(test)]
+mod tests;
+
 /// Artifacts with their blobs.
 pub(super) type Artifacts = BTreeMap<Artifact, Vec<Digest>>;
 
@@ -49,11 +52,14 @@ impl Survey {
             .collect()
     }
 
-    /// Counts the artifacts that only draining nodes have, and that another node could take, now or
-    /// once it is back.
-    pub(super) fn count_leaving(&self, is_any_down: bool) -> usize {
+    /// Counts the artifacts that only draining nodes such as `me` have, and that another node could
+    /// take, now or once it is back.
+    pub(super) fn count_leaving(&self, me: NodeId, is_any_down: bool) -> usize {
+        // If this node's disk was too slow to respond, an artifact that seems lost may be on it.
+        let is_unsure = !self.found.contains_key(&me);
         let is_leaving = |(_, deficit): &(_, UnderReplication)| {
-            deficit.asker.is_some() && deficit.kept == 0 && (deficit.count > 0 || is_any_down)
+            let may_exist = deficit.asker.is_some() || is_unsure;
+            may_exist && deficit.kept == 0 && (deficit.count > 0 || is_any_down)
         };
         self.deficits().filter(is_leaving).count()
     }
