@@ -12,7 +12,6 @@ use maelstrom_node::binding::infer_former_ids;
 use tokio::sync::watch;
 
 use crate::agent::Agent;
-use crate::context::Context;
 use crate::context::controller::{BoxError, LocalController};
 
 /// Volume listing interval, absent definition changes and node removals. A listing takes Docker a
@@ -53,7 +52,11 @@ impl LocalController for VolumeController {
         let volumes = fitting(volumes, |name| {
             context.catalog.read().node_bindings.has_users(name)
         });
-        let report = (volumes.clone(), former_nodes(context, &volumes).await);
+        let former = former_nodes(agent).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot take over from removed nodes; will retry");
+            BTreeSet::new()
+        });
+        let report = (volumes.clone(), former);
         agent
             .update_info(move |info| (info.volumes, info.formerly) = report)
             .await;
@@ -74,7 +77,13 @@ impl LocalController for VolumeController {
 
 /// Infers this machine's previous node IDs from its volumes. Removes the containers left by those
 /// removed nodes before returning, as they may still use the volumes.
-async fn former_nodes(context: &Context, volumes: &BTreeSet<String>) -> BTreeSet<NodeId> {
+async fn former_nodes(agent: &Agent) -> Result<BTreeSet<NodeId>, BoxError> {
+    let context = &agent.context;
+    if context.catalog.removed.borrow().is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    // What this node has restored or received says nothing about who it was before.
+    let volumes = agent.copier()?.not_imported().await?;
     let met = context.cluster.members.load().known.met.clone();
     let found = {
         let definitions = context.catalog.read();
@@ -82,19 +91,13 @@ async fn former_nodes(context: &Context, volumes: &BTreeSet<String>) -> BTreeSet
             definitions.node_bindings.iter().map(|(_, binding)| binding),
             &context.catalog.removed.borrow(),
             &met,
-            volumes,
+            &volumes,
         )
     };
-    if found.is_empty() {
-        return found;
+    if !found.is_empty() {
+        context.runtime.remove_left_by(&found).await?;
     }
-    match context.runtime.remove_left_by(&found).await {
-        Ok(()) => found,
-        Err(error) => {
-            tracing::debug!(%error, "cannot clean up instances that belonged to removed nodes; will retry");
-            BTreeSet::new()
-        }
-    }
+    Ok(found)
 }
 
 /// Truncates the volume names to the size limit. Volumes used by components take priority, since

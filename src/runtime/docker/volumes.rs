@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bollard::models::ContainerSummary;
+use bollard::models::{ContainerSummary, Volume};
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptions,
 };
@@ -25,22 +25,21 @@ const PATH_MAX: usize = 100;
 
 /// Lists all named volumes.
 pub(super) async fn list(client: &Client) -> Result<BTreeSet<String>, CallError> {
-    let names = all(client).await?.into_iter();
+    let names = all(client).await?.into_iter().map(|volume| volume.name);
     Ok(names.filter(|name| !is_anonymous(name)).collect())
 }
 
-async fn all(client: &Client) -> Result<Vec<String>, CallError> {
+pub(super) async fn all(client: &Client) -> Result<Vec<Volume>, CallError> {
     let options: Option<ListVolumesOptions> = None;
     let call = client.call("list volumes", LONG_TIMEOUT, async |docker| {
         docker.list_volumes(options).await
     });
-    let volumes = call.await?.volumes.into_iter().flatten();
-    Ok(volumes.map(|volume| volume.name).collect())
+    Ok(call.await?.volumes.unwrap_or_default())
 }
 
 /// Lists all volumes and whether each is in use by a container other than an import helper.
 pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, CallError> {
-    let names = all(client).await?;
+    let volumes = all(client).await?;
     let options = ListContainersOptionsBuilder::new().all(true).build();
     let call = client.call("list", LONG_TIMEOUT, async |docker| {
         docker.list_containers(Some(options)).await
@@ -51,7 +50,7 @@ pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, Call
         .filter(|container| !is_import_helper(container))
         .flat_map(|container| container.mounts.iter().flatten());
     let used: BTreeSet<&str> = mounts.filter_map(|mount| mount.name.as_deref()).collect();
-    let names = names.into_iter();
+    let names = volumes.into_iter().map(|volume| volume.name);
     Ok(names
         .map(|name| (name.clone(), used.contains(&*name)))
         .collect())

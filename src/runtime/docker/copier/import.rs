@@ -4,7 +4,7 @@
 //! Missing volumes are created by a helper container that has an empty image and never runs. It
 //! protects them from `docker volume prune`, and tells [`VolumeCopier::clear`] to remove them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -33,7 +33,8 @@ use crate::volume::extract::{Origin, extract};
 use crate::volume::writer::{create_private_dir, remove_tree};
 use crate::volume::{CopyError, blocking, check_canceled, consume};
 
-/// Label of helper containers. The value is the node ID.
+/// Label of helper containers, and of the volumes that a move or a restore has created. The value is
+/// the node ID.
 const LABEL_IMPORT: &str = "maelstrom.import";
 
 /// How the names of helper containers start. Any image can have the label, but none can set a name.
@@ -120,9 +121,24 @@ impl VolumeCopier {
             }
         }
         if !missing.is_empty() {
-            self.create_helper(&missing, None).await?;
+            let options = MountVolumeOptions {
+                labels: Some([(LABEL_IMPORT.to_owned(), self.0.owner.node.to_string())].into()),
+                ..MountVolumeOptions::default()
+            };
+            self.create_helper(&missing, options).await?;
         }
         self.create_targets(names).await
+    }
+
+    /// Lists the volumes that no move or restore has created under this node's ID, finished or not.
+    ///
+    /// # Errors
+    /// Docker does not respond.
+    pub async fn not_imported(&self) -> Result<BTreeSet<String>, CopyError> {
+        let me = self.0.owner.node.to_string();
+        let all = volumes::all(&self.0.client).await?.into_iter();
+        let others = all.filter(|volume| volume.labels.get(LABEL_IMPORT) != Some(&me));
+        Ok(others.map(|volume| volume.name).collect())
     }
 
     /// Begins an import, and fills it with the output of [`Self::export`] for the same names.
@@ -154,9 +170,7 @@ impl VolumeCopier {
             return Err(CopyError::RemoteEngine);
         }
         let names = [name.to_owned()];
-        let helper = self
-            .create_helper(&names, Some(marker::label(false)))
-            .await?;
+        let helper = self.create_helper(&names, marker::label(false)).await?;
         // Docker has to write the files if this daemon cannot, or if Docker remaps their owners.
         let live = self.data_dir(name).await.ok();
         if on_disk(move || Some(live?.metadata().ok()?.uid())).await != Some(Some(0)) {
@@ -286,14 +300,14 @@ impl VolumeCopier {
     async fn create_helper(
         &self,
         names: &[String],
-        options: Option<MountVolumeOptions>,
+        options: MountVolumeOptions,
     ) -> Result<String, CallError> {
         self.create_image().await?;
         let mount = |name: &String| Mount {
             target: Some(format!("/{VOLUMES}/{name}")),
             source: Some(name.clone()),
             typ: Some(MountType::VOLUME),
-            volume_options: options.clone(),
+            volume_options: Some(options.clone()),
             ..Mount::default()
         };
         let body = ContainerCreateBody {
