@@ -6,11 +6,10 @@ use std::collections::BTreeSet;
 use maelstrom_admin::api::{ApiError, ProposedMove};
 use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_node::binding::combined_needs;
+use maelstrom_node::binding::{NamedElsewhere, combined_needs};
 use maelstrom_placement::scheduler::needs;
-use maelstrom_registry::edit::Edit;
+use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
-use maelstrom_registry::rows::{Definitions, project_nodes};
 
 use crate::context::Context;
 
@@ -24,6 +23,8 @@ enum NoDestination {
     Copies,
     #[error("no other schedulable node can run all of the components that must move together")]
     NoFit,
+    #[error("{0}; only `maelctl volume move` overrides that")]
+    Named(#[from] NamedElsewhere),
 }
 
 /// Returns the names of the components that can run only on `node`.
@@ -184,7 +185,16 @@ fn destination(
     let mut avoid: Vec<_> = context.cluster.live_nodes().into_iter().collect();
     avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
     avoid.extend(context.catalog.read().conflicting_nodes(&components));
-    choose(&avoid).ok_or(NoDestination::NoFit)?;
+    let first = choose(&avoid).ok_or(NoDestination::NoFit)?;
+    let check_named = |node| {
+        let members = group.components.values();
+        (context.node_bindings()).with(|directory| directory.check_named(members, node))
+    };
+    let live = context.cluster.live_nodes().into_iter();
+    avoid.extend(live.filter(|node| check_named(*node).is_err()));
+    if choose(&avoid).is_none() {
+        check_named(first)?;
+    }
     let mut with_copy = avoid.clone();
     let status = context.view.status();
     for (node, info) in &status.nodes {

@@ -316,7 +316,7 @@ impl Planner<'_> {
         }
         let candidates = match in_place.or(self.target) {
             Some(node) => vec![node],
-            None => self.rank_nodes(&names, &chosen),
+            None => self.keep_named(&names, self.rank_nodes(&names, &chosen))?,
         };
         if owner.is_none() {
             self.check_unused_names(&names)?;
@@ -495,6 +495,21 @@ impl Planner<'_> {
             )
         });
         nodes
+    }
+
+    /// Keeps those of `nodes` that the `node=NAME` constraints of the volumes' components allow.
+    fn keep_named(&self, names: &Volumes, mut nodes: Vec<NodeId>) -> Result<Vec<NodeId>, ApiError> {
+        let members = self.definitions.moving_group(names.clone()).components;
+        let check = |node: &NodeId| self.nodes.directory().check_named(members.values(), *node);
+        let rejection = nodes.first().and_then(|node| check(node).err());
+        nodes.retain(|node| check(node).is_ok());
+        match rejection {
+            Some(error) if nodes.is_empty() => Err(conflict(format!(
+                "no eligible node for volume {}: {error}; replace that node first, or choose another with `--on`",
+                list(names)
+            ))),
+            Some(_) | None => Ok(nodes),
+        }
     }
 
     fn has_stale_copy(&self, volume: &str, node: NodeId) -> bool {

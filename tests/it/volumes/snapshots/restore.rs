@@ -6,10 +6,12 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::Path;
 use std::process::Child;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use super::Fleet;
+use crate::support::daemon::consistently;
 use crate::support::engine::IMAGE;
 
 #[test]
@@ -315,4 +317,38 @@ fn expect_failure(command: Child, part: &str) {
         !output.status.success() && errors.contains(part),
         "{errors}"
     );
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_pinned_volume_waits_for_its_replaced_host_and_is_restored_at_the_first_attempt() {
+    let mut fleet = Fleet::start("replaced", 2);
+    let pinned = json!({"volumes": ["data:/data"], "constraints": ["node=n1"]});
+    fleet.deploy_with("db", &pinned);
+    fleet.write(1, "data", "saved");
+    fleet.snapshot(1, "data");
+    fleet.fails(0, "node drain n1 --move-volumes", "constraint node=n1");
+
+    fleet.destroy_disk(1);
+    fleet.await_membership();
+    fleet.ok(0, "node rm n1 --yes");
+    fleet.fails(0, "volume restore --all --yes", "constraint node=n1");
+    fleet.boot_all();
+    fleet.until("the new host can restore", || {
+        fleet.run(0, "volume restore --all --dry-run").0 == 0
+    });
+
+    // Meanwhile, the host has a volume of the lost node's name, and has never met that node.
+    let restore = fleet.hold(0, "volume restore --all --yes", 1, "restore");
+    let home = || fleet.node(0).get_json("/v1/components/db")["home"]["id"].clone();
+    let lost = home();
+    // Each node checks its volumes every ten seconds.
+    consistently(Duration::from_secs(15), "db stays pinned", || {
+        home() == lost
+    });
+    fleet.release(1, "restore");
+    let output = restore.wait_with_output().expect("a status");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(fleet.await_ready("db"), 1);
+    assert_eq!(fleet.read(0, "db"), "saved");
 }

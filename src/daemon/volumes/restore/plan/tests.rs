@@ -1,8 +1,13 @@
+use maelstrom_crdt::{Hlc, Registry};
+use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
+use maelstrom_node::ClusterView;
 use maelstrom_node::status::NodeInfo;
-use maelstrom_registry::rows::Rows as _;
+use maelstrom_registry::rows::components::ComponentRows;
 use maelstrom_registry::rows::node_bindings::NodeBindingRows;
 use maelstrom_registry::rows::snapshots::SnapshotRows;
+use maelstrom_registry::rows::{Rows as _, json_row};
+use serde_json::json;
 
 use super::*;
 
@@ -220,4 +225,52 @@ fn clone_needs_an_unused_name() {
     let foreign = Ok(Some("copy".to_owned()));
     cluster.survey.probes.insert(probe, foreign);
     cluster.rejects(&clone_as("copy"), "on node n3 and is not managed");
+}
+
+/// Tries every naming of three live nodes, with the replica on each. The volume's node 4 is lost.
+#[test]
+fn a_node_constraint_is_only_ever_overridden_by_the_operator() {
+    let doc = json!({"image": "db", "volumes": ["data:/data"], "constraints": ["node=n4"]});
+    let name = "data".parse().unwrap();
+    let doc = Component::parse(&name, &doc).unwrap().to_doc();
+    for (namesakes, replica) in (0..8).flat_map(|set| (1..=3).map(move |node| (set, node))) {
+        let is_namesake = |node: u64| namesakes >> (node - 1) & 1 == 1;
+        let mut cluster = TestCluster::new(&[1, 2, 3]);
+        for (node, info) in &mut cluster.nodes.status.nodes {
+            info.runtime = "docker".into();
+            info.memory = 1 << 30;
+            if is_namesake(node.0) {
+                info.name = "n4".to_owned();
+            }
+        }
+        let infos = cluster.nodes.status.nodes.values().cloned();
+        cluster.nodes.placement = ClusterView::of_idle_nodes(infos).placement();
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        let row = ComponentRows::write(&name, Some(json_row(&doc)));
+        registry.write(vec![row.unwrap()], Wall(1)).unwrap();
+        cluster.definitions = Definitions::of(&registry);
+        let binding = NodeBinding {
+            node: NodeId(4),
+            name: "n4".to_owned(),
+            named: Some("n4".to_owned()),
+            volumes: ["data".to_owned()].into(),
+            paths: BTreeSet::new(),
+        };
+        NodeBindingRows::set(&mut cluster.definitions, name.clone(), Some(binding));
+        cluster.snapshot("data", 1, replica);
+
+        let selector = select("data");
+        if namesakes == 0 {
+            cluster.rejects(&selector, "has the constraint node=n4");
+        } else {
+            assert_eq!(cluster.restored(&selector), ["data from s1 on n4"]);
+        }
+        let TestCluster {
+            definitions,
+            nodes,
+            survey,
+        } = &cluster;
+        let (chosen, _) = plan(definitions, nodes, survey, &selector, Some(NodeId(2)));
+        assert_eq!(chosen.unwrap().steps[0].node_id, NodeId(2).to_string());
+    }
 }
