@@ -84,6 +84,11 @@ impl ClusterView {
         (now.since(last_tick) <= STALL_THRESHOLD).then_some(since)
     }
 
+    /// Whether `node` is down or has left, according to a view that is up to date.
+    pub fn is_lost(&self, node: NodeId, now: Now) -> bool {
+        self.current_since(now).is_some() && !self.status().nodes.contains_key(&node)
+    }
+
     /// The input for controller elections among the live nodes that satisfy `is_eligible`.
     pub fn election_view(&self, is_eligible: fn(&NodeInfo) -> bool, now: Now) -> ElectionView {
         let placement = self.placement.load();

@@ -189,6 +189,12 @@ impl DispatchState {
         self.call = None;
     }
 
+    /// Makes a mesh call fail like an ordinary request if the only node that can run its callee
+    /// `is_lost`. Waiting would keep the caller from trying another member of a replicated database.
+    pub fn stop_waiting_if(&mut self, is_lost: impl FnOnce(NodeId) -> bool) {
+        self.call.take_if(|call| call.home.is_some_and(is_lost));
+    }
+
     /// Returns the backoff for a [`DispatchAction::Backoff`] if a mesh call is waiting for its callee.
     pub fn long_pause(&self, random: impl FnOnce() -> u64) -> Option<Duration> {
         let call = self.call.filter(|call| call.rounds > 0)?;
@@ -527,6 +533,27 @@ mod tests {
             round(PeerRejection::Failing),
             DispatchAction::Fail(nowhere.clone())
         );
+    }
+
+    #[test]
+    fn mesh_call_fails_without_trying_a_bound_node_that_is_lost() {
+        let name = "db".parse().expect("a name");
+        let mut db = Component::parse(&name, &serde_json::json!({"image": "db"})).expect("valid");
+        let bound_node = serde_json::json!({"node": NodeId(7), "name": "n7"});
+        db.home = Some(serde_json::from_value(bound_node).expect("a home"));
+        let nowhere = Failure::Nowhere {
+            component: name,
+            reason: String::new(),
+        };
+        for (lost, expected) in [
+            (7, DispatchAction::Fail(nowhere.clone())),
+            (8, DispatchAction::Forward(NodeId(7))),
+        ] {
+            let mut dispatch = DispatchState::call(&db);
+            assert_eq!(dispatch.handle_rejection(ME, nowhere.clone()), Ok(()));
+            dispatch.stop_waiting_if(|node| node == NodeId(lost));
+            assert_eq!(dispatch.next(|_| Destination::Local), expected);
+        }
     }
 
     #[test]

@@ -101,6 +101,12 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Whether `node` is down or has left, other than for a restart in place.
+    fn is_lost(&self, node: NodeId) -> bool {
+        let _ = node;
+        false
+    }
+
     /// A peer that is draining for a restart, and still has a ready instance of the component.
     fn restarting_host(&self, component: &ComponentName) -> Option<NodeId> {
         let _ = component;

@@ -283,6 +283,7 @@ impl<'a> Delivery<'a> {
     fn next_step(&self, dispatch: &mut DispatchState) -> Option<DispatchAction> {
         let admission = self.admission;
         let name = &self.component.name;
+        dispatch.stop_waiting_if(|node| admission.is_lost(node));
         match dispatch.instance() {
             Some(instance) => dispatch.next_return(admission.node(), admission.host_of(instance)),
             None => Some(dispatch.next(|tried| admission.destination(name, tried))),

@@ -220,7 +220,8 @@ impl Simulation {
         }
         self.note_first(host, &name);
         self.expect_return(host, &mut request);
-        let local_now = self.now(host).mono;
+        let host_now = self.now(host);
+        let local_now = host_now.mono;
         let is_balanced = self.is_balanced(host, &request);
         let choose = || {
             self.process(host)
@@ -239,6 +240,11 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+        request.dispatch.stop_waiting_if(|node| {
+            let is_lost = process.node.view().is_lost(node, host_now);
+            request.may_wait &= !is_lost;
+            is_lost
+        });
         let step = match request.dispatch.instance() {
             Some(instance) => {
                 let host_of = process.node.view().status().host_of(instance);

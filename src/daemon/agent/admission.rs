@@ -251,6 +251,13 @@ impl Admission for AdmissionHandle {
         self.restart_waiters.try_acquire().ok()
     }
 
+    fn is_lost(&self, node: NodeId) -> bool {
+        let cluster = &self.context.cluster;
+        self.view.is_lost(node, self.clock.now())
+            && !cluster.restarting(self.now()).contains_key(&node)
+            && !cluster.may_have_missed_restart(self.now())
+    }
+
     fn restarting_host(&self, component: &ComponentName) -> Option<NodeId> {
         let mut restarting = self.context.cluster.restarting(self.now()).into_keys();
         let status = self.view.status();

@@ -58,9 +58,17 @@ pub(super) enum TcpUpstream {
     Remote(TunnelId, NodeId, PeerStream),
 }
 
+impl TcpUpstream {
+    fn local(socket: TcpStream, permit: Permit) -> Self {
+        tcp::keep_alive(&socket);
+        tcp::set_reset(&socket, true);
+        Self::Local(socket, permit)
+    }
+}
+
 impl Forwarder {
     /// Connects to a component's port; `None` is the main port. Waits up to `request_timeout` while
-    /// the component starts or its node is unavailable. `instance` selects one replica.
+    /// the component starts or its node restarts. `instance` selects one replica.
     ///
     /// # Errors
     /// No instance accepted the connection.

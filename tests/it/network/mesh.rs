@@ -173,27 +173,37 @@ fn requests_on_one_connection_are_routed_individually_and_identify_the_caller() 
 }
 
 #[test]
-fn calls_wait_while_either_daemon_is_down() {
+fn calls_wait_for_their_own_daemon_but_not_for_a_dead_node() {
     let mut cluster = Cluster::start("calls-away", 2);
     let on = |node: &str| json!({"constraints": [format!("node={node}")], "max": 1});
     echo(&cluster.nodes[0], "db", on("n1"));
     let [db] = caller(&cluster.nodes[0], ["db"], on("n0"));
     ping(&connect(db)).expect("an answer");
+    let is_alone = |node: &Daemon| crate::support::cluster::count(node, "alive") == 1;
 
-    for index in [0, 1] {
-        let killed = cluster.kill_9(index);
-        let waiting = connect(db);
-        std::thread::scope(|scope| {
-            let answered = scope.spawn(|| ping(&waiting));
-            cluster.until("the other node misses it", || {
-                crate::support::cluster::count(&cluster.nodes[0], "alive") == 1
-            });
-            cluster.start_again(index, killed);
-            let answered = answered.join().expect("no panic");
-            answered.unwrap_or_else(|error| panic!("{error}\n{}", cluster.logs()));
-        });
-        cluster.all_alive();
-    }
+    let killed = cluster.kill_9(0);
+    let waiting = connect(db);
+    std::thread::scope(|scope| {
+        let answered = scope.spawn(|| ping(&waiting));
+        cluster.until_all("the other node misses it", is_alone);
+        cluster.start_again(0, killed);
+        let answered = answered.join().expect("no panic");
+        answered.unwrap_or_else(|error| panic!("{error}\n{}", cluster.logs()));
+    });
+    cluster.all_alive();
+
+    // The read would time out long before the five minutes for which a call can wait.
+    let killed = cluster.kill_9(1);
+    let read = TcpStream::connect(db).and_then(|mut stream| {
+        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+        stream.read(&mut [0])
+    });
+    assert_eq!(
+        read.map_err(|error| error.kind()),
+        Err(ErrorKind::ConnectionReset)
+    );
+    cluster.start_again(1, killed);
+    cluster.until("calls are served again", || ping(&connect(db)).is_ok());
 }
 
 #[test]
