@@ -4,9 +4,11 @@
 //! The order of the steps matters: expire, grant permits, shed, thaw, start, replace, scale down, freeze
 //! or stop idle instances, publish.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::InstanceId;
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::failure::{Failure, Phase};
@@ -273,12 +275,28 @@ impl Activation {
             .filter(|instance| instance.state == State::Ready);
         let kept = ready.find(|instance| instance.is_failing() && !instance.is_unhealthy());
         *self.endpoints.failed_check.lock() = kept.map(|instance| instance.check_failure.clone());
+        *self.endpoints.starting.lock() = self.reachable_before_ready();
         let mut sum = Hash64::default();
         for instance in self.instances.values() {
             sum.bytes(instance.id.as_str().as_bytes());
             sum.word(instance.shown() as u64);
         }
         self.state_hash.0 = sum.finish();
+    }
+
+    /// See [`crate::endpoints::EndpointSet::starting`].
+    fn reachable_before_ready(&self) -> Vec<(InstanceId, SocketAddr)> {
+        if !self.component.is_reachable_before_ready()
+            || self.target.serving_elsewhere > 0
+            || self.instances.values().any(|it| it.state == State::Ready)
+        {
+            return Vec::new();
+        }
+        self.instances
+            .values()
+            .filter(|instance| instance.state == State::Starting(Phase::Ready))
+            .filter_map(|instance| Some((instance.id.clone(), instance.address?)))
+            .collect()
     }
 
     /// Schedules the next load check: sooner while there is traffic.

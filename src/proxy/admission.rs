@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::future::Future;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -254,6 +254,18 @@ impl Permit {
     ) -> Option<Self> {
         let endpoint = endpoints.try_connect(avoid, limit)?;
         Some(Self::new(admission, endpoints, endpoint, true))
+    }
+
+    /// A slot for a connection to an instance that is not ready, and therefore counts no load yet.
+    pub(crate) fn uncounted(
+        admission: &Arc<dyn Admission>,
+        endpoints: &Arc<EndpointSet>,
+        instance: InstanceId,
+        address: SocketAddr,
+    ) -> Self {
+        let endpoint = Endpoint::new(instance, address, 1, admission.now());
+        endpoint.try_connect(1);
+        Self::new(admission, endpoints, Arc::new(endpoint), true)
     }
 
     fn new(

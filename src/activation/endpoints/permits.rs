@@ -415,6 +415,9 @@ pub struct EndpointSet {
     pub paths: PathMeter,
     /// Why an instance fails its health checks, if that does not get it replaced.
     pub failed_check: Mutex<Option<String>>,
+    /// The instances that take TCP connections although they are not ready. Empty while any node has
+    /// a ready one.
+    pub starting: Mutex<Vec<(InstanceId, SocketAddr)>>,
     /// Whether other nodes have ready instances.
     has_peers: AtomicBool,
     outliers: ArcSwap<Vec<Outlier>>,
@@ -432,6 +435,7 @@ impl EndpointSet {
             losses: RecentLosses::default(),
             paths: PathMeter::default(),
             failed_check: Mutex::default(),
+            starting: Mutex::default(),
             has_peers: AtomicBool::new(false),
             outliers: ArcSwap::default(),
         }

@@ -1,5 +1,7 @@
 //! Tests for how queued events trigger starts and thaws and are resolved.
 
+use maelstrom_model::component::HealthPolicy;
+
 use super::*;
 
 #[test]
@@ -252,4 +254,31 @@ fn draining_rejects_queued_events_and_starts_nothing() {
     harness.wait(2);
     assert_eq!(harness.rejections().len(), 2);
     assert!(harness.starts().is_empty());
+}
+
+#[test]
+fn a_starting_compose_service_takes_connections_only_while_no_replica_is_ready() {
+    for (min, ready_elsewhere, expected) in [(2, 0, 2), (2, 1, 0), (0, 0, 0)] {
+        let mut harness = Harness::new(|component| {
+            component.health.policy = HealthPolicy::Report;
+            component.min_instances = min;
+        });
+        harness.handle_input(ActivationInput::SetTarget(NodeTarget {
+            count: 2,
+            warm: 2,
+            placed_total: 3,
+            serving_elsewhere: ready_elsewhere,
+            ..NodeTarget::default()
+        }));
+        let reachable = |harness: &Harness| harness.activation.endpoints.starting.lock().len();
+        let ids = harness.starts();
+        assert_eq!((ids.len(), reachable(&harness)), (2, 0));
+        for id in &ids {
+            let address = ([127, 0, 0, 1], 1).into();
+            harness.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
+        }
+        assert_eq!(reachable(&harness), expected);
+        harness.handle_input(ActivationInput::Ready(ids[0].clone()));
+        assert_eq!(reachable(&harness), 0);
+    }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use strum::{IntoStaticStr, VariantArray};
 
 use crate::component::fields::fixed_port;
-use crate::component::{Component, Kind, Workload, component_name};
+use crate::component::{Component, HealthPolicy, Kind, Workload, component_name};
 use crate::fields::{NamedEnum, ToDocValue};
 use crate::reader::{Errors, Field};
 use crate::validation::ValueError;
@@ -155,6 +155,15 @@ impl Component {
             Kind::Worker => !self.uses_host_network() && self.min_instances > 0,
             Kind::Job | Kind::Function => false,
         }
+    }
+
+    /// Whether this is a Compose service whose neighbors can reach it only through the mesh. As under
+    /// Docker, they do so once it listens, because its health may depend on them, as in an etcd
+    /// cluster. A connection that wakes a service waits until that is ready.
+    pub fn is_reachable_before_ready(&self) -> bool {
+        self.health.policy == HealthPolicy::Report
+            && self.min_instances > 0
+            && self.fixed_host_number().is_none()
     }
 
     /// Returns the fixed host port that instances listen on, if any.

@@ -37,6 +37,9 @@ const WAITING_MEMORY: u64 = 4 * 1024;
 /// after 1, 3, 7, 15 and 31 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Connect timeout for an instance that is not ready, and may have exited.
+const STARTING_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Grace period after readiness for an instance to open its secondary ports.
 const SECONDARY_PORT_GRACE: Duration = Duration::from_secs(10);
 
@@ -171,8 +174,36 @@ impl Forwarder {
             port,
             replica: dispatch.instance().cloned(),
         };
-        // Boxed so that an open connection does not retain the memory of the delivery future.
-        Box::pin(delivery.run(sender, &mut dispatch, ())).await
+        let takes_any = sender.replica.is_none() && live.0.is_reachable_before_ready();
+        // Boxed so that an open connection does not retain the memory of these futures.
+        tokio::select! {
+            biased;
+            outcome = Box::pin(delivery.run(sender, &mut dispatch, ())) => outcome,
+            upstream = Box::pin(self.connect_to_starting(&live.1, port)), if takes_any => {
+                Ok(DeliveryOutcome::Responded(upstream))
+            }
+        }
+    }
+
+    /// Resolves once one of [`EndpointSet::starting`] accepts the connection.
+    async fn connect_to_starting(
+        &self,
+        endpoints: &Arc<EndpointSet>,
+        port: Option<u16>,
+    ) -> TcpUpstream {
+        let mut failures = 0;
+        loop {
+            let starting = endpoints.starting.lock().clone();
+            for (instance, address) in starting {
+                let to = UpstreamAddress::new(address, port);
+                if let Ok(socket) = dial(to, STARTING_CONNECT_TIMEOUT).await {
+                    let permit = Permit::uncounted(&self.admission, endpoints, instance, address);
+                    return TcpUpstream::local(socket, permit);
+                }
+            }
+            failures += 1;
+            tokio::time::sleep(RETRY_BACKOFF.pause(failures, self.admission.random())).await;
+        }
     }
 }
 
@@ -226,11 +257,9 @@ impl ProtocolSender for TcpSender<'_> {
         let endpoint = permit.endpoint();
         let to = UpstreamAddress::new(endpoint.address, self.port);
         let reason = match dial(to, CONNECT_TIMEOUT.min(delivery.remaining())).await {
-            Ok(instance) => {
-                tcp::keep_alive(&instance);
-                tcp::set_reset(&instance, true);
-                return Ok(AttemptOutcome::Responded(TcpUpstream::Local(
-                    instance, permit,
+            Ok(socket) => {
+                return Ok(AttemptOutcome::Responded(TcpUpstream::local(
+                    socket, permit,
                 )));
             }
             Err(error) => with_causes(&error),

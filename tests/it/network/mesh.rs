@@ -207,6 +207,28 @@ fn calls_wait_for_their_own_daemon_but_not_for_a_dead_node() {
 }
 
 #[test]
+fn a_compose_service_is_reachable_from_any_node_before_it_is_healthy() {
+    let cluster = Cluster::start("calls-early", 2);
+    let node = &cluster.nodes[0];
+    let member = |node: &str| {
+        json!({
+            "constraints": [format!("node={node}")], "min": 1, "max": 1,
+            "health": {"policy": "report", "command": ["false"], "start_period": "1h"},
+        })
+    };
+    echo(node, "near", member("n0"));
+    echo(node, "far", member("n1"));
+    let members = caller(node, ["near", "far"], json!({"constraints": ["node=n0"]}));
+
+    for address in members {
+        ping(&connect(address)).unwrap_or_else(|error| panic!("{error}\n{}", cluster.logs()));
+    }
+    let mut states = node.states();
+    states.sort();
+    assert_eq!(states, ["ready", "starting", "starting"]);
+}
+
+#[test]
 fn upgrade_keeps_open_connections_and_refuses_no_new_one() {
     let mut node = Daemon::start("process");
     let port = free_port();
