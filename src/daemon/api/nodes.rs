@@ -9,11 +9,12 @@ use maelstrom_crdt::replica::ReplicationLag;
 use maelstrom_gossip::{Member, State as MemberState};
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_registry::catalog::Catalog;
-use maelstrom_registry::rows::{node_labels, nodes};
+use maelstrom_registry::rows::{node_labels, nodes, project_nodes};
 
 use super::{ApiContext, ApiResult, ApiState, stopping};
 use crate::cluster::Members;
 use crate::monitor::nodes::DescribeNode;
+use crate::releases::host_checks::check_subnets;
 use crate::volumes::drain::{bound_components, project_move, propose_moves};
 use crate::volumes::fencing::Unfence;
 
@@ -253,7 +254,11 @@ async fn set_mode(
     }
     let of = id(&node)?;
     if let Some(project) = move_project.filter(|_| mode == NodeMode::Draining) {
-        context.edit(project_move(context, &project, of)?).await?;
+        let (project, group, to) = project_move(context, &project, of)?;
+        check_subnets(context, &group, to).await?;
+        let name = context.node_bindings().name(to);
+        let relocation = project_nodes::relocate(project, Some(of), to, name);
+        context.edit(relocation).await?;
     }
     let (bound, proposed_moves) = match mode {
         NodeMode::Draining => (bound_components(context, of), propose_moves(context, of)),

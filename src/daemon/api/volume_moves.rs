@@ -8,6 +8,7 @@ use maelstrom_base::id::NodeId;
 
 use super::restore::resolve_node;
 use super::{ApiContext, ApiResult, ApiState};
+use crate::releases::host_checks::check_subnets;
 use crate::volumes::moves::rpc::{GetMove, StartMove, movable, move_view};
 
 /// Starts an asynchronous move of a volume to another node, along with the components that mount it
@@ -25,7 +26,10 @@ pub(super) async fn move_volume(
     Query(query): Query<MoveQuery>,
 ) -> ApiResult<VolumeMoveView> {
     let to = resolve_node(&context, &query.node).await?;
-    let (_, from) = movable(&context, &name)?;
+    let (group, from) = movable(&context, &name)?;
+    if from != to {
+        check_subnets(&context, &group, to).await?;
+    }
     let volume = name.clone();
     let is_alive = context.cluster.live_nodes().contains(&from);
     let started = context.cluster.call(from, &StartMove { volume, to }).await;

@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_model::Component;
 use maelstrom_model::component::ProjectNetwork;
+use maelstrom_registry::rows::node_bindings::VolumeGroup;
 use maelstrom_runtime::docker::{ExistingNetwork, Inventory};
 
 use super::rpc::GetInventory;
 use crate::context::Context;
+use crate::volumes::conflict;
 
 /// Something on a host that a service asks for.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,6 +125,35 @@ pub(crate) async fn host_conflicts(
         }
     }
     conflicts
+}
+
+/// Checks that the subnets of `group` are free on `node`, before it is stopped in order to move there.
+pub(crate) async fn check_subnets(
+    context: &Context,
+    group: &VolumeGroup,
+    node: NodeId,
+) -> Result<(), ApiError> {
+    let mut claims = BTreeSet::new();
+    for component in group.components.values() {
+        let networks = component.network_options.iter().map(|it| &it.network);
+        for network in networks.filter(|network| !network.subnets.is_empty()) {
+            let claim = Claim::Subnets(network.clone());
+            claims.extend(component.direct_project().map(|project| (project, claim)));
+        }
+    }
+    if claims.is_empty() {
+        return Ok(());
+    }
+    let name = context.cluster.name(node);
+    let host = context.cluster.call(node, &GetInventory).await;
+    let host = host.map_err(|error| {
+        conflict(format!(
+            "cannot check the Docker networks of node {name}: {error}"
+        ))
+    })?;
+    let mut claims = claims.iter();
+    let obstacle = claims.find_map(|(project, claim)| claim.obstacle(project, &name, &host));
+    obstacle.map_or(Ok(()), |text| Err(conflict(text)))
 }
 
 #[cfg(test)]

@@ -111,15 +111,18 @@ fn pinned_by_ports(
     is_pinned.then_some(group)
 }
 
-/// The edit that performs the proposed move of a project without volumes.
-pub(crate) fn project_move(context: &Context, name: &str, from: NodeId) -> Result<Edit, ApiError> {
+/// The proposed move of a project without volumes: its name, its services and their destination.
+pub(crate) fn project_move(
+    context: &Context,
+    name: &str,
+    from: NodeId,
+) -> Result<(ProjectName, VolumeGroup, NodeId), ApiError> {
     let unproposed = || ApiError::invalid(format!("no move of project {name:.80} is proposed"));
     let project = name.parse().ok().ok_or_else(unproposed)?;
     let group = pinned_by_ports(&context.catalog.read(), &project, from).ok_or_else(unproposed)?;
     let to = destination(context, &group, &BTreeSet::new(), from);
     let to = to.map_err(|error| ApiError::invalid(error.to_string()))?;
-    let node = context.node_bindings().name(to);
-    Ok(project_nodes::relocate(project, Some(from), to, node))
+    Ok((project, group, to))
 }
 
 /// Extends a volume's group by the other volumes of its projects on `node`. Also returns all nodes

@@ -331,6 +331,42 @@ fn a_published_port_moves_only_if_an_operator_agrees() {
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn a_drain_leaves_a_project_whose_subnet_is_taken_at_the_destination() {
+    let machines = DockerHosts::start("taken-net", 2);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    laptop.expect(0, node, "node cordon n1");
+    for (name, number, anchor) in [
+        ("port", 5, "ports: ['8000:8080']"),
+        ("data", 6, "volumes: ['data:/data']"),
+    ] {
+        let file = format!(
+            "services:
+  web: {{image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, init: true, {anchor}}}
+networks: {{default: {{ipam: {{config: [{{subnet: 10.{number}.0.0/24}}]}}}}}}
+volumes: {{data: {{}}}}"
+        );
+        laptop.write("compose.yaml", &file);
+        laptop.expect(0, node, &format!("deploy -p {name} --allow network"));
+    }
+    laptop.expect(0, node, "node uncordon n1");
+    let running = || docker(&machines, 0, "ps --quiet");
+    let before = running();
+
+    // Volumes move first.
+    docker(&machines, 1, "network create --subnet 10.6.0.0/16 six");
+    docker(&machines, 1, "network create --subnet 10.5.0.0/16 five");
+    let drain = || laptop.expect(6, node, "node drain n0 --yes");
+    assert_has(&drain(), &["Docker network six on node n1"]);
+    assert_eq!(running(), before);
+    docker(&machines, 1, "network rm six");
+    assert_has(&drain(), &["moved", "Docker network five on node n1"]);
+    assert_eq!(hosts_of(&machines, &[0, 1], "port"), [(0, 1)]);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn a_project_fits_beside_the_networks_and_containers_of_its_host() {
     let machines = DockerHosts::start("fits-host", 1);
     let mut cluster = machines.cluster();
