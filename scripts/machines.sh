@@ -3,13 +3,17 @@
 
 has_image() { docker image inspect "$1" >/dev/null 2>&1; }
 
+# Prints a root file system as a tar archive.
+bootstrap_debian() { # bootstrap_debian MMDEBSTRAP-FLAG... SUITE
+    # A private tmpfs is two to three times as fast as a disk.
+    as_root unshare --mount sh -ec 'mount -t tmpfs none /tmp
+        TMPDIR=/tmp mmdebstrap --quiet "$@" - http://deb.debian.org/debian' sh "$@"
+}
+
 debian_image() { # debian_image IMAGE VARIANT PACKAGE,...
     if has_image "$1"; then return; fi
     scripts/tools package
-    # A private tmpfs is two to three times as fast as a disk.
-    as_root unshare --mount sh -ec 'mount -t tmpfs none /tmp
-        TMPDIR=/tmp mmdebstrap --quiet --variant="$0" --include="systemd-sysv,dbus,$1" bookworm - \
-            http://deb.debian.org/debian' "$2" "$3" | docker import - "$1" >/dev/null ||
+    bootstrap_debian --variant="$2" --include="systemd-sysv,dbus,$3" bookworm | docker import - "$1" >/dev/null ||
         { docker rmi "$1" >/dev/null && false; }
 }
 

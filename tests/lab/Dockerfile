@@ -11,7 +11,7 @@ RUN mkdir /lab && cd /lab && ssh-keygen -q -t ed25519 -N '' -f id_ed25519 && \
     $new -subj /CN=lab -keyout ca.key -out /usr/local/share/ca-certificates/lab.crt && \
     $new -subj /CN=internet -keyout tls.key -out tls.crt -CAkey ca.key -CA /usr/local/share/ca-certificates/lab.crt \
         -addext basicConstraints=CA:false -addext \
-        'subjectAltName=DNS:*.api.letsencrypt.org,DNS:*.docker.io,DNS:public.ecr.aws,DNS:ntfy.sh,DNS:*.example.com,DNS:localhost' && \
+        'subjectAltName=DNS:*.api.letsencrypt.org,DNS:*.docker.io,DNS:public.ecr.aws,DNS:ntfy.sh,DNS:*.example.com,DNS:*.s3.amazonaws.com,DNS:localhost' && \
     update-ca-certificates && \
     install -D -m 600 id_ed25519.pub /etc/skel/.ssh/authorized_keys && \
     echo 'StrictHostKeyChecking accept-new' >/etc/ssh/ssh_config.d/lab.conf && \
@@ -29,13 +29,14 @@ COPY rc.local /etc/
 FROM base AS workstation
 ARG DEBIAN_FRONTEND=noninteractive
 RUN apt-get install -y --no-install-recommends docker.io docker-registry nginx-light dnsmasq-base pebble git jq \
-        busybox-static python3-pip postgresql-15 && \
-    apt-get clean && systemctl disable postgresql && \
+        busybox-static python3-pip postgresql-15 bind9 bind9-dnsutils && \
+    apt-get clean && systemctl disable postgresql named && \
     useradd --create-home --shell /bin/bash --groups sudo,docker dev && \
     install -m 600 -o dev -t /home/dev/.ssh /lab/id_ed25519 && \
     useradd --create-home restic && install -d -o restic /srv/backup
 COPY python /usr/local/lib/python3.11/dist-packages
-COPY push-images /lab/
+COPY push-images debian.tar /lab/
 RUN /lab/push-images
 COPY nginx.conf /etc/nginx/sites-available/default
+COPY minio* named.conf /lab/
 COPY rc.local /etc/
