@@ -3,9 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
 
-use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::id::NodeId;
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
 
@@ -28,11 +27,6 @@ pub struct NodeDirectory<'a> {
     /// Permanently removed nodes.
     pub removed: &'a BTreeSet<NodeId>,
 }
-
-/// A `node=NAME` constraint excludes a node.
-#[derive(Debug, thiserror::Error)]
-#[error("component {0} has the constraint node={1}")]
-pub struct NamedElsewhere(ComponentName, String);
 
 impl NodeDirectory<'_> {
     /// Returns a component's new binding, or `None` if it is unchanged or not needed.
@@ -125,26 +119,6 @@ impl NodeDirectory<'_> {
             .filter(|(node, _)| !self.removed.contains(node));
         let found = all.filter(|(node, known)| *known == name || node.to_string() == name);
         found.map(|(node, _)| node).collect()
-    }
-
-    /// Checks that a drain or a restore may choose `node` for `components`. Only an operator can
-    /// override a `node=NAME` constraint, which may be what keeps the members of a cluster apart.
-    ///
-    /// # Errors
-    /// A component names another node.
-    pub fn check_named<'a>(
-        &self,
-        components: impl IntoIterator<Item = &'a Arc<Component>>,
-        node: NodeId,
-    ) -> Result<(), NamedElsewhere> {
-        for component in components {
-            if let Some(name) = component.named_node()
-                && !self.named(name).contains(&node)
-            {
-                return Err(NamedElsewhere(component.name.clone(), name.to_owned()));
-            }
-        }
-        Ok(())
     }
 
     /// Resolves a `node=NAME` constraint. If the name is ambiguous, picks the node where the

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use maelstrom_admin::api::{ApiError, ProposedMove};
-use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_node::binding::{NamedElsewhere, combined_needs};
+use maelstrom_node::binding::combined_needs;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
@@ -23,8 +23,8 @@ enum NoDestination {
     Copies,
     #[error("no other schedulable node can run all of the components that must move together")]
     NoFit,
-    #[error("{0}; only `maelctl volume move` overrides that")]
-    Named(#[from] NamedElsewhere),
+    #[error("component {0} has the constraint node={1}; only `maelctl volume move` overrides that")]
+    Named(ComponentName, String),
 }
 
 /// Returns the names of the components that can run only on `node`.
@@ -177,6 +177,12 @@ fn destination(
     if let Some(path) = group.host_paths().pop_first() {
         return Err(NoDestination::HostPath(path));
     }
+    // The constraint may be what keeps the members of a cluster on different hosts.
+    for (name, component) in &group.components {
+        if let Some(node) = component.named_node() {
+            return Err(NoDestination::Named(name.clone(), node.to_owned()));
+        }
+    }
     let mut names = group.node_bindings.keys().chain(group.components.keys());
     let key = names.next().ok_or(NoDestination::NoFit)?;
     let components: Vec<_> = group.components.values().map(|it| &**it).collect();
@@ -188,16 +194,7 @@ fn destination(
     let mut avoid: Vec<_> = context.cluster.live_nodes().into_iter().collect();
     avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
     avoid.extend(context.catalog.read().conflicting_nodes(&components));
-    let first = choose(&avoid).ok_or(NoDestination::NoFit)?;
-    let check_named = |node| {
-        let members = group.components.values();
-        (context.node_bindings()).with(|directory| directory.check_named(members, node))
-    };
-    let live = context.cluster.live_nodes().into_iter();
-    avoid.extend(live.filter(|node| check_named(*node).is_err()));
-    if choose(&avoid).is_none() {
-        check_named(first)?;
-    }
+    choose(&avoid).ok_or(NoDestination::NoFit)?;
     let mut with_copy = avoid.clone();
     let status = context.view.status();
     for (node, info) in &status.nodes {

@@ -499,17 +499,19 @@ impl Planner<'_> {
 
     /// Keeps those of `nodes` that the `node=NAME` constraints of the volumes' components allow.
     fn keep_named(&self, names: &Volumes, mut nodes: Vec<NodeId>) -> Result<Vec<NodeId>, ApiError> {
-        let members = self.definitions.moving_group(names.clone()).components;
-        let check = |node: &NodeId| self.nodes.directory().check_named(members.values(), *node);
-        let rejection = nodes.first().and_then(|node| check(node).err());
-        nodes.retain(|node| check(node).is_ok());
-        match rejection {
-            Some(error) if nodes.is_empty() => Err(conflict(format!(
-                "no eligible node for volume {}: {error}; replace that node first, or choose another with `--on`",
-                list(names)
-            ))),
-            Some(_) | None => Ok(nodes),
+        for (name, component) in self.definitions.moving_group(names.clone()).components {
+            let Some(wanted) = component.named_node() else {
+                continue;
+            };
+            let named = self.nodes.directory().named(wanted);
+            nodes.retain(|node| named.contains(node));
+            if nodes.is_empty() {
+                return Err(conflict(format!(
+                    "component {name} has the constraint node={wanted}; replace that node first, or choose another with `--on`"
+                )));
+            }
         }
+        Ok(nodes)
     }
 
     fn has_stale_copy(&self, volume: &str, node: NodeId) -> bool {
