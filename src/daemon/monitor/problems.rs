@@ -438,6 +438,8 @@ fn update(
             Some(still) => {
                 *known = ProblemView {
                     since: known.since,
+                    // A restore must not resolve the alert that it responds to.
+                    planned: known.planned && still.planned,
                     ..still
                 };
             }

@@ -270,6 +270,8 @@ fn a_problem_is_planned_only_while_a_move_explains_it() {
         (Some(Fault::Moving), true),
         (None, false),
         (Some(node_down()), false),
+        // It has raised an alert, which a move does not resolve.
+        (Some(Fault::Moving), false),
     ] {
         monitor.cause = cause.map(|fault| (name("db"), fault));
         assert_eq!(monitor.open_at(0), ["crash/worker"]);
