@@ -124,6 +124,22 @@ fn node_loss_rows() -> [Row; 3] {
 }
 
 #[test]
+fn a_check_that_fails_during_its_start_period_is_no_crash() {
+    let node = Daemon::start("process");
+    // The second starts later, so the first has been reported by the time that it is.
+    for (name, start_period) in [("patient", "1h"), ("impatient", "0s")] {
+        let health = json!({"command": ["false"], "start_period": start_period});
+        let document = json!({"command": [testapp()], "min": 1, "health": health});
+        node.put("components", name, &document);
+    }
+    let is_open = |key: &str| node.get_json("/v1/overview")["problems"][key].is_object();
+    node.until("one is reported", || is_open("crash/impatient"));
+    consistently(Duration::from_secs(3), "the other is not", || {
+        !is_open("crash/patient")
+    });
+}
+
+#[test]
 fn outages_caused_by_a_killed_node_are_reported() {
     Testbed::start("outages-killed")
         .assert_reported(&node_loss_rows(), |cluster| _ = cluster.kill_9(2));
