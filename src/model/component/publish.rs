@@ -8,7 +8,7 @@ use std::num::NonZeroU16;
 
 use serde_json::Value;
 
-use crate::component::{Component, Kind, Workload};
+use crate::component::{Component, Kind, Singleton, Workload};
 use crate::fields::ToDocValue;
 use crate::reader::{Errors, Field, Object};
 use crate::validation::ValueError;
@@ -96,8 +96,11 @@ impl Workload {
 impl Component {
     /// Whether clients connect to the address of the instance's node, to which DNS therefore points.
     pub fn uses_node_address(&self) -> bool {
-        // A worker on the host network gets no routed traffic.
-        let is_on_host = self.kind == Kind::Worker && self.network.as_deref() == Some("host");
+        // A worker on the host network gets no routed traffic, so it may serve at that address. A
+        // singleton asks to fail over instead, as one that claims a floating IP must.
+        let is_on_host = self.kind == Kind::Worker
+            && self.network.as_deref() == Some("host")
+            && self.singleton == Singleton::No;
         self.workload.publishes_ports() || is_on_host
     }
 
@@ -188,6 +191,19 @@ mod tests {
             merge(&mut doc, &conflict);
             assert!(Component::parse(&name, &doc).is_err(), "{conflict}");
         }
+    }
+
+    #[test]
+    fn a_worker_on_the_host_network_is_pinned_unless_it_is_a_singleton() {
+        let is_pinned = |doc: &Value| {
+            let name = "claim".parse().expect("a name");
+            let component = Component::parse(&name, doc).expect("a component");
+            component.is_pinned_by_ports()
+        };
+        let mut doc = serde_json::json!({"image": "app", "kind": "worker", "network": "host"});
+        assert!(is_pinned(&doc));
+        doc["singleton"] = "strict".into();
+        assert!(!is_pinned(&doc));
     }
 
     #[test]
