@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Follows the documentation on the workstation of scripts/lab. The caller sets $page and $chapter.
+# Follows the documentation on the workstation of scripts/lab. The caller sets $page and $chapter, and can set
+# the $directory in which the commands run.
 
 fail() { echo "error: $*" >&2 && exit 1; }
 
@@ -34,9 +35,10 @@ follow() { # follow HEADING [SED-SCRIPT]
     local script
     script="$(commands | sed -n "s/^$1\t//p" | sed -E -e "${2:-}" \
         -e '/^maelctl (cluster (init|upgrade|rotate)|node (add|rm)|volume (restore|move|rm)|(project|token|context|secret|backup) rm|rollback)( |$)/{/--yes/!s/( +#.*)?$/ --yes\1/}' \
-        -e '/# repeat until/s/^/eventually /' -e '/sudo reboot$/s/$/ || [ $? = 255 ]/')"
+        -e '/# repeat until/s/^/eventually /' -e '/sudo reboot$/s/$/ || [ $? = 255 ]/' \
+        -e 's/# exits with code ([0-9]+).*/|| [ $? = \1 ]/')"
     [ -n "$script" ] || fail "$page has no commands under '$1'"
     printf '\n%4ds  %s: %s\n' "$SECONDS" "$page" "$1"
-    run "trap 'echo \"\$ \$BASH_COMMAND\" >&2' DEBUG; $script"
+    run "trap 'echo \"\$ \$BASH_COMMAND\" >&2' DEBUG; cd ${directory:-.}; $script"
     followed+=("$1")
 }

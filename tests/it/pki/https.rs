@@ -672,27 +672,26 @@ fn lego_recipe_renews_a_wildcard_with_a_token_for_only_that_name() {
     );
     fs::write(testbed.file("provider"), provider).expect("written");
     fs::set_permissions(testbed.file("provider"), fs::Permissions::from_mode(0o755)).expect("set");
-    let mut blocks = include_str!("../../../docs/guides/ingress.md").split("```");
     let flags = format!(
         "exec --dns.disable-cp --dns.resolvers 127.0.0.1:{dns} --server https://127.0.0.1:{acme}/dir"
     );
-    let script = blocks
-        .find_map(|block| block.strip_prefix("sh\n#!/bin/sh"))
-        .expect("the recipe")
-        .replace("digitalocean", &flags)
-        .replace("=renew", "='renew --no-random-sleep'")
+    let script = include_str!("../../../examples/wildcard-certificate/renew.sh")
+        .replace(r#""$DNS_PROVIDER""#, &flags)
         .replace("maelctl", env!("CARGO_BIN_EXE_maelctl"));
     let mut recipe = Command::new("sh");
     recipe
         .args(["-c", &script])
-        .env("HOME", testbed.temp_dir.path())
+        .env("DOMAIN", "example.com")
+        .env("EMAIL", "you@example.com")
         .env("MAEL_NODE", address(node))
         .env("MAEL_TOKEN", token)
         .env("LEGO_CA_CERTIFICATES", testbed.file("ca.pem"))
         .env("EXEC_PATH", testbed.file("provider"))
         .env("EXEC_POLLING_INTERVAL", "1");
     for outcome in ["*.example.com created", "*.example.com updated"] {
-        let text = output(&mut recipe);
+        // Each run has a new container.
+        let directory = tempfile::tempdir().expect("a directory");
+        let text = output(recipe.current_dir(&directory));
         assert!(text.contains(outcome), "{text}");
     }
     assert_eq!(testbed.count_in_ca_log("Issued certificate"), 2);
