@@ -520,19 +520,16 @@ fn completed_server_warning(component: &Component) -> Option<String> {
 
 /// Estimated downtime in seconds: the last start's duration plus one second for the stop.
 fn start_seconds(events: &[EventView]) -> Option<u64> {
-    let ready = events
+    let last = events
         .iter()
         .rfind(|event| event.kind == EventKind::Ready.to_string())?;
-    let mut events = events.iter();
-    let began = events.rfind(|event| {
-        event.kind == EventKind::Starting.to_string() && event.subject == ready.subject
-    })?;
-    Some(
-        Wall::parse(&ready.at)?
-            .since(Wall::parse(&began.at)?)
-            .as_secs()
-            + 1,
-    )
+    // An instance becomes ready again whenever a new daemon adopts it.
+    let first = |kind: EventKind| {
+        let mut own = events.iter().filter(|event| event.subject == last.subject);
+        Wall::parse(&own.find(|event| event.kind == kind.to_string())?.at)
+    };
+    let took = first(EventKind::Ready)?.since(first(EventKind::Starting)?);
+    Some(took.as_secs() + 1)
 }
 
 fn json_hash(value: &impl Serialize) -> u64 {

@@ -360,3 +360,19 @@ fn a_service_without_a_node_or_a_setting_is_refused() {
         assert!(error.message.contains(reason), "{}", error.message);
     }
 }
+
+#[test]
+fn downtime_is_estimated_from_the_start_of_an_instance_and_not_from_its_adoption() {
+    let event = |(time, kind)| {
+        let at = format!("2027-01-01T00:{time}Z");
+        let doc = json!({"at": at, "kind": kind, "node": "n1", "what": "instance", "subject": "db-1", "text": ""});
+        serde_json::from_value(doc).unwrap()
+    };
+    let events = [
+        ("00:00", "starting"),
+        ("00:09", "ready"),
+        ("30:00", "adopted"),
+        ("30:01", "ready"),
+    ];
+    assert_eq!(start_seconds(&events.map(event)), Some(10));
+}
