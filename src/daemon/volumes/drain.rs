@@ -23,7 +23,7 @@ enum NoDestination {
     Copies,
     #[error("no other schedulable node can run all of the components that must move together")]
     NoFit,
-    #[error("component {0} has the constraint node={1}; only `maelctl volume move` overrides that")]
+    #[error("component {0} has the constraint node={1}, so it stays")]
     Named(ComponentName, String),
 }
 
