@@ -1,7 +1,12 @@
 name: pg
 
-x-service: &service
+# With one name for the image, each node loads it only once.
+x-image: &image
   build: .
+  image: postgres-ha
+
+x-service: &service
+  <<: *image
   restart: always
   init: true
 
@@ -93,7 +98,7 @@ services:
 
   # The base backups to which the archived log applies. The primary runs the command, wherever it is.
   backup:
-    build: .
+    <<: *image
     command: [psql, --command, "COPY (SELECT WHERE false) TO PROGRAM 'pgbackrest backup --type=full --start-fast'"]
     environment: {PGHOST: db, PGPASSWORD: "${DB_PASSWORD}"}
     x-maelstrom: {kind: job, cron: {schedule: "0 3 * * *", overlap: forbid}}
