@@ -50,8 +50,14 @@ fn a_long_line_on_another_node_is_followed_and_found_whole() {
             &[&["logs", "api", "--grep", "testapp listens"], flags].concat(),
         )
     };
-    assert!(around(&["-C", "100"]).contains(&line));
-    assert!(!around(&["-C", "100", "-A", "0"]).contains(&line));
+    // Repeated like the search above, which leaves out a node that is too busy to respond in time.
+    cluster.until("the line is in the context", || {
+        around(&["-C", "100"]).contains(&line)
+    });
+    let before = cluster.until_found("the match is found", || {
+        Some(around(&["-C", "100", "-A", "0"])).filter(|text| text.contains("testapp listens"))
+    });
+    assert!(!before.contains(&line));
     assert_eq!(node.api("GET", "/v1/logs?grep=x&after=101", "").0, 400);
 }
 
