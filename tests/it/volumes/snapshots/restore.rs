@@ -252,7 +252,9 @@ fn concurrent_or_interrupted_restores_keep_the_last_good_copy() {
     expect_failure(earlier, "superseded");
     assert!(!fleet.volume_dir(1, "data").exists());
     assert_eq!(fleet.read(2, "db"), "first");
-    fleet.ok(1, "volume restore cache --allow-empty --yes");
+    let recreate = "volume restore cache --allow-empty --yes";
+    fleet.fails(1, recreate, "has the constraint node=n0");
+    fleet.ok(1, &format!("{recreate} --on n1"));
     fleet.await_ready("cache");
     fleet.power_off(2);
 }
