@@ -118,7 +118,7 @@ fn a_drain_sends_no_alert_until_its_dependents_had_time_to_recover() {
     let fleet = Fleet::start("drain-alert", 2);
     let owner = fleet.deploy("db", "data");
     let node = fleet.node(1 - owner);
-    let (url, notifications) = webhook::receiver(200);
+    let (url, notifications) = webhook::receiver_on(netns::SWITCH, 200);
     node.put("alerts", "team", &json!({"url": url, "on": ["crash"]}));
     fleet.ok(owner, &format!("node drain n{owner} --move-volumes --wait"));
 
