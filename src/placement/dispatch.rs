@@ -506,8 +506,8 @@ mod tests {
         assert!(dispatch.is_exhausted());
     }
 
-    #[test]
-    fn mesh_call_retries_the_bound_node_until_starts_keep_failing() {
+    /// A component that is bound to node 7, and the failure with which other nodes reject it.
+    fn bound_database() -> (Component, Failure) {
         let name = "db".parse().expect("a name");
         let mut db = Component::parse(&name, &serde_json::json!({"image": "db"})).expect("valid");
         let bound_node = serde_json::json!({"node": NodeId(7), "name": "n7"});
@@ -516,6 +516,12 @@ mod tests {
             component: name,
             reason: String::new(),
         };
+        (db, nowhere)
+    }
+
+    #[test]
+    fn mesh_call_retries_the_bound_node_until_starts_keep_failing() {
+        let (db, nowhere) = bound_database();
         let mut dispatch = DispatchState::call(&db);
         let mut round = |why| {
             assert_eq!(dispatch.next(|_| Destination::Local), QUEUE_LOCALLY);
@@ -537,14 +543,7 @@ mod tests {
 
     #[test]
     fn mesh_call_fails_without_trying_a_bound_node_that_is_lost() {
-        let name = "db".parse().expect("a name");
-        let mut db = Component::parse(&name, &serde_json::json!({"image": "db"})).expect("valid");
-        let bound_node = serde_json::json!({"node": NodeId(7), "name": "n7"});
-        db.home = Some(serde_json::from_value(bound_node).expect("a home"));
-        let nowhere = Failure::Nowhere {
-            component: name,
-            reason: String::new(),
-        };
+        let (db, nowhere) = bound_database();
         for (lost, expected) in [
             (7, DispatchAction::Fail(nowhere.clone())),
             (8, DispatchAction::Forward(NodeId(7))),
