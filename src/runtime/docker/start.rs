@@ -317,8 +317,17 @@ pub(super) async fn prepare(
     } else if spec.component.port_variable {
         metadata.port()
     } else {
-        // Without `PORT`, expect the server on one of the image's exposed ports.
-        metadata.ports.iter().min().copied()
+        // Without `PORT`, expect the server on a port that the definition or the image exposes, and
+        // preferably on one that both do.
+        let declared: Vec<_> = spec.component.declared_ports().collect();
+        let all = declared.iter().chain(&metadata.ports).copied();
+        all.min_by_key(|port| {
+            (
+                !declared.contains(port),
+                !metadata.ports.contains(port),
+                *port,
+            )
+        })
     };
     let port = create::port(&spec.component, default_port);
     if let Some(check) = metadata.check.clone().filter(|_| !is_supervised) {
