@@ -41,6 +41,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<moves::rpc::StartMove>(manager)
         .route::<seeds::PreviewMerge>(agent)
         .route::<snapshots::rpc::GetOperation>(manager)
+        .route::<snapshots::rpc::ListRestoreSources>(manager)
         .route::<snapshots::rpc::StartRestore>(manager)
         .route::<snapshots::rpc::StartSnapshot>(manager)
         .route::<volumes::rpc::FindComposeMounts>(context)

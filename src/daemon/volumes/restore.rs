@@ -162,6 +162,13 @@ pub(crate) fn start(
         progress.phase("waiting for snapshots to finish", None);
         let lock = manager.snapshots.lock(names.clone()).await;
         let _move_lock = manager.agent.acquire_move_lock().await.map_err(busy)?;
+        let sources = request.step.volumes.iter();
+        let sources = sources.filter_map(|restored| match &restored.content {
+            VolumeContent::Snapshot { volume, .. } => Some(volume.clone()),
+            VolumeContent::Empty => None,
+        });
+        let sources = Arc::new(sources.collect());
+        *manager.snapshots.restore_sources.lock() = Arc::downgrade(&sources);
         let result = Box::pin(execute(&manager, &request, &names, lock, &progress)).await;
         manager.agent.clear_copier().await;
         for volume in &request.step.volumes {

@@ -122,6 +122,8 @@ pub(crate) struct Snapshots {
     pub(crate) store: Arc<RepositoryStore>,
     /// Staging directory for off-site backups of the cluster state, which run one at a time.
     pub(crate) offsite_dir: tokio::sync::Mutex<PathBuf>,
+    /// The volumes whose snapshots the running restore reads. It holds the strong reference.
+    pub(crate) restore_sources: Mutex<Weak<BTreeSet<String>>>,
     restic: OnceCell<Restic>,
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
@@ -141,6 +143,7 @@ impl Snapshots {
             operations: Operations::new(node, name, shutdown.sources.clone()),
             store: RepositoryStore::new(&config.data_dir, &context.catalog),
             offsite_dir: config.data_dir.join("offsite").into(),
+            restore_sources: Mutex::default(),
             restic: OnceCell::new(),
             locks: Mutex::default(),
         }

@@ -23,6 +23,7 @@ use maelstrom_runtime::volume::disk_space;
 
 use super::SnapshotError;
 use super::restic::{Repository, ResticError};
+use super::rpc::ListRestoreSources;
 use super::session::StoreError;
 use super::store::{Requested, TEMP_DIR, files};
 use crate::context::Context;
@@ -247,7 +248,7 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
     let here = Location::Node(context.me.node);
     let wanted = store.wanted.load(Ordering::Relaxed);
     while wanted > 0
-        && let Some((volume, id)) = oldest_expendable(context)
+        && let Some((volume, id)) = oldest_expendable(context).await?
     {
         let root = store.root.clone();
         if try_on_disk(move || disk_space(&root)).await?.spare > wanted {
@@ -278,20 +279,30 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
 }
 
 /// The volume and the ID of the next snapshot that this node gives up.
-fn oldest_expendable(context: &Context) -> Option<(String, String)> {
+///
+/// # Errors
+/// [`StoreError::Busy`] if a live node does not say what it is restoring.
+async fn oldest_expendable(context: &Context) -> Result<Option<(String, String)>, StoreError> {
+    let cluster = &context.cluster;
+    let mut restoring = BTreeSet::new();
+    let responses = cluster.broadcast(cluster.live_nodes(), &ListRestoreSources);
+    for sources in responses.await.into_values() {
+        restoring.extend(sources.map_err(|_| StoreError::Busy)?);
+    }
     let definitions = context.catalog.read();
     let here = Location::Node(context.me.node);
     let all = definitions
         .snapshots
         .iter()
+        .filter(|(volume, _)| !restoring.contains(*volume))
         .filter_map(|(volume, history)| {
             // A restore in place may be about to read any of the snapshots.
             let last_move = definitions.volume_moves.get(volume);
             let is_idle = last_move.is_none_or(|last| !last.is_in_progress());
             Some((volume, history.oldest_expendable(here).filter(|_| is_idle)?))
         });
-    let (volume, oldest) = all.min_by_key(|(_, snapshot)| snapshot.taken)?;
-    Some((volume.clone(), oldest.id.clone()))
+    let oldest = all.min_by_key(|(_, snapshot)| snapshot.taken);
+    Ok(oldest.map(|(volume, oldest)| (volume.clone(), oldest.id.clone())))
 }
 
 async fn prune(

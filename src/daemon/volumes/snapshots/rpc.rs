@@ -81,3 +81,19 @@ impl Rpc for GetOperation {
         Ok(manager.snapshots.operations.get(&self.0))
     }
 }
+
+/// Lists the volumes whose snapshots a restore on the receiving node may have yet to read.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListRestoreSources;
+
+impl Rpc for ListRestoreSources {
+    const METHOD: &'static str = "list_restore_sources";
+    const TIMEOUT: Duration = GetOperation::TIMEOUT;
+    type Response = BTreeSet<String>;
+    type State = VolumeManager;
+
+    async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
+        let sources = manager.snapshots.restore_sources.lock().upgrade();
+        Ok(sources.as_deref().cloned().unwrap_or_default())
+    }
+}

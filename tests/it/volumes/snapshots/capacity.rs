@@ -5,8 +5,10 @@ use std::io::{self, Read as _, Write as _};
 use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 
 use super::Fleet;
+use crate::support::daemon::consistently;
 
 #[test]
 #[ignore = "requires root, dockerd, restic and XFS"]
@@ -139,4 +141,37 @@ fn a_full_repository_gives_up_old_snapshots() {
     fleet.write(0, "data", "lost");
     fleet.ok(0, "volume restore data --no-snapshot --yes");
     assert_eq!(fleet.read(0, "db"), "5");
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_full_repository_keeps_the_snapshots_that_a_restore_has_yet_to_read() {
+    let mut fleet = Fleet::powered_off("spare", 1);
+    fleet.mount_disk(fleet.data_dir(0).join("snapshots"), "64m");
+    fleet.boot_all();
+    let fill = |volume: &str, mebibytes: u64| {
+        let random = File::open("/dev/urandom").expect("a device");
+        let mut table = File::create(fleet.volume_dir(0, volume).join("table")).expect("a file");
+        io::copy(&mut random.take(mebibytes << 20), &mut table).expect("written");
+    };
+    fleet.deploy("db", "second");
+    for _ in 0..3 {
+        fill("second", 10);
+        fleet.snapshot(0, "second");
+    }
+    fleet.deploy_with("db", &json!({"volumes": ["first:/first", "second:/data"]}));
+    fleet.until("both are mounted", || fleet.volume_dir(0, "first").exists());
+    fleet.snapshot(0, "second");
+    fleet.deploy("other", "other");
+
+    let restore = fleet.hold(0, "volume restore first --no-snapshot --yes", 0, "restore");
+    fill("other", 20);
+    let has_room = || fleet.run(0, "volume snapshot other").0 == 0;
+    consistently(Duration::from_secs(12), "the disk stays full", || {
+        !has_room()
+    });
+    fleet.release(0, "restore");
+    let output = restore.wait_with_output().expect("a status");
+    assert!(output.status.success(), "{output:?}");
+    fleet.until("there is room", has_room);
 }
