@@ -130,11 +130,13 @@ pub(super) fn check(
             .flat_map(|(keys, how)| keys.split(' ').map(move |key| (key, *how)))
     };
     let has_below = |start: &str| all().any(|(key, _)| key.starts_with(start));
-    for (name, value) in node
-        .entries()
-        .iter()
-        .filter(|(name, _)| !name.starts_with("x-"))
-    {
+    for (name, value) in node.entries() {
+        if name.starts_with("x-") {
+            if let Some(near) = nearest(name, ["x-maelstrom"]).filter(|near| near != name) {
+                diagnostics.warn(value, format!("{name} is ignored; did you mean {near}?"));
+            }
+            continue;
+        }
         let path = format!("{prefix}{name}");
         let display_name = path.replace("[]", "").replace(".*", "");
         match all().find(|(key, _)| *key == path).map(|(_, how)| how) {
