@@ -22,6 +22,7 @@ mod preemption;
 mod projects;
 mod registry;
 mod seed_runner;
+mod sleep;
 mod slow_images;
 mod status;
 

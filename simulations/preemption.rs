@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use maelstrom_activation::endpoints::{Endpoint, EndpointSets};
 use maelstrom_activation::queue::Waiter;
-use maelstrom_activation::{ActivationInput, Effect};
+use maelstrom_activation::{ActivationInput, Effect, Purpose};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now, Wall};
@@ -84,6 +84,7 @@ impl Simulation {
             // Exempt from load shedding.
             is_internal: true,
             client: None,
+            purpose: Purpose::Own,
             instance: None,
         };
         self.input(name, ActivationInput::Wait(waiter));

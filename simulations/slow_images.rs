@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use maelstrom_activation::endpoints::EndpointSets;
 use maelstrom_activation::queue::Waiter;
-use maelstrom_activation::{ActivationInput, Effect};
+use maelstrom_activation::{ActivationInput, Effect, Purpose};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now, Wall};
@@ -116,6 +116,7 @@ impl Simulation {
                 waits_for_memory: false,
                 is_internal: false,
                 client: None,
+                purpose: Purpose::Own,
                 instance: None,
             };
             self.handle_input(ActivationInput::Wait(waiter));

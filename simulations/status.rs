@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use maelstrom_activation::endpoints::{Endpoint, EndpointSets};
 use maelstrom_activation::queue::Waiter;
-use maelstrom_activation::{ActivationInput, Effect};
-use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_activation::{ActivationInput, Effect, Purpose};
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now, Wall};
 use maelstrom_base::wire;
@@ -39,6 +39,14 @@ impl ComponentDefinitions for Definitions {
 
     fn has_minimum(&self, _: &ComponentName) -> bool {
         true
+    }
+
+    fn is_releasing(&self, _: &ProjectName) -> bool {
+        false
+    }
+
+    fn stop_order(&self, _: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
+        BTreeMap::new()
     }
 }
 
@@ -320,6 +328,7 @@ fn queueing_is_reported_to_other_hosts_at_once_and_to_all_nodes_if_sustained() {
             waits_for_memory: false,
             is_internal: false,
             client: None,
+            purpose: Purpose::Own,
             instance: None,
         };
         sim.nodes[0].handle_input(&api(), ActivationInput::Wait(waiter), now);

@@ -85,6 +85,7 @@ fn script(nodes: usize) -> Script {
         home: None,
         direct: false,
         rolls_back: false,
+        sleep_tier: None,
     };
     Script {
         seed: 0,
@@ -99,6 +100,7 @@ fn script(nodes: usize) -> Script {
             schedules: Vec::new(),
             queues: Vec::new(),
             behind_routers: Vec::new(),
+            sleep_after_s: 0,
         },
         steps: Vec::new(),
     }

@@ -17,6 +17,7 @@ pub mod rollout;
 pub mod schedule;
 pub mod script;
 pub mod simulation;
+pub mod sleep;
 pub mod tick;
 pub mod traffic;
 pub mod volume;

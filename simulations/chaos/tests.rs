@@ -9,7 +9,10 @@ mod scale;
 mod sim;
 
 use sim::checks::simulate;
+use sim::coverage::Coverage;
 use sim::script::{Script, ScriptAction};
+
+use crate::seed_runner;
 
 /// The exit codes of the command.
 mod code {
@@ -47,6 +50,24 @@ fn scenarios_pass_and_are_deterministic() {
             "seed {seed}: two runs differ"
         );
     }
+}
+
+#[test]
+fn scenarios_with_a_project_that_sleeps_pass() {
+    let count = seed_runner::count("CHAOS_SLEEP_SEEDS", 2, 6);
+    let scripts = (0..).map(|seed| Script::draw(seed, (3, 5)));
+    let scripts = scripts.filter(|script| script.mix.sleep_after_s > 0);
+    let scripts: Vec<_> = scripts.take(count as usize).collect();
+    let play = |nth| {
+        let script = &scripts[nth as usize];
+        let result = simulate(script, false);
+        match result.failure {
+            Some(failure) => Err(format!("replay {} --nodes 3..6: {failure:?}", script.seed)),
+            None => Ok((result.trace, result.coverage)),
+        }
+    };
+    let seen = seed_runner::run_seeds(count, play, Coverage::add).hold();
+    assert!(seen.0.contains_key("project slept"), "{seen:?}");
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod grace;
 mod limiter;
 mod losses;
 mod permits;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, atomic};
@@ -17,6 +18,7 @@ pub use losses::RecentLosses;
 use maelstrom_base::id::ComponentName;
 use parking_lot::Mutex;
 pub use permits::{Endpoint, EndpointSet, StartTimings};
+pub use usage::{Usage, UsageSample, Use};
 
 /// Lazily created endpoint sets, one per component, shared by the activation and the router.
 ///

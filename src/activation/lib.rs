@@ -24,6 +24,7 @@ pub mod queue;
 mod reconcile;
 mod scale_down;
 mod scale_up;
+mod sleep;
 mod starts;
 mod stop_reason;
 mod strict;
@@ -56,6 +57,7 @@ pub use queue::WaiterId;
 use queue::{Queue, Waiter};
 use scale_up::START_COOLDOWN;
 pub use scale_up::START_SLOT_DURATION;
+pub use sleep::{GateOrder, GateState, Purpose};
 use starts::StartBackoff;
 use stop_reason::StopReason;
 
@@ -82,6 +84,11 @@ pub struct Activation {
     endpoints: Arc<EndpointSet>,
     instances: BTreeMap<InstanceId, Instance>,
     queue: Queue,
+    /// Events that wait for the project's gate to open.
+    held: Queue,
+    gate: GateState,
+    /// The target from the placement plan, and the one in effect after the project's gate.
+    planned: NodeTarget,
     target: NodeTarget,
     /// Whether this node is requesting the singleton lease. Used only if the component is a strict
     /// singleton.
@@ -143,6 +150,9 @@ impl Activation {
             endpoints,
             instances: BTreeMap::new(),
             queue: Queue::default(),
+            held: Queue::default(),
+            gate: GateState::default(),
+            planned: NodeTarget::default(),
             target: NodeTarget::default(),
             wants_lease: false,
             singleton_lease: None,
@@ -502,6 +512,8 @@ impl Activation {
                 );
             }
             ActivationInput::SetTarget(target) => self.set_target(target),
+            ActivationInput::SetGate(gate) => self.gate = gate,
+            ActivationInput::RejectHeld(failure) => self.reject_held(failure, out),
             ActivationInput::LeaseExtended(until) => self.singleton_lease = Some(until),
             ActivationInput::ReserveId(next) => self.reserved_id = next,
             ActivationInput::TooLarge => self.too_large(now.mono, out),
@@ -526,7 +538,7 @@ impl Activation {
     }
 
     fn set_target(&mut self, target: NodeTarget) {
-        if target.serving_elsewhere < self.target.serving_elsewhere {
+        if target.serving_elsewhere < self.planned.serving_elsewhere {
             // Fewer instances are serving on other nodes, so the unreachable ones may be gone, and
             // the placement plan will replace them. Allow scale-down of the local instances that
             // were started as a fallback for them.
@@ -535,7 +547,7 @@ impl Activation {
                 .for_each(|instance| instance.is_last_resort = false);
         }
         self.endpoints.set_has_peers(target.serving_elsewhere > 0);
-        self.target = target;
+        self.planned = target;
     }
 
     fn define(
@@ -573,11 +585,16 @@ impl Activation {
         if is_started || component.is_completed() {
             self.starts.redefined();
         }
+        if !component.sleeps_with_project() {
+            // A component that no longer sleeps keeps its minimum until the plan includes it.
+            self.planned = self.gated_target();
+            self.gate = GateState::default();
+        }
         self.component = component;
         self.fingerprint = fingerprint;
         if overrides.access == VolumeAccess::Stale {
             // These events were queued during a volume move; forward them to the volume's new node.
-            while let Some(waiter) = self.queue.pop() {
+            while let Some(waiter) = self.queue.pop().or_else(|| self.held.pop()) {
                 self.forwarded = self.forwarded.saturating_add(1);
                 out.push(Effect::Forward(waiter.ticket));
             }
@@ -605,7 +622,7 @@ impl Activation {
     }
 
     fn wait(&mut self, waiter: Waiter, now: Now, out: &mut Vec<Effect>) {
-        let component = &self.component;
+        let component = Arc::clone(&self.component);
         if self.removed {
             return out.push(Effect::Reject(
                 waiter.ticket,
@@ -618,6 +635,9 @@ impl Activation {
         if self.draining {
             return out.push(Effect::Reject(waiter.ticket, Failure::Draining));
         }
+        let Some(waiter) = self.pass_gate(waiter, out) else {
+            return;
+        };
         let is_gone = |id: &InstanceId| {
             !self
                 .instances
@@ -754,6 +774,12 @@ impl Activation {
     }
 
     fn reject_all(&mut self, failure: &Failure, out: &mut Vec<Effect>) {
+        self.reject_held(Some(failure.clone()), out);
+        self.reject_queued(failure, out);
+    }
+
+    /// Spares the events that wait for their project, because a later start may still serve them.
+    fn reject_queued(&mut self, failure: &Failure, out: &mut Vec<Effect>) {
         while let Some(waiter) = self.queue.pop() {
             out.push(Effect::Reject(waiter.ticket, failure.clone()));
         }

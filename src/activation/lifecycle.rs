@@ -186,7 +186,7 @@ impl Activation {
         if self.instances.values().all(Instance::is_terminating)
             && let Some(failure) = self.starts.failure(&self.component.name, now.mono)
         {
-            self.reject_all(&failure, out);
+            self.reject_queued(&failure, out);
         }
     }
 

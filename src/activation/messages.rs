@@ -12,6 +12,7 @@ use maelstrom_model::instance::{InstanceState, ResourceUsage};
 use maelstrom_model::node_target::NodeTarget;
 
 use super::queue::{Waiter, WaiterId};
+use super::sleep::GateState;
 use super::stop_reason::last_output;
 use crate::endpoints::Endpoint;
 
@@ -111,6 +112,10 @@ pub enum ActivationInput {
     },
     /// Sets this node's target from the placement plan.
     SetTarget(NodeTarget),
+    /// Sets what the gate of the component's project asks of it.
+    SetGate(GateState),
+    /// Rejects the events that wait for that gate, by default with the failure of its last wake.
+    RejectHeld(Option<Failure>),
     /// New expiry of the singleton lease, at which the instance must begin to stop. A time in the
     /// past means no lease is held.
     LeaseExtended(Mono),

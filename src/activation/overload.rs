@@ -67,6 +67,7 @@ impl Activation {
 
     /// Removes an event that will not be served from the queue.
     pub(super) fn cancel(&mut self, ticket: WaiterId) {
+        self.held.cancel(ticket);
         if let Some(waiter) = self.queue.cancel(ticket) {
             self.record_loss(&waiter);
         }

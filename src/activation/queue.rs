@@ -13,6 +13,8 @@ use std::time::Duration;
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::time::Mono;
 
+use crate::Purpose;
+
 /// Identifies one waiting event to the caller.
 pub type WaiterId = u64;
 
@@ -42,6 +44,7 @@ pub struct Waiter {
     pub instance: Option<InstanceId>,
     /// The client's address, if known. For IPv6, its /64 prefix.
     pub client: Option<IpAddr>,
+    pub purpose: Purpose,
 }
 
 /// The queue is full. Describes the limit that was reached.
@@ -262,10 +265,13 @@ impl Queue {
         self.deadlines.first().map(|&(deadline, _)| deadline)
     }
 
+    pub(crate) fn oldest(&self) -> Option<&Waiter> {
+        self.order.values().next()
+    }
+
     /// Arrival time of the oldest event.
     pub(crate) fn first_arrival(&self) -> Option<Mono> {
-        let (_, waiter) = self.order.first_key_value()?;
-        Some(waiter.since)
+        Some(self.oldest()?.since)
     }
 
     pub(crate) fn len(&self) -> u32 {
@@ -305,6 +311,7 @@ mod tests {
             waits_for_memory: false,
             is_internal: false,
             client: None,
+            purpose: Purpose::Own,
             instance: None,
         }
     }

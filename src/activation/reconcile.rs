@@ -17,7 +17,9 @@ use maelstrom_model::volume_restore::BootGate;
 
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
-use super::{Activation, Effect, Headroom, LOAD_CHECK_BUSY, LOAD_CHECK_IDLE, MEMORY_WAIT};
+use super::{
+    Activation, Effect, GateOrder, Headroom, LOAD_CHECK_BUSY, LOAD_CHECK_IDLE, MEMORY_WAIT,
+};
 
 impl Activation {
     pub(super) fn reconcile(
@@ -27,6 +29,8 @@ impl Activation {
         rng: &mut Rng,
         out: &mut Vec<Effect>,
     ) {
+        self.target = self.gated_target();
+        self.release_held(now, out);
         self.expire(now.mono, out);
         self.memory.forget_missing();
         self.next_start = None;
@@ -43,7 +47,11 @@ impl Activation {
             self.drain_where(now.mono, &StopReason::OperatorRequest, out, |_| true);
         } else if self.component.overrides.access != VolumeAccess::Open {
             self.drain_where(now.mono, &StopReason::VolumeMoves, out, |_| true);
-        } else if !self.draining && self.component.overrides.gate != BootGate::Open {
+        } else if !self.draining && self.order() == GateOrder::Stop {
+            self.fall_asleep(now.mono, out);
+        } else if !self.draining
+            && (self.component.overrides.gate != BootGate::Open || self.order() == GateOrder::Keep)
+        {
             self.hold_at_gate(now.mono, out);
         } else if !self.draining {
             self.scale_up(now, headroom, rng, out);
@@ -60,8 +68,8 @@ impl Activation {
         self.schedule_load_check(now.mono);
     }
 
-    /// Keeps adopted instances serving while the boot gate is closed. None is stopped, because it
-    /// could not be replaced.
+    /// Keeps adopted instances serving while the boot gate is closed, or the project's gate says
+    /// to keep them. None is stopped, because it could not be replaced.
     fn hold_at_gate(&mut self, now: Mono, out: &mut Vec<Effect>) {
         self.thaw(out);
         self.check(now, out);
@@ -87,6 +95,7 @@ impl Activation {
         let mut at =
             |deadline: Mono| next = Some(next.map_or(deadline, |earliest| earliest.min(deadline)));
         self.queue.next_unbound().into_iter().for_each(&mut at);
+        self.held.next_deadline().into_iter().for_each(&mut at);
         // Skip deadlines that were due at the last tick but not actionable (instance in use or part
         // of the minimum, or maximum reached), or the caller would busy-loop. They are retried at
         // the next load check or input.

@@ -254,7 +254,7 @@ impl Activation {
         // together.
         let is_single_instance = self.component.max_instances.get() == 1 && reason.is_graceful();
         let disconnects_now = is_single_instance
-            || matches!(reason, StopReason::Unneeded(_))
+            || matches!(reason, StopReason::Unneeded(_) | StopReason::Asleep)
             || reason.is_operator_initiated()
             || matches!(
                 reason,
@@ -303,6 +303,8 @@ impl Activation {
                 reason.clone()
             };
             let what = match () {
+                // A project's own connections are open until it sleeps.
+                () if reason == StopReason::Asleep => None,
                 () if reason.is_move() => Some(EventKind::Moved),
                 // Emit no draining event for an idle instance: it stops immediately, and the stop
                 // is logged.

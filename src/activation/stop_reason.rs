@@ -39,6 +39,8 @@ pub(super) enum StopReason {
     Unneeded(ComponentName),
     /// Preempted to free memory for the first instance of the named component.
     Preempted(ComponentName),
+    /// The instance's project goes to sleep on this node.
+    Asleep,
     /// Thawing the instance failed.
     ThawFailed(String),
     /// The instance is a strict singleton, and this node does not hold its lease.
@@ -89,6 +91,7 @@ impl fmt::Display for StopReason {
                 write!(f, "no longer needed; evicted to free memory for {by}")
             }
             Self::Preempted(by) => write!(f, "preempted to free memory for {by}"),
+            Self::Asleep => f.write_str("its project sleeps on this node"),
             Self::ThawFailed(reason) => write!(f, "failed to resume the frozen instance: {reason}"),
             Self::NoLease => f.write_str("lost the quorum that a strict singleton requires"),
         }

@@ -106,6 +106,7 @@ impl Harness {
             waits_for_memory: false,
             is_internal: false,
             client: None,
+            purpose: Purpose::Own,
             instance: None,
         }));
     }
@@ -121,6 +122,7 @@ impl Harness {
             waits_for_memory: false,
             is_internal: false,
             client: None,
+            purpose: Purpose::Own,
             instance: Some(instance.clone()),
         }));
     }

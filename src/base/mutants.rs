@@ -68,6 +68,10 @@ pub enum Mutant {
     /// A restore commits although another one has superseded it.
     SupersededRestore,
 
+    // Mutants that violate the sleep of projects.
+    /// A project's services stop without waiting for their dependents.
+    SleepsOutOfOrder,
+
     // Mutants that violate recovery.
     /// New nodes wait to be admitted by a voter even after all voters were removed.
     NewcomersWait,

@@ -30,6 +30,7 @@ mod permissions;
 mod ports;
 mod preview;
 mod service;
+mod sleep;
 mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -115,6 +116,8 @@ pub struct ComposeFiles {
     pub is_generated: bool,
     /// Translation reads nothing outside the project directory that this does not cover.
     pub consent: Consent,
+    /// Overrides the top-level `x-maelstrom.idle`: a duration or `never`.
+    pub idle: Option<String>,
     /// The files as written.
     documents: Vec<Node>,
     /// The merged files. Translation resolves `include` and `extends`, which may need consent.
@@ -242,6 +245,7 @@ impl ComposeFiles {
             dir,
             is_generated: options.generated.is_some(),
             consent: Consent::default(),
+            idle: None,
             documents,
             root,
             variables,

@@ -6,12 +6,20 @@ use std::collections::BTreeSet;
 use maelstrom_model::component::{BRIDGE_NAME_OPTION, Kind, ServiceDependency};
 use serde_json::{Map, Value as Json, json};
 
+use super::ComposeFiles;
 use super::mounts::is_external;
 use super::service::Service;
 use super::yaml::Node;
 
 impl Service<'_> {
-    pub(super) fn join_networks(&mut self, project: &str, top: &Node, kind: Kind, is_direct: bool) {
+    pub(super) fn join_networks(
+        &mut self,
+        files: &ComposeFiles,
+        top: &Node,
+        kind: Kind,
+        is_direct: bool,
+    ) {
+        let project = &files.name;
         let node = self.node.clone();
         if node.get_text("network_mode").is_some() {
             if let Some(links) = node.get("external_links") {
@@ -65,6 +73,12 @@ impl Service<'_> {
                     Some(at) => _ = options.insert(key.to_owned(), at.json()),
                     None => {}
                 }
+            }
+            if files.preview.is_some() {
+                // The subnet and its addresses belong to the project that the preview copies.
+                options.retain(|key, _| {
+                    !["subnets", "ipv4_address", "ipv6_address"].contains(&&**key)
+                });
             }
             if is_direct && !options.is_empty() {
                 options.insert("name".to_owned(), name.as_str().into());

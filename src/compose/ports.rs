@@ -1,5 +1,5 @@
 //! Translates `ports`. Docker publishes them as written, except those that have a route, belong to a
-//! database, or belong to a service in the mesh.
+//! database, or belong to a service in the mesh, a preview or a project that sleeps.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,6 +12,8 @@ use super::yaml::{Node, Value};
 
 /// Where the guide shows how to run a proxy behind the ingress.
 pub const OWN_PROXY_RECIPE: &str = "docs/guides/compose.md#a-projects-own-nginx-caddy-or-traefik";
+
+const IN_PREVIEW: &str = "this is a preview";
 
 const HTTPS_PORTS: [u16; 3] = [443, 8443, 9443];
 
@@ -137,7 +139,7 @@ fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
 }
 
 impl Service<'_> {
-    pub(super) fn is_store(&self) -> bool {
+    fn is_store(&self) -> bool {
         self.node.get("build").is_none() && is_datastore_image(self.image_name())
     }
 
@@ -258,7 +260,12 @@ impl Service<'_> {
 
     /// Publishes the entries of `ports` that need it. Returns the service's HTTPS port, if the
     /// ingress takes over from it.
-    pub(super) fn read_ports(&mut self, kind: Kind, is_direct: bool) -> Option<u16> {
+    pub(super) fn read_ports(
+        &mut self,
+        kind: Kind,
+        is_direct: bool,
+        is_preview: bool,
+    ) -> Option<u16> {
         let routed = self.read_routed_ports();
         if self.extension("network").and_then(Node::text) == Some("host") {
             return None;
@@ -292,6 +299,10 @@ impl Service<'_> {
                 "it belongs to a database"
             } else if kind == Kind::Job {
                 "it belongs to a job"
+            } else if is_preview {
+                IN_PREVIEW
+            } else if self.doc.get("sleep").is_some() {
+                "Docker cannot wake a project that sleeps"
             } else if !is_direct {
                 "the service is in the service mesh"
             } else if self.has_own_source("http")
@@ -328,7 +339,15 @@ impl Service<'_> {
         } else if !port.is_udp {
             text += &format!("; to connect, run `maelctl port-forward {component} {target}`");
         }
-        if self.doc.get("image").is_some() {
+        if self.doc.get("sleep").is_some() {
+            // The TCP sources of a preview are disabled.
+            if !port.is_udp && reason != IN_PREVIEW {
+                let listen = port.published.unwrap_or(target);
+                text += &format!(
+                    "; to open the port, add `x-maelstrom: {{tcp: {{listen: {listen}, port: {target}}}}}`"
+                );
+            }
+        } else if self.doc.get("image").is_some() {
             text +=
                 &format!("; to publish the port, add `x-maelstrom: {{publish: ['{mapping}']}}`");
         }
@@ -367,7 +386,12 @@ fn serves_root(source: &Node, host: &str) -> bool {
 }
 
 /// Gives the project's `host` to the only port that could serve it, unless the file has a route for it.
-pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &str) {
+pub(super) fn route_host(
+    services: &mut [Service<'_>],
+    kinds: &[Kind],
+    host: &str,
+    is_preview: bool,
+) {
     let mut sources = services.iter().flat_map(Service::own_sources);
     if sources.any(|(_, source)| serves_root(&source, host)) {
         return;
@@ -404,6 +428,8 @@ pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &st
             );
             service.diagnostics.note(&port.node, text);
         }
+        // The routes of a preview are renamed to its host.
+        _ if has_routes && is_preview => {}
         (_, Some(first)) if has_routes => {
             let text = format!("{host}/ is not served, because no route covers it; {remedy}");
             first.diagnostics.warn(&first.node, text);

@@ -11,6 +11,7 @@ use super::*;
 
 mod loader;
 mod preview;
+mod sleep;
 mod uploads;
 
 /// Translates the given files in a temporary directory. Returns the project and its diagnostics.
@@ -133,6 +134,12 @@ The `x-maelstrom` section of a service accepts [component fields](component-fiel
 | `sources` | Additional event sources, keyed by name |
 | `secrets` | Environment variables whose values are already stored in the cluster as secrets |
 | `run` | Whether `maelctl deploy` runs this job when it deploys the project |
+
+The `x-maelstrom` section at the top of the file has one key.
+
+| Key | Description |
+| --- | --- |
+| `idle` | Time without use after which [the whole project sleeps](../guides/compose.md#sleep-when-idle), from `1s` to `365d`, or `never`. The default is `never`, or `5m` in a preview |
 
 The `x-maelstrom` section of a top-level volume accepts the following [snapshot settings](../operations/volumes.md). A
 setting that the file omits keeps its current value.

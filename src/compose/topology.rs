@@ -14,7 +14,6 @@ const SERVER_KEYS: &str = "port expose protocol health.path sources http tcp cro
 /// The services of a project.
 pub(super) struct Topology<'a, 'n> {
     pub(super) services: &'a [Service<'n>],
-    pub(super) is_preview: bool,
 }
 
 impl Service<'_> {
@@ -118,7 +117,7 @@ impl Service<'_> {
             || order == Some("start-first")
     }
 
-    fn constraints(&self) -> BTreeSet<String> {
+    pub(super) fn constraints(&self) -> BTreeSet<String> {
         let translated = self.doc["constraints"].as_array().into_iter().flatten();
         let own = self.node.list("x-maelstrom.constraints").iter();
         let all = translated.filter_map(|constraint| constraint.as_str());
@@ -163,7 +162,7 @@ impl<'n> Topology<'_, 'n> {
     }
 
     /// Whether the `sqs.endpoint` of another service names this one.
-    fn is_queue_server(&self, service: &Service<'_>) -> bool {
+    pub(super) fn is_queue_server(&self, service: &Service<'_>) -> bool {
         self.others(service).any(|other| {
             let named = other.node.entries_at("x-maelstrom.sources");
             let listed = other.extension("sources").map(Node::items);
@@ -198,10 +197,7 @@ impl<'n> Topology<'_, 'n> {
         }
         let has_port = !service.declared_ports().is_empty()
             || (SERVER_KEYS.split(' ')).any(|key| service.extension(key).is_some());
-        // All of a preview sleeps, and only a server wakes when it is called.
-        let is_called =
-            self.is_preview && (service.is_store() || !self.awaited(service).is_empty());
-        if has_port || is_called || self.is_queue_server(service) || service.runs_on_demand() {
+        if has_port || self.is_queue_server(service) || service.runs_on_demand() {
             Kind::Service
         } else {
             Kind::Worker
@@ -212,9 +208,7 @@ impl<'n> Topology<'_, 'n> {
     pub(super) fn direct(&self, kinds: &[Kind]) -> Vec<bool> {
         let all = self.services.iter().zip(kinds);
         let constraints: Vec<_> = all
-            .map(|(service, kind)| {
-                (!self.is_preview && !service.needs_mesh(*kind)).then(|| service.constraints())
-            })
+            .map(|(service, kind)| (!service.needs_mesh(*kind)).then(|| service.constraints()))
             .collect();
         let is_shared = |own: &BTreeSet<String>| {
             constraints

@@ -71,10 +71,10 @@ impl ComposeFiles {
         );
         loader::rebase(&mut top, &self.dir, diagnostics);
         for (key, node) in top.entries_at("x-maelstrom") {
-            if !["host", "infer"].contains(&&**key) {
+            if !["host", "idle", "infer"].contains(&&**key) {
                 diagnostics.error(
                     node,
-                    format!("unknown key `{key}` in the top-level `x-maelstrom`; allowed: `host`, `infer`"),
+                    format!("unknown key `{key}` in the top-level `x-maelstrom`; allowed: `host`, `idle`, `infer`"),
                 );
             }
         }
@@ -82,6 +82,7 @@ impl ComposeFiles {
         project.spec.host = host
             .or_else(|| top.get_text("x-maelstrom.host"))
             .map(str::to_owned);
+        project.spec.idle.clone_from(&self.idle);
         let mut services = self.services(diagnostics)?;
         project.filter = Filter::new(self, &top, &services);
         if self.preview.is_some() {
@@ -101,9 +102,12 @@ impl ComposeFiles {
         }
         mounts::translate(&mut services, self, &top, &mut project);
         project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);
+        let sleep_after = self.sleep_after(&top, diagnostics);
+        if let Some(after) = sleep_after {
+            self.sleep_together(&mut services, after);
+        }
         let topology = Topology {
             services: &services,
-            is_preview: self.preview.is_some(),
         };
         let kinds: Vec<_> = services
             .iter()
@@ -128,12 +132,13 @@ impl ComposeFiles {
                 .map(|service| topology.peers(service))
                 .collect();
             if project.spec.host.is_some() {
-                ports::route_host(&mut services, &kinds, &host);
+                ports::route_host(&mut services, &kinds, &host, self.preview.is_some());
             }
             for (index, service) in services.iter_mut().enumerate() {
-                service.join_networks(&self.name, &top, kinds[index], direct[index]);
+                service.join_networks(self, &top, kinds[index], direct[index]);
                 service.set_peers(&peers[index]);
-                let tls_port = service.read_ports(kinds[index], direct[index]);
+                let tls_port =
+                    service.read_ports(kinds[index], direct[index], self.preview.is_some());
                 if tls_port.is_some() {
                     project.former_tls_servers.push(service.component.clone());
                 }

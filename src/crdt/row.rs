@@ -88,6 +88,8 @@ impl Kind {
     pub const QUEUED_EVENT: Self = Self(45);
     /// The node of a project's direct services.
     pub const PROJECT_NODE: Self = Self(47);
+    /// Whether a project is asleep, reported by the project's node.
+    pub const SLEEP: Self = Self(49);
 }
 
 impl fmt::Display for Kind {
@@ -118,6 +120,7 @@ impl fmt::Display for Kind {
             Self::BAKE => f.pad("bake"),
             Self::QUEUED_EVENT => f.pad("queued event"),
             Self::PROJECT_NODE => f.pad("project node"),
+            Self::SLEEP => f.pad("sleep"),
             Self(other) => write!(f, "kind-{other}"),
         }
     }

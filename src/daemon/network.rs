@@ -49,6 +49,7 @@ async fn proxy_connection(
     port: Option<u16>,
     preamble: Vec<u8>,
     instance: Option<InstanceId>,
+    is_own: bool,
 ) -> Result<(), Failure> {
     let component = live.0.name.clone();
     // Registers the socket with this worker's reactor.
@@ -65,5 +66,7 @@ async fn proxy_connection(
         preamble,
     };
     let connection = maelstrom_proxy::tcp::Connection::new(client, destination);
-    forwarder.serve_connection(connection, Some(live)).await
+    forwarder
+        .serve_connection(connection, Some(live), is_own)
+        .await
 }

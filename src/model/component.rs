@@ -29,6 +29,7 @@ mod privileges;
 mod publish;
 mod rules;
 mod settings;
+mod sleep;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -47,6 +48,7 @@ pub use network::{BRIDGE_NAME_OPTION, Endpoint, MTU_OPTION, ProjectNetwork};
 pub use node_binding::NodeBinding;
 pub use privileges::{Privilege, PrivilegeKind};
 pub use publish::PortMapping;
+pub use sleep::{SLEEP_AFTER_RANGE, WAKE_TIMEOUT};
 pub(crate) use values::component_name;
 pub(crate) use volumes::absolute_path;
 pub use volumes::check_name as check_volume_name;
@@ -120,6 +122,10 @@ pub struct Component {
     /// The project whose node and Docker networks the component uses while it has one static
     /// instance; see [`Component::direct_project`].
     pub project: Option<ProjectName>,
+    /// The project with which the component sleeps and wakes. Set together with `sleep_after`.
+    pub sleep_project: Option<ProjectName>,
+    /// Time without use after which that project goes to sleep.
+    pub sleep_after: Option<Duration>,
     /// See [`Component::fixed_host_number`].
     pub host_number: Option<u32>,
     /// The networks of `network_aliases` that have options; see [`Component::endpoints`].

@@ -74,6 +74,10 @@ pub enum EventKind {
     Exec,
     /// A user action that changes no definition, such as purging a queue.
     Action,
+    /// A project has gone to sleep.
+    Asleep,
+    /// A project has woken.
+    Awake,
     /// A kind introduced by a newer version.
     #[serde(other)]
     Unknown,

@@ -137,4 +137,27 @@ pub enum Failure {
         "component {0} did not respond: an operator stopped the instance that was handling the event"
     )]
     Ended(ComponentName),
+    /// The component's project is asleep, and the event did not wake it. It was not delivered.
+    #[error(
+        "the project of component {component} is asleep{}",
+        .wake_failure.as_ref().map(|reason| format!(", and failed to wake: {reason}")).unwrap_or_default()
+    )]
+    Asleep {
+        component: ComponentName,
+        /// Why the last wake failed.
+        wake_failure: Option<String>,
+    },
+}
+
+impl Failure {
+    /// Whether the project is merely asleep, which is no error of the component.
+    pub fn is_healthy_sleep(&self) -> bool {
+        matches!(
+            self,
+            Self::Asleep {
+                wake_failure: None,
+                ..
+            }
+        )
+    }
 }

@@ -55,6 +55,8 @@ pub struct InstanceManager {
     totals: ResourceTotals,
     /// Total allocatable memory, in bytes.
     capacity: u64,
+    /// Bytes reserved by projects that are going to sleep, or that would to make room.
+    reclaimable: u64,
     /// Maximum concurrent starts: the CPU count, since more would only contend.
     starts_max: usize,
     /// Starting instances and their start times.
@@ -82,6 +84,7 @@ impl InstanceManager {
         Self {
             totals: ResourceTotals::default(),
             capacity: u64::MAX,
+            reclaimable: 0,
             starts_max: usize::MAX,
             starting: BTreeMap::new(),
             waiting_to_start: BTreeSet::new(),
@@ -435,6 +438,7 @@ mod tests {
             waits_for_memory: false,
             is_internal: false,
             client: None,
+            purpose: maelstrom_activation::Purpose::Own,
             instance: None,
         };
         node.handle(name.clone(), ActivationInput::Wait(waiter), now);
@@ -634,6 +638,7 @@ mod tests {
             waits_for_memory: true,
             is_internal: false,
             client: None,
+            purpose: maelstrom_activation::Purpose::Own,
             instance: None,
         };
         node.handle(other, ActivationInput::Wait(waiter), now);

@@ -19,6 +19,7 @@ pub mod instances;
 mod known;
 mod load;
 mod rollout;
+pub mod sleep;
 pub mod status;
 mod status_sync;
 mod tick;
@@ -33,7 +34,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use maelstrom_activation::endpoints::EndpointSets;
 use maelstrom_activation::{ActivationInput, Effect};
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName, SourceName};
 use maelstrom_base::mutants::{self, Mutant};
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
@@ -42,6 +43,7 @@ use maelstrom_crdt::{Key, Kind, PeerChange, Row};
 use maelstrom_cron::claim::CLOCK_TOLERANCE;
 use maelstrom_gossip::{DisconnectReason, Event, Membership, PacketError, Peer, State};
 use maelstrom_model::Component;
+use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_model::volume_restore::BootGate;
 use maelstrom_placement::assignments::{Assignments, Output as Assignment};
@@ -52,6 +54,7 @@ use serde::{Deserialize, Serialize};
 
 use bootstrap::BootstrapTracker;
 use instances::InstanceManager;
+use sleep::SleepingProjects;
 use status::NodeInfo;
 use status_sync::StatusSync;
 
@@ -64,8 +67,16 @@ pub trait ComponentDefinitions: Debug + Send + Sync {
     /// A component and the fingerprint of its instances. `None` if it does not exist.
     fn component(&self, name: &ComponentName) -> Option<(Arc<Component>, String)>;
 
-    /// Whether a component has a non-zero minimum instance count.
+    /// Whether a component has a non-zero minimum instance count, or sleeps with its project. The
+    /// node loads all others on their first event.
     fn has_minimum(&self, name: &ComponentName) -> bool;
+
+    /// Whether a release is in progress that needs the project to be awake. A change must be reported
+    /// as one of the project's components.
+    fn is_releasing(&self, project: &ProjectName) -> bool;
+
+    /// For each of the `running` components, those among them that must exit before it stops.
+    fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>>;
 }
 
 /// Parameters for constructing a node.
@@ -137,6 +148,8 @@ pub enum Output {
     },
     /// Execute an effect for a component.
     Component(ComponentName, Effect),
+    /// Record an event about the sleep of a project.
+    Project(ProjectName, EventKind, String),
     /// New lease deadline of a strict singleton. Its instance must begin stopping then, and is
     /// killed shortly after.
     LeaseExtended(ComponentName, Mono),
@@ -200,6 +213,7 @@ pub struct Node {
     scheduler: Scheduler,
     has_planned: bool,
     instances: InstanceManager,
+    projects: SleepingProjects,
     /// Whether new targets are ignored because a successor process will adopt the instances.
     keeps_instances: bool,
     /// The operator-set mode, and whether a drain keeps node-bound instances.
@@ -272,6 +286,7 @@ impl Node {
             scheduler: Scheduler::new(me.node),
             has_planned: false,
             instances,
+            projects: SleepingProjects::default(),
             keeps_instances: false,
             mode: Default::default(),
             must_empty: false,
@@ -590,7 +605,16 @@ impl Node {
             Some((component, fingerprint)) => ActivationInput::Define(component, fingerprint),
             None => ActivationInput::Remove,
         };
+        // The component may be leaving one project, or joining one.
+        self.touch_project(name);
         self.instances.handle(name.clone(), input, now);
+        self.touch_project(name);
+    }
+
+    fn touch_project(&mut self, member: &ComponentName) {
+        if let Some(activation) = self.instances.get(member) {
+            self.projects.touch(activation.component());
+        }
     }
 
     /// Handles an input event for a local component, loading its definition on first use.
@@ -599,6 +623,9 @@ impl Node {
             self.define(name, now);
         }
         let is_new_event = matches!(input, ActivationInput::Wait(_));
+        if is_new_event {
+            self.touch_project(name);
+        }
         let may_free_peer = matches!(
             input,
             ActivationInput::PermitReleased
@@ -656,6 +683,7 @@ impl Node {
         }
         let is_drained = mode == NodeMode::Draining;
         self.must_empty = is_drained && !keeps_bound;
+        self.projects.touch_all();
         let has_instances = self.instances.totals().instances > 0;
         self.update_info(|info| {
             info.mode = mode;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use maelstrom_activation::Activation;
 use maelstrom_base::hash::hash64;
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName, SourceName};
 use maelstrom_base::time::Mono;
 use maelstrom_crdt::{Key, Kind, Row};
 use maelstrom_deploy::InstanceReport;
@@ -34,6 +34,8 @@ use maelstrom_placement::scheduler::{
 };
 use maelstrom_placement::{Engine, Node, NodeLiveness, PlacementSnapshot, Targets, active};
 use serde::{Deserialize, Serialize};
+
+use crate::sleep::SleepStatus;
 
 /// Row format version. Rows are JSON, so that fields can be added.
 pub const FORMAT: u16 = 1;
@@ -306,6 +308,7 @@ pub struct StatusView {
     pub loads: BTreeMap<ComponentName, BTreeMap<NodeId, ComponentLoad>>,
     pub desired: BTreeMap<ComponentName, BTreeMap<NodeId, DesiredCount>>,
     pub partitions: BTreeMap<SourceName, BTreeMap<NodeId, PartitionClaim>>,
+    pub sleep: BTreeMap<ProjectName, BTreeMap<NodeId, SleepStatus>>,
     /// In-flight and queued event counts per component and node, measured locally or unicast by
     /// peers.
     demand: BTreeMap<ComponentName, BTreeMap<NodeId, u32>>,
@@ -349,6 +352,11 @@ impl StatusView {
             Kind::PARTITIONS => {
                 if let Ok(source) = key.name().parse() {
                     self.set_partitions(&source, owner, value(row));
+                }
+            }
+            Kind::SLEEP => {
+                if let Ok(project) = key.name().parse() {
+                    self.set_sleep(&project, owner, value(row));
                 }
             }
             // Ignore other row kinds, which newer versions may send.
@@ -410,6 +418,15 @@ impl StatusView {
         claim: Option<PartitionClaim>,
     ) {
         put(&mut self.partitions, source, of, claim);
+    }
+
+    pub(crate) fn set_sleep(
+        &mut self,
+        project: &ProjectName,
+        of: NodeId,
+        status: Option<SleepStatus>,
+    ) {
+        put(&mut self.sleep, project, of, status);
     }
 
     /// Returns a node's reported load for a component.

@@ -51,11 +51,12 @@ impl Node {
                 self.run_instances(now),
                 self.run_scheduler(now),
                 self.run_boot_gate(now),
+                self.run_gates(now),
                 self.run_assignments(now),
                 self.run_leases(now),
                 self.drain_bound_instances(),
             ];
-            if made_progress == [false; 7] {
+            if made_progress == [false; 8] {
                 return self.run_status_sync(now);
             }
         }
@@ -302,6 +303,7 @@ impl Node {
             return false;
         }
         self.must_empty = false;
+        self.projects.touch_all();
         self.update_info(|info| info.keeps_bound = false);
         true
     }

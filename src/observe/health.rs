@@ -36,6 +36,8 @@ pub enum Fault {
     },
     /// The node to which the component is bound was removed. Another one may have its name.
     NodeRemoved(String),
+    /// The last wake of the component's project failed, for this reason.
+    WakeFailed(String),
     /// An operator is moving or restoring a volume that the component needs, or has just done so.
     Moving,
 }
@@ -46,7 +48,7 @@ impl Fault {
         match self {
             Self::Failing => 0,
             Self::Overloaded => 1,
-            Self::BelowMinimum { .. } => 2,
+            Self::BelowMinimum { .. } | Self::WakeFailed(_) => 2,
             Self::Stopped
             | Self::Missing
             | Self::Unschedulable(_)
@@ -78,6 +80,7 @@ impl Fault {
                 format!("{it} has {actual} of {min} required instances")
             }
             Self::Moving => format!("{it} was interrupted to move or restore a volume"),
+            Self::WakeFailed(reason) => format!("{its} project failed to wake: {reason}"),
             Self::Stopped => format!("{it} is stopped"),
             Self::Missing => format!("{it} does not exist"),
             Self::Unschedulable(reason) => format!("{it} cannot be scheduled: {reason}"),

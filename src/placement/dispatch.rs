@@ -451,7 +451,8 @@ pub fn is_retryable_elsewhere(failure: &Failure) -> bool {
         | Failure::NodeLost { .. }
         | Failure::BodyTooLarge { .. }
         | Failure::BrokenBody(_)
-        | Failure::Ended(_) => false,
+        | Failure::Ended(_)
+        | Failure::Asleep { .. } => false,
     }
 }
 

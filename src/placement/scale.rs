@@ -97,7 +97,8 @@ impl From<&Component> for ScalingPolicy {
             limit: component
                 .nominal_concurrency()
                 .max(component.concurrency_target),
-            min: if is_stopped {
+            // A project's gate adds the minimum while it is awake, so that sleep reserves nothing.
+            min: if is_stopped || component.sleeps_with_project() {
                 0
             } else {
                 component.remaining_min()

@@ -47,6 +47,9 @@ pub struct SchedulingSpec {
     pub is_global: bool,
     /// See [`Component::awaits_binding`].
     pub awaits_binding: bool,
+    /// Whether its project's gate finds its memory. The plan then reserves none, because the desired
+    /// count outlasts the instances, and would displace the minimum of other components.
+    pub sleeps_with_project: bool,
 }
 
 impl SchedulingSpec {
@@ -70,6 +73,7 @@ impl SchedulingSpec {
             is_job: component.kind == Kind::Job,
             is_global: component.is_global,
             awaits_binding: component.awaits_binding(),
+            sleeps_with_project: component.sleeps_with_project(),
         }
     }
 
@@ -134,7 +138,7 @@ impl SchedulingSpec {
             wanted,
             min: self.rule.min,
             because: reason,
-            reserve,
+            reserve: if self.sleeps_with_project { 0 } else { reserve },
             max_per_node,
             engine,
             singleton,

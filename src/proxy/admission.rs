@@ -10,6 +10,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use http::HeaderValue;
+pub use maelstrom_activation::Purpose;
+pub use maelstrom_activation::endpoints::Use;
 use maelstrom_activation::endpoints::{Endpoint, EndpointSet};
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
 use maelstrom_base::time::Mono;
@@ -18,6 +20,8 @@ use maelstrom_model::failure::Failure;
 pub use maelstrom_placement::forwarding::Destination;
 pub use maelstrom_placement::routes::OutstandingRequest;
 use tokio::sync::SemaphorePermit;
+
+use crate::components::LiveComponent;
 
 /// An event's request for a permit.
 #[derive(Debug, Clone)]
@@ -39,6 +43,29 @@ pub struct PermitRequest {
     pub instance: Option<InstanceId>,
     /// The sticky client's address, if known. For IPv6, its /64 prefix.
     pub client: Option<IpAddr>,
+    pub purpose: Purpose,
+}
+
+impl PermitRequest {
+    /// The request of a task on this node, which waits here until `deadline`.
+    pub fn internal(
+        (component, endpoints): LiveComponent,
+        deadline: Mono,
+        purpose: Purpose,
+    ) -> Self {
+        Self {
+            endpoints,
+            component,
+            deadline,
+            bytes: 0,
+            must_not_forward: true,
+            waits_for_memory: false,
+            is_internal: true,
+            instance: None,
+            client: None,
+            purpose,
+        }
+    }
 }
 
 /// The instance that issued the permit, or `None` if the event should be forwarded to a peer. After
@@ -186,6 +213,8 @@ pub struct Permit {
     /// The event is a WebSocket or event stream, which holds a connection slot instead of a request
     /// slot.
     is_connection: bool,
+    /// Keeps the component's project awake.
+    pub(crate) project_use: Option<Use>,
 }
 
 impl Permit {
@@ -198,6 +227,7 @@ impl Permit {
         request: PermitRequest,
     ) -> Result<AdmissionOutcome, Failure> {
         if request.instance.is_none()
+            && request.purpose.is_admitted(&request.endpoints)
             && let Some(permit) = Self::try_acquire(admission, &request.endpoints, &[])
         {
             return Ok(AdmissionOutcome::Permit(permit));
@@ -279,6 +309,7 @@ impl Permit {
             endpoints: Arc::clone(endpoints),
             admission: Arc::clone(admission),
             is_connection,
+            project_use: None,
         }
     }
 
@@ -306,12 +337,10 @@ impl Permit {
     /// Returns a permit that continues this one, which the caller must drop next.
     pub(super) fn hand_over(&self) -> Self {
         self.endpoint.retain();
-        Self::new(
-            &self.admission,
-            &self.endpoints,
-            Arc::clone(&self.endpoint),
-            false,
-        )
+        let endpoint = Arc::clone(&self.endpoint);
+        let mut next = Self::new(&self.admission, &self.endpoints, endpoint, false);
+        next.project_use.clone_from(&self.project_use);
+        next
     }
 
     pub(super) fn now(&self) -> Mono {

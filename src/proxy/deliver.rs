@@ -16,7 +16,7 @@ use maelstrom_placement::dispatch::{DispatchAction, DispatchState, PeerRejection
 use tokio::sync::Mutex;
 
 use crate::admission::{
-    Admission, AdmissionOutcome, ForwardGuard, OutstandingRequest, Permit, PermitRequest,
+    Admission, AdmissionOutcome, ForwardGuard, OutstandingRequest, Permit, PermitRequest, Purpose,
 };
 
 /// Grace period after the deadline for admission's own rejection, which carries the specific
@@ -100,6 +100,7 @@ pub(super) struct Delivery<'a> {
     /// Whether the event is a client request that any instance in the cluster may serve. Other
     /// events use a local instance whenever one has a free permit.
     pub(super) is_balanced: bool,
+    pub(super) purpose: Purpose,
     /// Held from a redirect until the event counts as a peer's load or is queued again.
     forwarding: Option<ForwardGuard>,
 }
@@ -129,6 +130,7 @@ impl<'a> Delivery<'a> {
             not_taken: None,
             waited: Duration::ZERO,
             is_balanced: false,
+            purpose: Purpose::Own,
             forwarding: None,
         }
     }
@@ -142,6 +144,7 @@ impl<'a> Delivery<'a> {
         dispatch: &mut DispatchState,
         mut event: C::Event,
     ) -> Result<DeliveryOutcome<C::Response>, Failure> {
+        let project_use = self.purpose.begin(self.endpoints);
         while !dispatch.is_exhausted() {
             let balanced = dispatch.balance(|| self.better_peer());
             let mut permit = match balanced {
@@ -207,7 +210,8 @@ impl<'a> Delivery<'a> {
                     None => {}
                 }
             }
-            let Some(permit) = permit else { continue };
+            let Some(mut permit) = permit else { continue };
+            permit.project_use.clone_from(&project_use);
             self.forwarding = None;
             let instance = permit.endpoint().instance.clone();
             let attempt = sender.try_instance(self, permit, event).await?;
@@ -270,6 +274,9 @@ impl<'a> Delivery<'a> {
     fn try_acquire(&self, instance: Option<&InstanceId>) -> Option<Permit> {
         let admission = self.admission;
         let endpoints = self.endpoints;
+        if !self.purpose.is_admitted(endpoints) {
+            return None;
+        }
         let connections = self.is_connection.then(|| self.component.connections.get());
         if let Some(instance) = instance {
             return Permit::try_return(admission, endpoints, instance, connections);
@@ -307,6 +314,7 @@ impl<'a> Delivery<'a> {
             waits_for_memory,
             is_internal: self.is_internal,
             client: self.client,
+            purpose: self.purpose.clone(),
             instance,
         };
         let work = async {

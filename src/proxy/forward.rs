@@ -29,7 +29,7 @@ use maelstrom_router::{RouteTarget, pattern};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::admission::Admission;
+use crate::admission::{Admission, Purpose};
 use crate::affinity::StickySession;
 use crate::body::{Body, Payload};
 use crate::components::LiveComponent;
@@ -292,6 +292,9 @@ impl Forwarder {
         let limit = limit.unwrap_or(component.request_timeout);
         let dispatch = &mut dispatch_state(component, origin, &request, &sticky);
         let (mut delivery, mut sender) = self.prepare(live, target.port, limit, &request, dispatch);
+        if target.is_own_call {
+            delivery.purpose = Purpose::Own;
+        }
         let is_client_request =
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let tracked = (!origin.is_internal())

@@ -38,6 +38,9 @@ pub const START_WITHIN: HeaderName = HeaderName::from_static("maelstrom-start-wi
 /// Identifies one delivery to a job, so that its result can be awaited later.
 pub const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-id");
 
+/// Marks a request for one of its route's `probes`.
+pub(crate) const PROBE: HeaderName = HeaderName::from_static("maelstrom-probe");
+
 /// The addresses of the client and of the proxies on the way.
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// The client address behind all trusted proxies, which becomes a function's `sourceIp`.
@@ -195,7 +198,7 @@ pub(crate) fn set_client_ip(headers: &mut HeaderMap, proxies: &TrustedProxies) {
     }
 }
 
-/// Sets the headers that describe a route's template and upstream TLS. Call after [`to_instance`],
+/// Sets the headers that describe a route's template, probes and upstream TLS. Call after [`to_instance`],
 /// which removes the client's.
 pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
     if let Some(template) = &target.template {
@@ -206,6 +209,9 @@ pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
                 parts.headers.insert(name, value);
             }
         }
+    }
+    if target.is_probe(parts.method.as_str(), parts.uri.path()) {
+        parts.headers.insert(PROBE, HeaderValue::from_static("1"));
     }
     if let Some(Ok(host)) = target.upstream_tls.as_ref().map(HeaderValue::try_from) {
         parts.headers.insert(upstream_tls::HEADER, host);

@@ -224,6 +224,8 @@ pub struct MeshRoute {
     pub callee: ComponentName,
     /// The replica that the caller addressed.
     pub instance: Option<InstanceId>,
+    /// See [`RouteTarget::is_own_call`].
+    pub is_own_call: bool,
     pub components: Arc<dyn ComponentLookup>,
 }
 
@@ -273,10 +275,10 @@ impl Routes {
                 .lookup(method, host, path)
                 .filter(|target| target.is_visible_to(client))
                 .map(Arc::clone),
-            Self::Mesh(call) => Some(Arc::new(RouteTarget::direct(
-                call.callee.clone(),
-                call.components.live(&call.callee),
-            ))),
+            Self::Mesh(call) => Some(Arc::new(RouteTarget {
+                is_own_call: call.is_own_call,
+                ..RouteTarget::direct(call.callee.clone(), call.components.live(&call.callee))
+            })),
         }
     }
 
@@ -329,6 +331,10 @@ impl Server {
     /// reveal paths, settings and nodes.
     #[cold]
     fn failed(&self, failure: &Failure, format: &ErrorFormat) -> Response<Body> {
+        // On a route, only a probe finds its project asleep.
+        if failure.is_healthy_sleep() && self.edge.is_some() {
+            return error_response::text("asleep\n".to_owned());
+        }
         tracing::debug!(%failure, "a request failed before a component responded");
         let logs = self.options.logs.as_ref();
         error_response::failed(failure, format, |component, reason| {

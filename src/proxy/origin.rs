@@ -16,7 +16,7 @@ use maelstrom_model::ValueError;
 use super::headers::{FORWARDED_FOR, FORWARDED_PROTO};
 
 /// Identifies the calling component. Stripped from all client requests.
-const CALLER: HeaderName = HeaderName::from_static("maelstrom-caller");
+pub(crate) const CALLER: HeaderName = HeaderName::from_static("maelstrom-caller");
 
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");

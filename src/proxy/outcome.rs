@@ -65,8 +65,10 @@ impl<'a> RequestOutcome<'a> {
 
     pub(super) fn failed(mut self, failure: &Failure) {
         self.is_waiting = false;
-        self.record_path(!is_client_error(failure));
-        record_failure(self.endpoints, failure);
+        if !failure.is_healthy_sleep() {
+            self.record_path(!is_client_error(failure));
+            record_failure(self.endpoints, failure);
+        }
     }
 
     pub(super) fn responded(mut self, status: StatusCode) {
@@ -112,7 +114,7 @@ pub(super) fn count_failure(endpoints: &EndpointSet, failure: &Failure, latency:
         meter.count_dropped();
     } else if is_client_error(failure) {
         meter.count(StatusClass::ClientError, latency);
-    } else {
+    } else if !failure.is_healthy_sleep() {
         meter.count(StatusClass::Unanswered, latency);
     }
 }

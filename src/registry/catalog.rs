@@ -7,7 +7,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use maelstrom_activation::endpoints::{EndpointSet, EndpointSets};
 use maelstrom_admin::api::{ApiError, ErrorCode};
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName, SourceName};
 use maelstrom_crdt::{Key, Row};
 use maelstrom_model::Component;
 use maelstrom_model::blob::Artifact;
@@ -306,6 +306,14 @@ impl ComponentDefinitions for Catalog {
 
     fn has_minimum(&self, name: &ComponentName) -> bool {
         self.read().components.has_minimum(name)
+    }
+
+    fn is_releasing(&self, project: &ProjectName) -> bool {
+        self.read().is_releasing(project)
+    }
+
+    fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
+        super::stop_order::stop_order(&self.read(), running)
     }
 }
 

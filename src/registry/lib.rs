@@ -13,7 +13,7 @@ pub mod image_digest;
 pub mod rollout_view;
 pub mod rows;
 pub mod secrets;
-pub mod stop_order;
+mod stop_order;
 pub mod store;
 pub mod workers;
 pub mod writer;

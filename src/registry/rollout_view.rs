@@ -29,7 +29,6 @@ pub fn status(
     let definitions = catalog.read();
     let revision = revisions::current_revision(&definitions, name)?;
     let component = Arc::clone(&definitions.component(name)?.value);
-    let min = component.remaining_min();
     let age = Clock::wall().since(revision.at());
     let restore_commands = match revision.why {
         ChangeReason::Rollback { .. } => {
@@ -41,6 +40,12 @@ pub fn status(
     };
     drop(definitions);
     let view = cluster.status();
+    let is_asleep = view.is_asleep(&component);
+    let min = if is_asleep {
+        0
+    } else {
+        component.remaining_min()
+    };
     let bake_reports = counters.values().filter_map(|entry| entry.bake.as_ref());
     let bake = BakeReport::sum(&revision.fingerprint, bake_reports);
     let (mut state, nodes) = progress(

@@ -7,8 +7,8 @@ use maelstrom_model::component::Kind;
 
 use crate::rows::Definitions;
 
-/// For each of `running`, those that must exit before it stops.
-pub fn stop_order(
+/// See [`maelstrom_node::ComponentDefinitions::stop_order`].
+pub(crate) fn stop_order(
     definitions: &Definitions,
     running: &[ComponentName],
 ) -> BTreeMap<ComponentName, Vec<ComponentName>> {

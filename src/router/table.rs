@@ -41,6 +41,8 @@ pub struct RouteTarget {
     pub upstream_tls: Option<String>,
     /// Whether the route's host is a `localhost` name.
     pub is_local: bool,
+    /// Whether the requests are service mesh calls within a project that sleeps.
+    pub is_own_call: bool,
 }
 
 impl RouteTarget {
@@ -65,7 +67,16 @@ impl RouteTarget {
             upstream_tls: (http.options.upstream_tls)
                 .then(|| http.host.clone().unwrap_or_default()),
             is_local: http.host.as_deref().is_some_and(pattern::is_localhost),
+            is_own_call: false,
         }
+    }
+
+    /// Whether a request reads one of the route's `probes`, and its project sleeps.
+    pub fn is_probe(&self, method: &str, path: &str) -> bool {
+        let mut probes = self.options.iter().flat_map(|options| &options.probes);
+        probes.any(|probe| probe == path)
+            && matches!(method, "GET" | "HEAD")
+            && (self.live.as_ref()).is_some_and(|live| live.0.sleeps_with_project())
     }
 
     /// Whether the route exists for this client. A `localhost` name looks private, but anyone can
@@ -91,6 +102,7 @@ impl RouteTarget {
             options: None,
             upstream_tls: None,
             is_local: false,
+            is_own_call: false,
         }
     }
 }

@@ -12,11 +12,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::BodyExt as _;
 use maelstrom_base::id::{ComponentName, NameError, SourceName};
 use maelstrom_base::time::Mono;
-use maelstrom_model::component::Kind;
+use maelstrom_model::component::{Kind, WAKE_TIMEOUT};
 use maelstrom_model::failure::{Failure, Phase};
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
-use maelstrom_proxy::admission::{Destination, Permit, PermitRequest};
+use maelstrom_proxy::admission::{Destination, Permit, PermitRequest, Purpose, Use};
 use maelstrom_proxy::components::{ComponentLookup, LiveComponent};
 use maelstrom_proxy::ingress::log_sink::LogSink;
 use maelstrom_proxy::{
@@ -198,21 +198,29 @@ impl EventSender {
     /// # Errors
     /// As for an event that waits for a permit.
     pub async fn warm(&self, name: &ComponentName, limit: Duration) -> Result<(), Failure> {
-        let (component, endpoints) = self.defined(name).await?;
-        let permit_request = PermitRequest {
-            endpoints,
-            component,
-            deadline: self.forwarder.admission().now().after(limit),
-            bytes: 0,
-            must_not_forward: true,
-            waits_for_memory: false,
-            is_internal: true,
-            client: None,
-            instance: None,
-        };
-        Permit::acquire(self.forwarder.admission(), permit_request)
-            .await
-            .map(drop)
+        let admission = self.forwarder.admission();
+        let live = self.defined(name).await?;
+        let request = PermitRequest::internal(live, admission.now().after(limit), Purpose::Own);
+        Permit::acquire(admission, request).await.map(drop)
+    }
+
+    /// Wakes the project with which a component sleeps, on this node, and keeps it awake until the
+    /// result is dropped. `cause` is for the event log. Does nothing for any other component.
+    ///
+    /// # Errors
+    /// The project cannot wake here.
+    pub async fn wake(&self, name: &ComponentName, cause: &str) -> Result<Option<Use>, Failure> {
+        let admission = self.forwarder.admission();
+        let live = self.defined(name).await?;
+        if !live.0.sleeps_with_project() {
+            return Ok(None);
+        }
+        let purpose = Purpose::Wake(cause.into());
+        let project_use = purpose.begin(&live.1);
+        // The gate has its own timeout.
+        let deadline = admission.now().after(WAKE_TIMEOUT * 2);
+        let request = PermitRequest::internal(live, deadline, purpose);
+        admission.wait(request).await.map(|_| project_use)
     }
 
     /// Waits for a component's definition to replicate to this node; the calling node may have

@@ -7,6 +7,7 @@ mod previews;
 mod projects;
 mod rollout;
 mod shop;
+mod sleep;
 mod source_deploys;
 mod takeover;
 mod week;

@@ -38,6 +38,7 @@ pub(super) use upload::upload_local_image;
 const EXAMPLES: &str = "\
 Examples:
   maelctl deploy --host shop.example.com
+  maelctl deploy --host staging.example.com --idle 15m
   maelctl deploy --dry-run -f compose.yaml -f compose.prod.yaml --env-file prod.env
   maelctl deploy --preview pr-12 --env-file preview.env
   maelctl deploy function.zip --handler index.handler
@@ -75,6 +76,11 @@ pub(crate) struct DeployArgs {
     /// omit the flag [default: PROJECT.localhost]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
+    /// Stop all services after this long without use, and start them again on the next use; `never`
+    /// keeps them running. Later deployments reuse this value unless the Compose file sets one
+    /// [default: never; 5m for a preview]
+    #[arg(long, value_name = "DURATION")]
+    idle: Option<String>,
     /// Show the full plan with all notes and requested permissions, and change nothing. Exits with
     /// code 3 if there are changes. Skips files outside the project directory unless you have
     /// allowed them
@@ -232,6 +238,8 @@ impl DeployArgs {
             .clone()
             .or_else(|| files.host())
             .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
+        let deployed = before.as_ref().ok().filter(|_| !files.sets_idle());
+        files.idle = (self.idle.clone()).or_else(|| deployed?.as_ref()?.idle.clone());
         if let Some(preview) = &files.preview {
             notes.print("note: preview environments ignore .env, shell variables and secret files; use --env-file to set variables", context);
             if host.is_none() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
-use maelstrom_admin::api::{ProjectView, ReleaseQuery, ReleaseView};
+use maelstrom_admin::api::{ProjectView, ReleaseQuery, ReleaseState, ReleaseView};
 
 use super::deploy::local_project;
 use super::release::{
@@ -119,7 +119,13 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .table(&list.items, |project| &project.name)
         .column("NAME", |project| &project.name)
         .column("RELEASE", |project| project.number)
-        .column("STATE", |project| &project.state)
+        .column("STATE", |project| {
+            if project.asleep && project.state == ReleaseState::Done {
+                "asleep".to_owned()
+            } else {
+                project.state.to_string()
+            }
+        })
         .column("AGE", |project| context.ago(&project.began_at))
         .column("COMPONENTS", |project| project.components.len())
         .column("EXPIRES", |project| {

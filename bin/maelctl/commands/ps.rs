@@ -3,6 +3,7 @@
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::instance::InstanceState;
 
+use super::targets::Target;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -73,6 +74,16 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             ));
             empty = "no instances";
         }
+    }
+    let projects = context.client.projects().await?.items;
+    let asleep = projects.iter().filter(|project| {
+        let is_listed = |target: &Target| project.components.contains_key(&target.name);
+        project.asleep && (targets.is_empty() || targets.iter().any(is_listed))
+    });
+    let asleep: Vec<_> = asleep.map(|project| project.name.as_str()).collect();
+    if !asleep.is_empty() {
+        context.print_status(&format!("asleep until the next use: {}", asleep.join(", ")));
+        empty = "no instances";
     }
     context.list(&list, &table, empty)
 }

@@ -186,12 +186,14 @@ pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure
             // A service that completes never becomes ready, and its minimum starts it anyway.
             let may_complete = view.definition["restart_policy"] == "on-failure"
                 && view.definition["instances"]["min"] != 0;
-            if view.definition["kind"] == "service" && !may_complete {
-                // Start an instance immediately only for a service; jobs and functions start on
-                // events.
+            let wakes =
+                view.definition["sleep"]["project"].is_string() && view.definition["kind"] != "job";
+            if wakes || (view.definition["kind"] == "service" && !may_complete) {
+                // Jobs and functions start on events, unless their project must wake.
                 context.client.start(name).await?;
             }
             let text = match response.changed {
+                PutOutcome::Unchanged if view.asleep => format!("component {name} is waking"),
                 PutOutcome::Unchanged => format!("component {name} is already started"),
                 PutOutcome::Created | PutOutcome::Updated => format!("component {name} started"),
             };

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use maelstrom_activation::ActivationInput;
-use maelstrom_activation::endpoints::GracePeriod;
+use maelstrom_activation::endpoints::{GracePeriod, Use};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::Mono;
 use maelstrom_model::instance::InstanceState;
@@ -18,6 +18,7 @@ use maelstrom_placement::dispatch::{DispatchScope, DispatchState};
 
 use super::request::{CLIENT_TIMEOUT, Permit, Request, RequestKind, RequestOutcome};
 use super::simulation::{SimTask, Simulation};
+use super::sleep::Sender;
 use super::wire::Message;
 use crate::net::Host;
 
@@ -43,6 +44,7 @@ pub struct Browser {
     cookie: Option<InstanceId>,
     /// The caller's host, for a service mesh client.
     caller: Option<Host>,
+    sender: Sender,
 }
 
 /// Browser-specific state of a request.
@@ -73,6 +75,8 @@ pub struct WebSocket {
     /// The ingress host and the start ID of its daemon process.
     ingress: (Host, u64),
     pub permit: Permit,
+    pub sender: Sender,
+    _project_use: Option<Use>,
     grace: GracePeriod,
     /// Number of once-per-second sweeps that found the WebSocket's instance draining.
     sweeps: u32,
@@ -86,6 +90,7 @@ impl Simulation {
         pause_ms: u64,
         has_websocket: bool,
         caller: Option<Host>,
+        sender: Sender,
     ) {
         self.browsers.push(Browser {
             component,
@@ -95,6 +100,7 @@ impl Simulation {
             connects_until: Mono(0),
             cookie: None,
             caller,
+            sender,
         });
         self.browse(self.browsers.len() - 1);
     }
@@ -112,7 +118,7 @@ impl Simulation {
         let opens_websocket = browser.has_websocket
             && now >= browser.connects_until
             && !websockets.any(|websocket| websocket.browser == index);
-        let caller = browser.caller;
+        let (caller, sender) = (browser.caller, browser.sender);
         let host = caller.unwrap_or_else(|| self.rng.below(self.machines.len() as u64) as Host);
         let next = now.after(Duration::from_millis(self.rng.below(browser.pause_ms)));
         self.net.later(
@@ -139,6 +145,7 @@ impl Simulation {
                 duration,
                 RequestKind::Client { once: false },
             );
+            request.sender = sender;
             request.dispatch = DispatchState::new(DispatchScope::Cluster, cookie.clone());
             let callee = self
                 .process(host)
@@ -290,6 +297,8 @@ impl Simulation {
             browser: visit.browser,
             ingress: request.ingress,
             permit,
+            sender: request.sender,
+            _project_use: request.project_use.clone(),
             grace: GracePeriod::default(),
             sweeps: 0,
         });

@@ -10,6 +10,7 @@ use maelstrom_crdt::Kind as RowKind;
 use maelstrom_cron::history::RunId;
 use maelstrom_cron::runs::SchedulePolicy;
 use maelstrom_gossip::State;
+use maelstrom_model::component::Kind;
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_model::source::Trigger;
 use maelstrom_node::ComponentDefinitions as _;
@@ -43,7 +44,7 @@ const DISK_FULL_DEADLINE: Duration = Duration::from_secs(45);
 const FREEZE_DEADLINE: Duration = Duration::from_secs(62);
 
 /// Response deadline in a healthy cluster: the maximum start backoff plus one successful start.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(40);
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Result of one simulation.
 #[derive(Debug)]
@@ -288,6 +289,7 @@ impl Simulation {
             }
         }
         self.check_restores_hold();
+        self.check_sleep_and_wake();
         self.probe();
         // Give the probe requests time to complete: a component whose starts failed during the
         // faults may still be in backoff.
@@ -589,7 +591,11 @@ impl Simulation {
                 return Err(format!("{} belongs to no component", instance.id));
             }
         }
-        for (name, (component, version)) in components.iter() {
+        // `check_sleep_and_wake` covers the members of a project that sleeps.
+        let others = components
+            .iter()
+            .filter(|(_, (it, _))| !it.sleeps_with_project());
+        for (name, (component, version)) in others {
             let count = count.get(name).copied().unwrap_or(0);
             let min = if component.overrides.is_stopped {
                 0
@@ -745,6 +751,12 @@ impl Simulation {
                 .flat_map(|process| process.components.all().keys().cloned().collect::<Vec<_>>())
                 .collect();
             for name in names {
+                if self
+                    .shape(&name)
+                    .is_some_and(|profile| profile.kind == Kind::Worker)
+                {
+                    continue;
+                }
                 let request = self.new_request(
                     host,
                     name,
@@ -878,6 +890,9 @@ impl Simulation {
         let Some((component, _)) = process.components.component(name) else {
             return true;
         };
+        if component.sleeps_with_project() {
+            return self.lacks_memory_to_serve(&component);
+        }
         let kept = |machine: &super::simulation::Machine| {
             machine
                 .instances

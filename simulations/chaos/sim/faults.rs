@@ -17,10 +17,12 @@ use serde_json::{Value, json};
 
 use super::bake::BAKE_TIME;
 use super::machine::{Instance, NodeRow, REJOIN_GRACE};
+use super::project::PROJECT;
 use super::request::RequestKind;
 use super::rollout::DEADLINE;
 use super::script::{HOUR_MS, NetworkProfile, ScriptAction, StartupDefect};
 use super::simulation::{MIB, Machine, SimTask, Simulation, address, host_name, link_conditions};
+use super::sleep::Sender;
 use super::wire::Message;
 use crate::net::Host;
 
@@ -318,9 +320,36 @@ impl Simulation {
                         pause_ms,
                         has_websocket,
                         caller,
+                        Sender::Outside,
                     );
                 }
             }
+            ScriptAction::Probe { host, component } => {
+                self.send_request(host, component, 5, Sender::Probe);
+            }
+            ScriptAction::Call {
+                host,
+                component,
+                takes_ms,
+            } => {
+                self.send_request(self.project_host(host), component, takes_ms, Sender::Member);
+            }
+            ScriptAction::Connect {
+                host,
+                component: index,
+                stays_ms,
+            } => {
+                let caller = Some(self.project_host(host));
+                self.begin_visit(
+                    component(index),
+                    after(stays_ms),
+                    1_500,
+                    true,
+                    caller,
+                    Sender::Member,
+                );
+            }
+            ScriptAction::HitProject { host, fault, ms } => self.hit_project(host, fault, ms),
             ScriptAction::Send { queue, count } => self.send_messages(queue, count),
             ScriptAction::Outage { ms } => self
                 .queues
@@ -701,6 +730,10 @@ impl Simulation {
         });
         if profile.kind == ComponentKind::Service && !profile.direct {
             doc["idle"]["freeze"] = "2s".into();
+        }
+        if profile.sleep_tier.is_some() {
+            let after = format!("{}s", self.script.mix.sleep_after_s);
+            doc["sleep"] = json!({"project": PROJECT, "after": after});
         }
         if profile.strict {
             doc["singleton"] = "strict".into();

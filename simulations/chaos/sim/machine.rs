@@ -108,9 +108,9 @@ fn with_overrides(
     let binding = binding
         .filter(|binding| component.matches_binding(binding))
         .or_else(|| {
-            component
-                .direct_project()
-                .and(process.project_node.as_ref())
+            let follows_project =
+                component.home_project().is_some() && component.named_node().is_none();
+            process.project_node.as_ref().filter(|_| follows_project)
         })
         .cloned();
     let moves: Vec<_> = process.moves.get(name).cloned().into_iter().collect();
@@ -212,7 +212,7 @@ impl Simulation {
             Kind::PROJECT_NODE => {
                 process.project_node = row.and_then(|row| serde_json::from_slice(&row.bytes).ok());
                 let mut direct: Vec<_> = process.components.all().values().cloned().collect();
-                direct.retain(|(component, _)| component.direct_project().is_some());
+                direct.retain(|(component, _)| component.home_project().is_some());
                 let names: Vec<_> = direct
                     .iter()
                     .map(|(component, _)| component.name.clone())
@@ -270,6 +270,7 @@ impl Simulation {
     pub fn started(&mut self, host: Host, instance: Instance) {
         self.count_cold(host, &instance.component);
         let name = &instance.component;
+        self.check_start(host, &instance.id);
         self.check_fencing(host, name);
         self.write_volume(host, name);
         if instance.strict {
@@ -442,6 +443,9 @@ impl Simulation {
         let found: Vec<_> = found.collect();
         self.coverage.count("instances adopted", found.len() as u64);
         if let Some(process) = self.process(host) {
+            found
+                .iter()
+                .for_each(|(_, input)| process.sleep.record(input));
             process.node.adopt(found, now);
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use maelstrom_activation::endpoints::EndpointSets;
 use maelstrom_activation::{Activation, ActivationInput};
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName, SourceName};
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_crdt::replica::Replica;
@@ -23,6 +23,7 @@ use maelstrom_model::instance::InstanceState;
 use maelstrom_model::overrides::OperatorOverrides;
 use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_model::{Component, Source};
+use maelstrom_node::sleep::SleepStatus;
 use maelstrom_node::status::{ComponentLoad, NodeInfo};
 use maelstrom_node::{ComponentDefinitions, KnownNodes, Node, NodeParams};
 use maelstrom_placement::Engine;
@@ -35,16 +36,21 @@ use super::queue::Poller;
 use super::request::{ForwardedRequest, Permit, Request};
 use super::restore::Restore;
 use super::schedule::ScheduleWorker;
+use super::sleep::SleepOracle;
 use super::volume::VolumeTransfer;
 use crate::registry::model::Writer;
 
 /// The components in the registry, each with the version of its instances.
-#[derive(Debug, Default)]
-pub struct ComponentCatalog(Mutex<BTreeMap<ComponentName, (Arc<Component>, String)>>);
+#[derive(Debug)]
+pub struct ComponentCatalog {
+    components: Mutex<BTreeMap<ComponentName, (Arc<Component>, String)>>,
+    /// The `sleep_tier` of each member of the project.
+    tiers: BTreeMap<ComponentName, u8>,
+}
 
 impl ComponentCatalog {
     pub fn all(&self) -> MutexGuard<'_, BTreeMap<ComponentName, (Arc<Component>, String)>> {
-        self.0.lock().expect("one thread")
+        self.components.lock().expect("one thread")
     }
 }
 
@@ -55,8 +61,25 @@ impl ComponentDefinitions for ComponentCatalog {
 
     fn has_minimum(&self, name: &ComponentName) -> bool {
         let all = self.all();
-        all.get(name)
-            .is_some_and(|(component, _)| component.min_instances > 0)
+        all.get(name).is_some_and(|(component, _)| {
+            component.min_instances > 0 || component.sleeps_with_project()
+        })
+    }
+
+    /// Releases are not simulated here; see `simulations/sleep.rs`.
+    fn is_releasing(&self, _: &ProjectName) -> bool {
+        false
+    }
+
+    fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
+        let clients = |server| {
+            let is_client = |name: &&ComponentName| self.tiers.get(*name) > self.tiers.get(server);
+            running.iter().filter(is_client).cloned().collect()
+        };
+        running
+            .iter()
+            .map(|name| (name.clone(), clients(name)))
+            .collect()
     }
 }
 
@@ -67,6 +90,7 @@ pub struct NodeStatus {
     pub loads: BTreeMap<ComponentName, ComponentLoad>,
     pub desired: BTreeMap<ComponentName, DesiredCount>,
     partitions: BTreeMap<SourceName, PartitionClaim>,
+    pub sleep: BTreeMap<ProjectName, SleepStatus>,
 }
 
 pub struct Process {
@@ -91,6 +115,7 @@ pub struct Process {
     pub overrides: BTreeMap<ComponentName, OperatorOverrides>,
     pub bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
     pub project_node: Option<Arc<NodeBinding>>,
+    pub sleep: SleepOracle,
     pub relocations: WorkQueue<ComponentName>,
     pub moves: BTreeMap<ComponentName, Arc<VolumeMove>>,
     pub sending: BTreeMap<ComponentName, VolumeTransfer>,
@@ -125,6 +150,7 @@ pub struct InitialState {
     pub known: KnownNodes,
     pub memory: u64,
     pub is_newcomer: bool,
+    pub tiers: BTreeMap<ComponentName, u8>,
     pub rng: Rng,
 }
 
@@ -136,10 +162,14 @@ impl Process {
             known,
             memory,
             is_newcomer,
+            tiers,
             mut rng,
             name,
         } = state;
-        let components = Arc::<ComponentCatalog>::default();
+        let components = Arc::new(ComponentCatalog {
+            components: Mutex::default(),
+            tiers,
+        });
         let endpoint_sets = Arc::default();
         let initial_members = known.members(me.node).len();
         let start = NodeParams {
@@ -174,6 +204,7 @@ impl Process {
             overrides: BTreeMap::new(),
             bindings: BTreeMap::new(),
             project_node: None,
+            sleep: SleepOracle::default(),
             relocations: WorkQueue::new(DEFAULT_BACKOFF),
             moves: BTreeMap::new(),
             sending: BTreeMap::new(),
@@ -269,6 +300,7 @@ impl Process {
             loads: rows_of(&status.loads, node),
             desired: rows_of(&status.desired, node),
             partitions: rows_of(&status.partitions, node),
+            sleep: rows_of(&status.sleep, node),
         }
     }
 
@@ -309,6 +341,7 @@ impl Process {
     // ---- requests ----
 
     pub fn handle_input(&mut self, name: &ComponentName, input: ActivationInput, now: Now) {
+        self.sleep.record(&input);
         self.node.handle_input(name, input, now);
     }
 
@@ -316,6 +349,9 @@ impl Process {
     /// does.
     pub fn claim(&mut self, request: &Request) -> Option<Permit> {
         let endpoints = self.endpoint_sets.get(&request.component);
+        if !request.purpose.is_admitted(&endpoints) {
+            return None;
+        }
         let limit = request
             .opens_websocket()
             .then(|| self.connection_limit(&request.component));

@@ -26,7 +26,7 @@ impl Simulation {
         let all = process.components.all();
         let direct = all
             .values()
-            .filter(|(component, _)| component.direct_project().is_some());
+            .filter(|(component, _)| component.home_project().is_some());
         let members: Vec<_> = direct.map(|(component, _)| Arc::clone(component)).collect();
         drop(all);
         let Some(first) = members.first() else {
@@ -64,9 +64,12 @@ impl Simulation {
         }
     }
 
-    /// Checks that the direct services run on one host, once the cluster has settled.
+    /// Checks that the direct services and the members that sleep run on one host, once the cluster has settled.
     pub fn check_project(&self) -> Result<(), String> {
-        let is_direct = |name| self.shape(name).is_some_and(|profile| profile.direct);
+        let is_direct = |name| {
+            self.shape(name)
+                .is_some_and(|profile| profile.direct || profile.sleep_tier.is_some())
+        };
         let mut hosts: Vec<_> = (0..self.machines.len()).collect();
         hosts.retain(|host| {
             let mut instances = self.machines[*host].instances.values();

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_activation::ActivationInput;
-use maelstrom_activation::endpoints::Endpoint;
+use maelstrom_activation::endpoints::{Endpoint, Use};
 use maelstrom_activation::queue::Waiter;
+use maelstrom_activation::{ActivationInput, Purpose};
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom_base::time::Mono;
 use maelstrom_cron::history::Run;
@@ -22,6 +22,7 @@ use maelstrom_placement::routes::OutstandingRequest;
 use super::browser::BrowserRequestState;
 use super::schedule::RunningJob;
 use super::simulation::{SimTask, Simulation};
+use super::sleep::Sender;
 use super::wire::Message;
 use crate::net::Host;
 
@@ -60,6 +61,11 @@ pub struct Request {
     /// Whether the component will respond with an error.
     pub fails: bool,
     pub kind: RequestKind,
+    pub sender: Sender,
+    /// What the node that has the request makes of its sender.
+    pub purpose: Purpose,
+    /// Keeps the project awake on that node.
+    pub project_use: Option<Use>,
     /// The queue messages that this request delivers.
     pub messages: Vec<u64>,
     sent: Mono,
@@ -189,6 +195,9 @@ impl Simulation {
             takes: duration,
             fails: !self.is_fault_free && self.rng.below(20) == 0,
             kind,
+            sender: Sender::Outside,
+            purpose: Purpose::Own,
+            project_use: None,
             messages: Vec::new(),
             sent: self.net.now(),
             deadline: self.net.now().after(CLIENT_TIMEOUT),
@@ -218,6 +227,7 @@ impl Simulation {
             // the listen backlog.
             return self.later(host, now.after(MS * 10), SimTask::RequestArrival(request));
         }
+        self.begin_use(host, &mut request);
         self.note_first(host, &name);
         self.expect_return(host, &mut request);
         let host_now = self.now(host);
@@ -328,6 +338,7 @@ impl Simulation {
         self.coverage.note("hop");
         self.note(host, || format!("{}: forwarded to {node}", request.id));
         self.later(host, request.deadline, SimTask::Overdue(request.hop));
+        request.project_use = None;
         self.stream(host, node, Message::Hop(request.into()));
     }
 
@@ -339,6 +350,7 @@ impl Simulation {
         }
         request.dispatch =
             DispatchState::new(DispatchScope::Node, request.dispatch.instance().cloned());
+        self.begin_use(host, &mut request);
         let Some(permit) = self.claim(host, &request) else {
             return self.wait(host, request, false, false);
         };
@@ -360,6 +372,7 @@ impl Simulation {
         let runs = self.machines[host]
             .instances
             .contains_key(&permit.endpoint.instance);
+        self.check_delivery(host, &request);
         self.check_affinity(host, &request, &permit.endpoint.instance);
         let endpoint = &permit.endpoint;
         let granted = (
@@ -715,6 +728,8 @@ impl Simulation {
         let instance = request.dispatch.instance().cloned();
         let is_internal = !matches!(request.kind, RequestKind::Client { .. });
         let client = request.visit.as_ref().map(BrowserRequestState::client);
+        let purpose = request.purpose.clone();
+        self.record_wait(host, &request);
         self.machines[host].waiting.insert(ticket, request);
         let waiter = Waiter {
             ticket,
@@ -726,6 +741,7 @@ impl Simulation {
             is_internal,
             instance,
             client,
+            purpose,
         };
         if let Some(process) = self.process(host) {
             process.handle_input(&name, ActivationInput::Wait(waiter), now);
@@ -764,6 +780,7 @@ impl Simulation {
 
     pub fn reject(&mut self, host: Host, ticket: u64, failure: Failure) {
         if let Some(request) = self.answered_once(host, ticket) {
+            self.check_rejection(host, &request, &failure);
             if matches!(failure, Failure::NoRoom { .. }) {
                 self.coverage.note("no room");
             } else if matches!(failure, Failure::QueueFull { is_shed: true, .. }) {

@@ -38,6 +38,9 @@ pub struct ScenarioConfig {
     /// Hosts behind NAT, reachable only by hosts they have contacted first.
     #[serde(default)]
     pub behind_routers: Vec<usize>,
+    /// The idle time of the project, if its components have a `sleep_tier`.
+    #[serde(default)]
+    pub sleep_after_s: u64,
 }
 
 /// The conditions of the network. Like `net::LinkConditions`, but serializable.
@@ -79,6 +82,21 @@ pub struct ComponentProfile {
     /// Whether the component has revisions and automatic rollback.
     #[serde(default)]
     pub rolls_back: bool,
+    /// Set if the component sleeps with the project. It depends on the members of all lower tiers.
+    #[serde(default)]
+    pub sleep_tier: Option<u8>,
+}
+
+/// A fault of the project's node, which is known only at run time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ProjectFault {
+    Power,
+    Kill,
+    Stop,
+    Pause,
+    Split,
+    Drain,
 }
 
 /// Failure mode of a revision that never becomes ready.
@@ -314,6 +332,30 @@ pub enum ScriptAction {
         #[serde(default)]
         caller: Option<usize>,
     },
+    /// A monitor requests a path that is declared as a probe.
+    Probe {
+        host: usize,
+        component: usize,
+    },
+    /// One member of the project calls another, on the node that `host` takes for the project's.
+    Call {
+        host: usize,
+        component: usize,
+        takes_ms: u64,
+    },
+    /// Like `Call`, but the caller keeps a connection open, and reopens it if it is closed.
+    Connect {
+        host: usize,
+        component: usize,
+        stays_ms: u64,
+    },
+    /// A fault hits the node that `host` takes for the project's. Those that end by themselves last
+    /// for `ms`.
+    HitProject {
+        host: usize,
+        fault: ProjectFault,
+        ms: u64,
+    },
     /// Messages are sent to a queue.
     Send {
         queue: usize,
@@ -348,6 +390,9 @@ impl ScriptAction {
                 | Self::Copy { .. }
                 | Self::Ask { .. }
                 | Self::Visit { .. }
+                | Self::Probe { .. }
+                | Self::Call { .. }
+                | Self::Connect { .. }
                 | Self::Send { .. }
                 | Self::Note { .. }
         )
@@ -479,6 +524,10 @@ impl Script {
             });
             steps.extend(draw_turnover(&mut config, hosts, end, &mut rng));
         }
+        let mut rng = root.child("sleep");
+        if rng.below(4) == 0 {
+            add_sleep(&mut config, &mut steps, hosts, end, &mut rng);
+        }
         steps.sort_by_key(|step| step.at_ms);
         Self {
             seed,
@@ -577,6 +626,7 @@ impl ScenarioConfig {
                 home: None,
                 direct: false,
                 rolls_back: false,
+                sleep_tier: None,
             }
         };
         let mut components: Vec<ComponentProfile> =
@@ -602,6 +652,7 @@ impl ScenarioConfig {
             schedules,
             queues,
             behind_routers: Vec::new(),
+            sleep_after_s: 0,
         }
     }
 }
@@ -764,6 +815,7 @@ fn draw_project(
             home: None,
             direct: true,
             rolls_back: false,
+            sleep_tier: None,
         });
         let later = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         for at_ms in [FAULTS_START_MS - 1_000, later] {
@@ -771,6 +823,151 @@ fn draw_project(
             let act = ScriptAction::Put { host, component };
             steps.push(Step { at_ms, act });
         }
+    }
+    steps
+}
+
+/// Makes the project sleep. Its direct services, and often the node-bound component and the one
+/// that consumes the queues, become members beside some new ones.
+fn add_sleep(
+    config: &mut ScenarioConfig,
+    steps: &mut Vec<Step>,
+    hosts: usize,
+    end_ms: u64,
+    rng: &mut Rng,
+) {
+    config.sleep_after_s = 1 + rng.below(4);
+    let loses_disk = |step: &Step| {
+        matches!(
+            step.act,
+            ScriptAction::Wipe { .. }
+                | ScriptAction::Replace { .. }
+                | ScriptAction::Rollback { .. }
+        )
+    };
+    let has_data = config.components.iter().any(|it| it.home.is_some());
+    if rng.below(3) == 0 && !has_data && !steps.iter().any(loses_disk) {
+        steps.extend(draw_data(config, hosts, end_ms, rng));
+        steps.extend(draw_moves(config, hosts, end_ms, rng));
+    }
+    // A schedule would keep the project awake for good.
+    let has_schedules = !config.schedules.is_empty();
+    for (index, profile) in config.components.iter_mut().enumerate() {
+        let is_consumer = index == 0 && !has_schedules && profile.memory_mib < 128;
+        if profile.home.is_some() && rng.below(4) > 0 {
+            profile.sleep_tier = Some(0);
+        } else if profile.direct || (is_consumer && rng.below(2) == 0) {
+            profile.sleep_tier = Some(rng.below(3) as u8);
+        }
+    }
+    let on_demand = [Kind::Job, Kind::Function, Kind::Service][rng.below(3) as usize];
+    for (kind, min, max, tier) in [
+        (Kind::Service, 1, 1, 0),
+        (Kind::Service, 2, 3, 1),
+        (Kind::Worker, 1, 1, 2),
+        (on_demand, 0, 2, 2),
+    ] {
+        let component = config.components.len();
+        config.components.push(ComponentProfile {
+            kind,
+            min,
+            max,
+            slots: if kind == Kind::Service { 4 } else { 1 },
+            memory_mib: 16,
+            strict: false,
+            bad_starts: rng.below(2) * rng.below(20),
+            home: None,
+            direct: false,
+            rolls_back: false,
+            sleep_tier: Some(tier),
+        });
+        let act = ScriptAction::Put { host: 0, component };
+        steps.push(Step { at_ms: 3_000, act });
+    }
+    steps.extend(draw_project_use(config, hosts, end_ms, rng));
+}
+
+/// Generates traffic for a project that sleeps, with pauses around its idle time, and faults of its
+/// node.
+fn draw_project_use(
+    config: &ScenarioConfig,
+    hosts: usize,
+    end_ms: u64,
+    rng: &mut Rng,
+) -> Vec<Step> {
+    let pick = |kinds: &[Kind], rng: &mut Rng| {
+        let all = config.components.iter().enumerate();
+        let members = all.filter(|(_, it)| it.sleep_tier.is_some() && kinds.contains(&it.kind));
+        let members: Vec<_> = members.map(|(index, _)| index).collect();
+        members[rng.below(members.len() as u64) as usize]
+    };
+    let mut steps = Vec::new();
+    let mut add = |at_ms: u64, act| {
+        let at_ms = at_ms.min(end_ms - 1);
+        steps.push(Step { at_ms, act });
+    };
+    let mut at_ms = FAULTS_START_MS;
+    while at_ms < end_ms {
+        let host = rng.below(hosts as u64) as usize;
+        let service = pick(&[Kind::Service], rng);
+        let component = pick(&[Kind::Service, Kind::Job, Kind::Function], rng);
+        let longest = [300, 300, 6_000][rng.below(3) as usize];
+        let takes_ms = 1 + rng.below(longest);
+        let stays_ms = (2_000 + rng.below(10_000)).min(end_ms + 5_000 - at_ms);
+        let ms = 50 + rng.below(8_000);
+        let action = match rng.below(24) {
+            0..=5 => ScriptAction::Ask {
+                host,
+                component,
+                count: 1 + (rng.below(2) * rng.below(8)) as usize,
+                takes_ms,
+                once: rng.below(3) == 0,
+            },
+            6 => ScriptAction::Visit {
+                component: service,
+                count: 1,
+                stays_ms,
+                pause_ms: 10_000,
+                has_websocket: true,
+                caller: (rng.below(2) == 0).then_some(host),
+            },
+            7..=12 => ScriptAction::Probe {
+                host,
+                component: service,
+            },
+            13..=16 => ScriptAction::Call {
+                host,
+                component,
+                takes_ms,
+            },
+            17 | 18 => ScriptAction::Connect {
+                host,
+                component: service,
+                stays_ms,
+            },
+            19 => ScriptAction::Put { host, component },
+            20 => match rng.below(3) {
+                0 => ScriptAction::End { host, component },
+                1 if config.components[component].home.is_none() => {
+                    add(at_ms + ms, ScriptAction::Put { host, component });
+                    ScriptAction::Delete { host, component }
+                }
+                _ => {
+                    add(at_ms + ms, ScriptAction::Wake { host, component });
+                    ScriptAction::Rest { host, component }
+                }
+            },
+            _ => {
+                use ProjectFault::{Drain, Kill, Pause, Power, Split, Stop};
+                let fault = [Power, Kill, Stop, Pause, Split, Drain][rng.below(6) as usize];
+                if fault == Split {
+                    add(at_ms + 2 * ms, ScriptAction::Heal);
+                }
+                ScriptAction::HitProject { host, fault, ms }
+            }
+        };
+        add(at_ms, action);
+        at_ms += rng.below(config.sleep_after_s * 500 + 1_000);
     }
     steps
 }
@@ -790,6 +987,7 @@ fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
         home: Some(bound_host),
         direct: false,
         rolls_back: false,
+        sleep_tier: None,
     });
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
@@ -1005,6 +1203,7 @@ fn draw_rollouts(
         home: None,
         direct: false,
         rolls_back: true,
+        sleep_tier: None,
     });
     let action = ScriptAction::Put { host: 0, component };
     let mut steps = vec![Step {
@@ -1112,6 +1311,7 @@ fn draw_turnover(
         home: None,
         direct: false,
         rolls_back: false,
+        sleep_tier: None,
     });
     config.schedules.push(ScheduleProfile {
         every_s: 1 + rng.below(4),

@@ -551,6 +551,7 @@ impl Simulation {
         }
         let now = self.now(host);
         let seed = self.rng.next_u64();
+        let tiers = self.tiers().collect();
         let machine = &mut self.machines[host];
         machine.resumed = None;
         machine.is_powered_off = false;
@@ -605,6 +606,7 @@ impl Simulation {
             is_newcomer: host != 0 && known.voters.is_empty(),
             known,
             memory: machine.memory,
+            tiers,
             rng,
         };
         let process = Process::new(state, now);

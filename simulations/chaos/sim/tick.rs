@@ -19,6 +19,7 @@ use super::machine::Instance;
 use super::process::Process;
 use super::script::StartupDefect;
 use super::simulation::{SimTask, Simulation};
+use super::sleep::STOPS_FOR_SLEEP;
 use super::wire::{Message, PendingCall, RpcRequest};
 use crate::net::Host;
 
@@ -57,6 +58,7 @@ impl Simulation {
             }
             let mut is_quiet = !self.run_writer(host);
             let now = self.now(host);
+            self.observe_project(host);
             let relayed = self.synced_via_relay(host);
             let Some(process) = self.process(host) else {
                 return;
@@ -125,6 +127,7 @@ impl Simulation {
                 self.machines[host].disk.known = known;
             }
             Output::Component(name, effect) => self.component_effect(host, &name, effect),
+            Output::Project(_, kind, text) => self.project_event(host, kind, &text),
             Output::LeaseExtended(name, until) => {
                 let fence_at = until.after(LEASE_DURATION - RENEW_DEADLINE);
                 self.machines[host].permits.insert(name.clone(), fence_at);
@@ -362,6 +365,9 @@ impl Simulation {
                     self.coverage.note("a consent ran out");
                 }
                 self.note(host, || format!("{name} {id:?}: {text}"));
+                if let Some(id) = id.filter(|_| text == STOPS_FOR_SLEEP) {
+                    self.check_stop_for_sleep(host, &id);
+                }
             }
             Effect::RequestLease(_) | Effect::Abandon(_) | Effect::Forget(_) => {}
         }

@@ -17,7 +17,7 @@ use maelstrom_observe::outliers::{Outlier, PassiveHealth, Sample};
 use parking_lot::Mutex;
 
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
-use crate::endpoints::{Limiter, RecentLosses};
+use crate::endpoints::{Limiter, RecentLosses, Usage};
 
 /// Timestamps of an instance's start phases, used to break down cold-start latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -418,6 +418,8 @@ pub struct EndpointSet {
     /// The instances that take TCP connections although they are not ready. Empty while any node has
     /// a ready one.
     pub starting: Mutex<Vec<(InstanceId, SocketAddr)>>,
+    /// Maintained only for a component that sleeps with its project.
+    pub usage: Usage,
     /// Whether other nodes have ready instances.
     has_peers: AtomicBool,
     outliers: ArcSwap<Vec<Outlier>>,
@@ -436,6 +438,7 @@ impl EndpointSet {
             paths: PathMeter::default(),
             failed_check: Mutex::default(),
             starting: Mutex::default(),
+            usage: Usage::default(),
             has_peers: AtomicBool::new(false),
             outliers: ArcSwap::default(),
         }

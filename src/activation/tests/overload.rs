@@ -92,6 +92,7 @@ impl Load {
             is_internal,
             instance: (self.is_sticky && !is_internal).then(|| self.endpoint.instance.clone()),
             client: None,
+            purpose: Purpose::Own,
         }));
         ticket
     }

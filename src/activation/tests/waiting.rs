@@ -220,6 +220,7 @@ fn last_resort_instance_is_retained_while_other_nodes_serve() {
             must_not_forward: stays,
             is_internal: false,
             client: None,
+            purpose: Purpose::Own,
             waits_for_memory: false,
             instance: None,
         }));

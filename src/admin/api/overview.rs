@@ -178,6 +178,9 @@ pub struct ComponentSummary {
     pub max: u32,
     /// Whether the component was stopped or has completed.
     pub stopped: bool,
+    /// Whether the component's project is asleep or going to sleep.
+    #[serde(default)]
+    pub asleep: bool,
     /// Whether all replicas of the current definition have completed.
     #[serde(default)]
     pub completed: bool,

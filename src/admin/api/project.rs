@@ -29,13 +29,17 @@ pub struct ProjectSpec {
     pub snapshot_policies: BTreeMap<String, PolicyUpdate>,
     /// The host name of the project, which is remembered for its next release.
     pub host: Option<String>,
+    /// The value of `maelctl deploy --idle`, which is remembered for the next release. The `sleep`
+    /// fields of the components are what takes effect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle: Option<String>,
     /// The names of the variables and env files that `maelctl deploy` requires for the next release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,
     /// Hashes of the notes that the client has shown, and omits for the next release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub notes: BTreeSet<String>,
-    /// Makes the project a preview, which is isolated from other projects, scales to zero, and is
+    /// Makes the project a preview, which is isolated from other projects and is
     /// deleted with its volumes after this time. Its name must have the form `PROJECT--NAME`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preview_ttl_seconds: Option<u64>,
@@ -196,6 +200,12 @@ pub struct ProjectView {
     /// The host name of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// The remembered value of `maelctl deploy --idle`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle: Option<String>,
+    /// Whether the project is asleep or going to sleep. Its next use wakes it.
+    #[serde(default)]
+    pub asleep: bool,
     /// The names of the variables and env files that `maelctl deploy` requires for the next release.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,

@@ -138,6 +138,9 @@ pub struct ComponentView {
     /// Whether the component was stopped or has completed. No instances run until it is started again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// Whether the component's project is asleep or going to sleep.
+    #[serde(default)]
+    pub asleep: bool,
     /// The number of replicas of the current definition that have completed.
     #[serde(default)]
     pub completed: u32,

@@ -227,6 +227,7 @@ export function whyNoInstance(component, schedules = []) {
   if (component.completed) return 'completed';
   if (component.stopped) return 'stopped';
   if (component.unavailable) return 'unavailable';
+  if (component.asleep) return 'asleep';
   if (component.kind === 'worker') return 'not running';
   if (next < Infinity) return `next run ${when(next)}`;
   return 'scaled to zero';

@@ -177,6 +177,7 @@ impl Admission for AdmissionHandle {
                 is_internal: request.is_internal,
                 instance: request.instance,
                 client: request.client,
+                purpose: request.purpose,
             };
             let (reply, response) = oneshot::channel();
             let message = Message::Wait {

@@ -61,6 +61,9 @@ const STOP_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::f
 /// Poll interval for the listening ports of an instance that is not responding.
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Poll interval for the steps that delay the wake of a project.
+const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// A command to the worker of an instance.
 #[derive(Debug)]
 pub(super) enum WorkerCommand {
@@ -257,15 +260,14 @@ impl InstanceTask {
     /// If one fails, the component starts anyway, as it would have while that service was running.
     async fn wake_dependencies(&self, name: &ComponentName) {
         let agent = &self.agent;
-        let is_direct = |name: &ComponentName| {
+        let project = |name: &ComponentName| {
             let definitions = agent.context.catalog.read();
-            (definitions.component(name))
-                .is_some_and(|entry| entry.value.direct_project().is_some())
+            definitions.component(name)?.value.home_project().cloned()
         };
         // While a project leaves a drained node, its new instances cannot reach the old ones.
         let is_ready = |service: &ComponentName| {
             let nodes = agent.ready_nodes(service);
-            if is_direct(name) && is_direct(service) {
+            if project(name).is_some() && project(service).is_some() {
                 nodes.contains(&agent.context.view.me())
             } else {
                 !nodes.is_empty()
@@ -276,20 +278,31 @@ impl InstanceTask {
         }
         let mut services = agent.context.catalog.read().required_services(name);
         services.retain(|service| !is_ready(service));
+        if !services.is_empty() {
+            // Its dependencies need the start slot.
+            self.report(ActivationInput::StartIdle(self.id.clone()))
+                .await;
+        }
         let wake = |service: ComponentName| async move {
             agent.note(name, Some(&self.id), &format!("waiting for {service}"));
-            let result = if is_direct(&service) {
-                // It never sleeps, and may have no port at which an event could wait for it.
-                let ready = async {
-                    while !is_ready(&service) {
-                        tokio::time::sleep(PORT_POLL_INTERVAL).await;
-                    }
-                };
-                tokio::time::timeout(PREWARM_TIMEOUT, ready)
-                    .await
-                    .map_err(|_| RpcError::Timeout)
-            } else {
-                agent.warm(&service, PREWARM_TIMEOUT).await
+            let definition = agent.event_sender.component(&service);
+            let result = match definition.filter(|it| it.home_project().is_some()) {
+                None => agent.warm(&service, PREWARM_TIMEOUT).await,
+                // This is the project's own call, which must not wait for the project to wake.
+                Some(on_demand) if on_demand.min_instances == 0 => {
+                    let ready = agent.event_sender.warm(&service, PREWARM_TIMEOUT).await;
+                    ready.map_err(RpcError::remote)
+                }
+                // It starts by itself, and may have no port at which an event could wait for it.
+                Some(_) => {
+                    let ready = async {
+                        while !is_ready(&service) {
+                            tokio::time::sleep(WAKE_POLL_INTERVAL).await;
+                        }
+                    };
+                    let ready = tokio::time::timeout(PREWARM_TIMEOUT, ready).await;
+                    ready.map_err(|_| RpcError::Timeout)
+                }
             };
             if let Err(error) = result {
                 let text = format!("starting although {service} is not ready: {error}");

@@ -99,7 +99,8 @@ impl ParkingController {
             clock,
             ..
         } = &*self.agent.context;
-        let Some((component, _)) = catalog.live(name) else {
+        let live = catalog.live(name);
+        let Some((component, _)) = live.filter(|(it, _)| !it.sleeps_with_project()) else {
             return false;
         };
         // An instance appears in the status just before it claims its container.

@@ -16,7 +16,7 @@ use maelstrom_model::failure::Failure;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::volume_move::VolumeAccess;
 use maelstrom_model::volume_restore::BootGate;
-use maelstrom_proxy::admission::{AdmissionOutcome, Permit, PermitRequest};
+use maelstrom_proxy::admission::{AdmissionOutcome, Permit, PermitRequest, Purpose, Use};
 use maelstrom_proxy::components::{ComponentLookup as _, LiveComponent};
 use maelstrom_registry::catalog::SettingError;
 use maelstrom_runtime::exec::Pipes;
@@ -102,6 +102,8 @@ struct RunningCommand {
     supervisor: Pipes,
     /// Keeps the instance from being frozen or stopped as idle.
     permit: Option<Permit>,
+    /// Keeps its project awake.
+    _project_use: Option<Use>,
 }
 
 impl ExecSessions {
@@ -168,6 +170,7 @@ impl ExecSessions {
         request: &ExecRequest,
         temporary: Option<&InstanceId>,
     ) -> Result<RunningCommand, SessionError> {
+        let project_use = self.wake_project(request).await?;
         let (spec, address, permit) = if let Some(id) = temporary {
             let spec = self.spec(id)?;
             let idle = spec.clone().into_temporary()?;
@@ -209,7 +212,22 @@ impl ExecSessions {
             instance: spec.id,
             supervisor,
             permit,
+            _project_use: project_use,
         })
+    }
+
+    /// Wakes the project of a component, unless that could keep an operator from debugging it.
+    async fn wake_project(&self, request: &ExecRequest) -> Result<Option<Use>, SessionError> {
+        let (component, endpoints) = self.live(&request.component)?;
+        if component.overrides.is_stopped || (request.instance.is_some() && !request.exec.new) {
+            return Ok(Some(endpoints.usage.begin()));
+        }
+        let cause = format!("a command in {}", component.name);
+        Ok(self
+            .agent
+            .event_sender
+            .wake(&component.name, &cause)
+            .await?)
     }
 
     fn live(&self, name: &ComponentName) -> Result<LiveComponent, SessionError> {
@@ -241,17 +259,10 @@ impl ExecSessions {
         instance: Option<&InstanceId>,
         limit: Duration,
     ) -> Result<InstanceId, SessionError> {
-        let (component, endpoints) = self.live(name)?;
+        let deadline = self.agent.admission.now().after(limit);
         let request = PermitRequest {
-            endpoints,
-            component,
-            deadline: self.agent.admission.now().after(limit),
-            bytes: 0,
-            must_not_forward: true,
-            waits_for_memory: false,
-            is_internal: true,
-            client: None,
             instance: instance.cloned(),
+            ..PermitRequest::internal(self.live(name)?, deadline, Purpose::Own)
         };
         match Permit::acquire(&self.agent.admission, request).await {
             Ok(AdmissionOutcome::Permit(permit)) => Ok(permit.endpoint().instance.clone()),

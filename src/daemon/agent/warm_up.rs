@@ -22,10 +22,7 @@ impl Agent {
         limit: Duration,
     ) -> Result<(), RpcError> {
         match self.event_sender.destination(component) {
-            Destination::Local => {
-                let ready = self.event_sender.warm(component, limit).await;
-                ready.map_err(RpcError::remote)
-            }
+            Destination::Local => self.warm_here(component, limit).await,
             Destination::Node(node) | Destination::First(node) => {
                 let cluster = &self.context.cluster;
                 let request = WarmUp(component.clone());
@@ -42,6 +39,16 @@ impl Agent {
             }
         }
     }
+
+    async fn warm_here(&self, component: &ComponentName, limit: Duration) -> Result<(), RpcError> {
+        let sender = &self.event_sender;
+        let woken = sender.wake(component, "a start command").await;
+        let _project_use = woken.map_err(RpcError::remote)?;
+        sender
+            .warm(component, limit)
+            .await
+            .map_err(RpcError::remote)
+    }
 }
 
 /// Waits for a ready instance of a component, and starts one if necessary.
@@ -57,7 +64,6 @@ impl Rpc for WarmUp {
     type State = Agent;
 
     async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
-        let ready = agent.event_sender.warm(&self.0, PREWARM_TIMEOUT).await;
-        ready.map_err(RpcError::remote)
+        agent.warm_here(&self.0, PREWARM_TIMEOUT).await
     }
 }

@@ -456,6 +456,7 @@ impl ApiContext {
         let exposed =
             nodes.filter(|info| entry.value.uses_host_network() && info.exposed.contains(name));
         let exposed_on = exposed.map(|info| info.name.clone()).collect();
+        let asleep = cluster.is_asleep(&entry.value);
         drop(cluster);
         let sources = definitions
             .sources
@@ -481,6 +482,7 @@ impl ApiContext {
             sources: sources
                 .map(|source| source.value.name.to_string())
                 .collect(),
+            asleep,
             stopped: entry.value.overrides.is_stopped,
             completed: entry.value.overrides.completed,
             conflict: self.conflict(&entry.others, |doc| {

@@ -76,7 +76,9 @@ fn place_session(
     let (component, wanted) = component_or_instance(&context.catalog, name)?;
     let name = &component.name;
     context.may_run(name)?;
-    let found = best_instance(&context.view, name, wanted.as_ref());
+    // The instances of a project that is going to sleep are about to exit.
+    let is_asleep = context.view.status().is_asleep(&component);
+    let found = best_instance(&context.view, name, wanted.as_ref()).filter(|_| !is_asleep);
     let (node, instance) = match (found, wanted) {
         // Use the instance's node, which has the image and that instance's volumes.
         (Some((node, instance)), _) => {
@@ -89,7 +91,11 @@ fn place_session(
             return Err(ApiError::not_found("instance", wanted.as_str(), known));
         }
         (None, None) => {
-            let wakes = matches!(component.kind, Kind::Service | Kind::Function);
+            let wakes = match component.kind {
+                Kind::Service | Kind::Function => true,
+                Kind::Worker => component.sleeps_with_project(),
+                Kind::Job => false,
+            };
             if !exec.new && (!wakes || component.overrides.is_stopped) {
                 let message = format!("component {name} has no running instances");
                 let hint =

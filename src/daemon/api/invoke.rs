@@ -220,6 +220,7 @@ fn failure_to_api_error(failure: &Failure) -> ApiError {
         | Failure::NoRoom { .. }
         | Failure::Nowhere { .. }
         | Failure::Stopped(_)
+        | Failure::Asleep { .. }
         | Failure::Draining => ErrorCode::Unavailable,
         Failure::Deadline { .. } => ErrorCode::Timeout,
         Failure::Upstream { .. } | Failure::NodeLost { .. } | Failure::Ended(_) => {
@@ -264,7 +265,11 @@ pub(super) async fn connect_to_component(
     let port = port.and_then(|port| live.0.port_for_caller(port));
     context.may_run(&live.0.name)?;
     let serve = async move |pending: PendingUpgrade| {
-        let connected = context.agent.forwarder.connect(&live, port, None).await;
+        let connected = context
+            .agent
+            .forwarder
+            .connect(&live, port, None, false)
+            .await;
         match connected {
             Ok(callee) => {
                 if let Some(client) = pending.accept().await

@@ -28,6 +28,9 @@ use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
 use crate::releases::waiting;
 use crate::volumes::snapshots::rpc::GetOperation;
 
+/// The state of a component whose project sleeps.
+const ASLEEP: &str = "asleep";
+
 /// Lists projects.
 #[utoipa::path(get, path = "/v1/projects", responses((status = 200, body = List<ProjectView>)))]
 pub(super) async fn list_projects(
@@ -127,6 +130,7 @@ pub(super) async fn get_spec(
         components: components.collect(),
         sources: sources.map(|(name, doc)| (name.to_string(), doc)).collect(),
         host: now.host,
+        idle: now.idle,
         notes: now.notes,
         ..ProjectSpec::default()
     }))
@@ -347,7 +351,7 @@ impl ApiContext {
         let release = &project.release;
         let problem = release.stage.failure();
         let components = project.members.components.iter();
-        let components = components
+        let components: BTreeMap<_, _> = components
             .map(|member| {
                 (
                     member.to_string(),
@@ -390,6 +394,8 @@ impl ApiContext {
             problem: problem.map(|problem| problem.text.clone()),
             failed,
             host: content.and_then(|content| content.host.clone()),
+            idle: content.and_then(|content| content.idle.clone()),
+            asleep: components.values().any(|state| state == ASLEEP),
             inputs: content
                 .map(|content| content.inputs.clone())
                 .unwrap_or_default(),
@@ -446,6 +452,7 @@ impl ApiContext {
             }
             _ if component.is_completed() => "completed".to_owned(),
             _ if component.overrides.is_stopped => "stopped".to_owned(),
+            _ if self.view.status().is_asleep(&component) => ASLEEP.to_owned(),
             (Kind::Job, _) if release.ran.contains(name) => "job completed".to_owned(),
             (Kind::Job, _) if ready + starting > 0 => "job is running".to_owned(),
             (Kind::Job, _) if is_due => "waiting".to_owned(),

@@ -1,6 +1,7 @@
 //! Handlers that report the progress of a rollout, and start an instance to test it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
 use maelstrom_admin::api::RolloutView;
@@ -25,7 +26,8 @@ pub(super) async fn get_rollout(
     context.rollout(&name).await
 }
 
-/// Starts an instance if the component has none, without waiting for readiness.
+/// Starts an instance if the component has none, without waiting for readiness. If its project is
+/// asleep, this wakes it, and waits for up to ten seconds.
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/start",
@@ -37,12 +39,18 @@ pub(super) async fn start_component(
     _: Query<()>,
 ) -> ApiResult<RolloutView> {
     let view = context.rollout(&name).await?;
+    let component = context.agent.event_sender.component(&name);
+    let is_asleep = component.is_some_and(|it| context.view.status().is_asleep(&it));
     let agent = Arc::clone(&context.agent);
-    maelstrom_io::telemetry::spawn("requested start", async move {
+    let start = maelstrom_io::telemetry::spawn("requested start", async move {
         if let Err(problem) = agent.warm(&name, PREWARM_TIMEOUT).await {
             tracing::info!(component = %name, %problem, "failed to start the component");
         }
     });
+    if is_asleep {
+        // Until its wake has begun, the rollout of a sleeping component looks done.
+        _ = tokio::time::timeout(Duration::from_secs(10), start).await;
+    }
     Ok(view)
 }
 

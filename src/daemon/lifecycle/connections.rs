@@ -12,6 +12,7 @@ use std::sync::Arc;
 use maelstrom_io::workers;
 use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_proxy::tcp::{Connection, RESUME_TIMEOUT, TcpConnections};
+use maelstrom_runtime::mesh_names;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -71,9 +72,11 @@ pub(super) async fn adopt(predecessor: Option<OwnedFd>, agent: &Agent) {
         let live = connection
             .component()
             .and_then(|name| agent.context.catalog.live(&name));
+        // The handover does not name the caller, which is most likely of the same project.
+        let is_own = (connection.local_addr()).is_ok_and(|at| mesh_names::is_mesh_address(&at));
         let forwarder = Arc::clone(&agent.forwarder);
         workers::spawn("inherited connection", async move {
-            if let Err(failure) = forwarder.serve_connection(connection, live).await {
+            if let Err(failure) = forwarder.serve_connection(connection, live, is_own).await {
                 tracing::debug!(%failure, "a connection inherited from the previous daemon process was reset");
             }
         });

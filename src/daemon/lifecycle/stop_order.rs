@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use maelstrom_registry::stop_order::stop_order;
+use maelstrom_node::ComponentDefinitions as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::Agent;
@@ -20,7 +20,7 @@ pub(crate) async fn stop_in_order(agent: &Agent) {
     let mut running = agent.statuses(None).await.unwrap_or_default();
     running.retain(|status| !status.instances.is_empty());
     let running: Vec<_> = running.into_iter().map(|status| status.component).collect();
-    let order = stop_order(&agent.context.catalog.read(), &running);
+    let order = agent.context.catalog.stop_order(&running);
     let stopped = running
         .into_iter()
         .map(|name| (name, CancellationToken::new()));

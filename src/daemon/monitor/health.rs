@@ -10,6 +10,7 @@ use maelstrom_model::Component;
 use maelstrom_model::alert::ProblemKind;
 use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::instance::InstanceState;
+use maelstrom_node::sleep::SleepPhase;
 use maelstrom_observe::health::{self, ComponentState, Fault};
 use maelstrom_placement::scheduler::needs;
 
@@ -60,9 +61,11 @@ impl Monitor {
         if component.is_completed() {
             return None;
         }
+        let sleep = self.context.view.status().sleep_status(&component).cloned();
+        let sleep = sleep.filter(|status| status.phase != SleepPhase::Awake);
         let state = ComponentState {
             is_stopped: component.overrides.is_stopped,
-            min: if component.kind == Kind::Job {
+            min: if component.kind == Kind::Job || sleep.is_some() {
                 0
             } else {
                 component.remaining_min()
@@ -70,7 +73,18 @@ impl Monitor {
             placement_fault: self.placement_fault(&component),
             ..self.actual_state(name)
         };
-        state.fault()
+        // One problem stands for the whole project.
+        let failure = sleep.and_then(|status| status.failure);
+        let is_first = || {
+            let definitions = self.context.catalog.read();
+            let members = (component.home_project().into_iter())
+                .flat_map(|project| definitions.direct_services(project));
+            let mut running = members.filter(|it| !it.is_completed() && !it.overrides.is_stopped);
+            running.next().is_some_and(|first| first.name == *name)
+        };
+        state
+            .fault()
+            .or_else(|| failure.filter(|_| is_first()).map(Fault::WakeFailed))
     }
 
     pub(super) fn actual_state(&self, name: &ComponentName) -> ComponentState {
@@ -210,7 +224,7 @@ impl Monitor {
             return false;
         };
         let definitions = self.context.catalog.read();
-        let group = match component.direct_project() {
+        let group = match component.home_project() {
             Some(project) => definitions.direct_services(project),
             None => vec![component],
         };

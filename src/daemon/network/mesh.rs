@@ -289,6 +289,9 @@ impl MeshState {
             return self.failed(&stream, connection_info.local, caller, &reason);
         }
         let instance = instance.clone();
+        let is_own_call = live.0.sleeps_with_project()
+            && (self.agent.context.catalog.live(&caller.component()))
+                .is_some_and(|(from, _)| from.sleep_project == live.0.sleep_project);
         let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
         let port = requested_port.and_then(|port| live.0.port_for_caller(port));
         if port.is_none() && live.0.speaks_http() {
@@ -297,6 +300,7 @@ impl MeshState {
                 client,
                 callee: callee.clone(),
                 instance,
+                is_own_call,
                 components: Arc::clone(&self.agent.context.catalog) as Arc<_>,
             };
             return self.requests.serve(async move {
@@ -322,6 +326,7 @@ impl MeshState {
                 port,
                 Vec::new(),
                 instance,
+                is_own_call,
             )
             .await;
             if let Err(failure) = result {

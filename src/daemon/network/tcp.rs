@@ -136,7 +136,7 @@ async fn listen(agent: Arc<Agent>, socket: TcpListener, source: Arc<Source>) {
         let has_logged = Arc::clone(&has_logged);
         workers::spawn("tcp connection", async move {
             let result =
-                proxy_connection(&agent.forwarder, stream, live, port, preamble, None).await;
+                proxy_connection(&agent.forwarder, stream, live, port, preamble, None, false).await;
             // Log only the first of consecutive failures, so that arbitrary clients cannot flood
             // the event log.
             let should_log = !has_logged.swap(result.is_err(), Ordering::Relaxed);

@@ -18,8 +18,9 @@ use maelstrom_deploy::release::{
     DriverState, Observation, Project, Release, ReleaseAction, ReleaseFailure, RollbackSkipReason,
     Stage,
 };
-use maelstrom_model::component::Kind;
+use maelstrom_model::component::{Kind, WAKE_TIMEOUT};
 use maelstrom_model::{Component, Source};
+use maelstrom_node::sleep::SleepPhase;
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rollout_view;
@@ -50,6 +51,8 @@ const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct ReleaseProgress {
     /// When the release was first seen, or last polled a pull or snapshot successfully.
     waiting_since: Option<Mono>,
+    /// When the release began to wait for its project to wake.
+    waking_since: Option<Mono>,
     driver: DriverState,
     observer: HealthTracker,
     tasks: Tasks,
@@ -193,7 +196,7 @@ impl ReleaseProgress {
         let may_act = if is_going_back {
             self.tasks.terminate_jobs(agent, release, &target).await
         } else {
-            !waited.is_zero()
+            !waited.is_zero() && !self.awaits_wake(context, observed, now)
         };
         if !may_act {
             return Ok(());
@@ -216,6 +219,25 @@ impl ReleaseProgress {
             }
         }
         Ok(())
+    }
+
+    /// Whether the release has yet to begin, because it is waking its project. From then on, it is
+    /// the release of a project that runs.
+    fn awaits_wake(&mut self, context: &Context, observed: &ObservedRelease, now: Mono) -> bool {
+        let Some(sleeper) = context.catalog.read().first_sleeper(&observed.name) else {
+            return false;
+        };
+        let wakes = |project| context.catalog.read().is_releasing(project);
+        let is_waking = sleeper.sleep_project.as_ref().is_some_and(wakes)
+            && (context.view.status().sleep_status(&sleeper))
+                .is_some_and(|it| it.phase != SleepPhase::Awake);
+        let since = *self.waking_since.get_or_insert(now);
+        let waits =
+            is_waking && observed.project.release.put.is_empty() && now.since(since) < WAKE_TIMEOUT;
+        if waits {
+            self.waiting_since = Some(now);
+        }
+        waits
     }
 
     async fn observe(&mut self, pass: &Pass<'_>) -> BTreeMap<ComponentName, Observation> {

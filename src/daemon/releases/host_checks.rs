@@ -102,7 +102,7 @@ pub(crate) async fn host_conflicts(
         let old = definitions.component(&new.name);
         let old = old.map(|old| Claim::of(&old.value)).unwrap_or_default();
         let added = Claim::of(new).into_iter().filter(|it| !old.contains(it));
-        let node = direct_node.filter(|_| new.direct_project().is_some());
+        let node = direct_node.filter(|_| new.home_project().is_some());
         claims.extend(added.map(|claim| (claim, node.or_else(|| home(new)))));
     }
     let mut conflicts = BTreeSet::new();

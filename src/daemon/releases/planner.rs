@@ -33,6 +33,7 @@ use maelstrom_model::component::{
 };
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::source::Trigger;
+use maelstrom_model::units::format_duration;
 use maelstrom_model::{Component, Source};
 use maelstrom_node::ClusterView;
 use maelstrom_registry::catalog::Catalog;
@@ -50,8 +51,9 @@ pub(crate) use self::networking::describe_ports;
 pub(super) use self::placement::DataSearch;
 
 /// Prefixes of the fields whose values are safe to show.
-const NON_SECRET_FIELD_PREFIXES: [&str; 10] = [
+const NON_SECRET_FIELD_PREFIXES: [&str; 11] = [
     "image",
+    "sleep",
     "pull",
     "kind",
     "port",
@@ -240,6 +242,15 @@ impl<'a> ReleasePlanner<'a> {
                     .warnings
                     .extend(completed_server_warning(&old.component)),
             }
+        }
+        let sleeps = |service: &Service| service.component.sleep_after;
+        if !facts.deployed.values().any(|old| sleeps(old).is_some())
+            && let Some(idle) = request.services.values().find_map(sleeps)
+        {
+            plan.warnings.push(format!(
+                "the project sleeps after {} without use: timers inside its containers do not run during sleep, background work gets only its stop grace period, and files outside volumes are lost",
+                format_duration(idle)
+            ));
         }
         for (name, reason) in &steps.restarts {
             let effect = format!("restarts, because {reason}");
@@ -618,8 +629,8 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
             .map(|volume| format!("files at {}", volume.target)),
     );
     for path in gone.into_iter().chain(changed).collect::<BTreeSet<_>>() {
-        // Maelstrom derives these: the address of a direct service, and the origin of a new image.
-        if path == "host_number" || (path == "pull" && is_new_image) {
+        // Maelstrom derives these: the address of a direct service, its project, and the origin of a new image.
+        if path == "host_number" || path == "sleep.project" || (path == "pull" && is_new_image) {
             continue;
         }
         if NON_SECRET_FIELD_PREFIXES

@@ -8,7 +8,7 @@ use std::time::Duration;
 use maelstrom_admin::api::{ApiError, ErrorCode, NodeOutage, ProjectSpec};
 use maelstrom_base::id::ProjectName;
 use maelstrom_io::clock::Clock;
-use maelstrom_model::component::{VolumeKind, merge};
+use maelstrom_model::component::VolumeKind;
 use maelstrom_model::snapshot::SnapshotHistory;
 use maelstrom_placement::controller::Scope;
 use maelstrom_placement::rendezvous::Key;
@@ -16,7 +16,6 @@ use maelstrom_registry::edit::{Edit, EditError};
 use maelstrom_registry::rows::previews::{self, Preview};
 use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
 use maelstrom_registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};
-use serde_json::json;
 
 use super::removal::{self, Removal};
 use crate::agent::rpc::ListInstances;
@@ -189,7 +188,7 @@ fn conflict(message: String) -> ApiError {
 }
 
 /// Makes `target` a preview if it has a TTL. Expiry deletes all that a preview owns, so it adopts
-/// nothing that exists. Returns the warnings of [`scale_to_zero`].
+/// nothing that exists. Returns the warnings of [`disable_sources`].
 pub(crate) async fn plan_preview(
     context: &Context,
     name: &ProjectName,
@@ -269,12 +268,7 @@ pub(crate) async fn plan_preview(
     check_volumes_are_new(context, &new).await?;
     preview.volumes.extend(new);
     target.preview = Some(preview);
-    let warnings = scale_to_zero(target);
-    for (name, wanted) in &target.components {
-        let parsed = context.catalog.read().wanted(name, wanted);
-        parsed.map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
-    }
-    Ok(warnings)
+    Ok(disable_sources(target))
 }
 
 /// Fails if a volume that a preview claims exists already.
@@ -307,28 +301,8 @@ async fn check_volumes_are_new(
 }
 
 /// Leaves only requests to start instances. Returns warnings, each after the name of its resource.
-fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<(String, String)> {
+fn disable_sources(target: &mut ProjectSnapshot) -> Vec<(String, String)> {
     let mut warnings = Vec::new();
-    for (name, wanted) in &mut target.components {
-        let doc = &mut wanted.doc;
-        // Published ports need an instance.
-        if doc.get("publish").is_some() {
-            continue;
-        }
-        merge(doc, &json!({"instances": {"min": 0, "global": null}}));
-        if doc["queue"] == 0 {
-            merge(doc, &json!({"queue": null}));
-        }
-        if doc["kind"] == "worker" {
-            let warning = format!(
-                "worker {name} is scaled to zero in a preview environment; start it with `maelctl scale {name} 1`"
-            );
-            warnings.push((name.to_string(), warning));
-        } else if doc["kind"] == "service" {
-            // A service that has completed would not start for the next request.
-            merge(doc, &json!({"restart_policy": null}));
-        }
-    }
     target.sources.retain(|name, doc| {
         if doc.get("http").is_some() {
             return true;

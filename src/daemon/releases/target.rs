@@ -94,6 +94,7 @@ pub(crate) async fn check_spec(
         .filter_map(|mount| Some((mount.source, mount.seed?)))
         .collect();
     content.host = spec.host;
+    content.idle = spec.idle;
     content.inputs = spec.inputs;
     content.notes = spec.notes;
     content.policies = spec.snapshot_policies;

@@ -122,6 +122,13 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
         )
     } else if let Some(problem) = nodes.values().find_map(|node| node.problem.as_ref()) {
         start_problem(&status, name, problem)
+    } else if let Some(failure) = status
+        .sleep_status(component)
+        .and_then(|it| it.failure.as_ref())
+        && !has(InstanceState::Starting)
+        && ready == 0
+    {
+        format!("the project failed to wake: {failure}")
     } else if has(InstanceState::Pulling) {
         "the image is being pulled".to_owned()
     } else if has(InstanceState::Starting) {

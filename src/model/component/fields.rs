@@ -15,8 +15,8 @@ use crate::blob::Digest;
 use crate::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, Endpoint,
     EventFormat, HOST_NUMBERS, HealthCheckConfig, HealthPolicy, Image, Kind, LogOptions,
-    PullPolicy, RestartPolicy, RolloutOrder, RolloutStrategy, Singleton, StopConfig, UpdateOrder,
-    Volume, VolumeKind, Workload, direct, mesh, settings, values, volumes,
+    PullPolicy, RestartPolicy, RolloutOrder, RolloutStrategy, SLEEP_AFTER_RANGE, Singleton,
+    StopConfig, UpdateOrder, Volume, VolumeKind, Workload, direct, mesh, settings, values, volumes,
 };
 use crate::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::{address, source};
@@ -144,6 +144,11 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Docker's name for the container of a single instance that is replaced stop-first, if that name
     /// is free. Set by `maelctl deploy`
     container_name: live "container_name" parsed(direct::container_name),
+    /// Project with which the component sleeps and wakes, and on whose node it runs. Set by
+    /// `maelctl deploy --idle`
+    sleep_project: live "sleep.project" parsed(direct::project_name),
+    /// Time without use after which that project goes to sleep. Set by `maelctl deploy --idle`
+    sleep_after: live "sleep.after" duration(SLEEP_AFTER_RANGE),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),

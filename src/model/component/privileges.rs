@@ -304,6 +304,8 @@ impl Component {
             network_links: _,
             // The registry writer checks that the component belongs to this project.
             project: _,
+            sleep_project: _,
+            sleep_after: _,
             host_number: _,
             network_options,
             // The release planner gives a name to only one component.

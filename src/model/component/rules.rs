@@ -27,11 +27,12 @@ impl Component {
         self.check_kind(top, e);
         self.check_global(top, e);
         self.check_published_ports(top, e);
+        self.check_sleep(top, e);
         if self.before.as_ref() == Some(&self.name) {
             let problem = "must not refer to the component itself";
             top.get("before").reject(e, problem, "the name of a job");
         }
-        if let Some(project) = &self.project
+        if let Some(project) = self.project.as_ref().or(self.sleep_project.as_ref())
             && !self.name.as_str().starts_with(&format!("{project}-"))
         {
             let allowed = "PROJECT, for a component named PROJECT-SERVICE";

@@ -121,6 +121,8 @@ pub struct RouteOptions {
     /// Whether requests are queued and answered with 202.
     pub is_async: bool,
     pub async_retries: Option<u32>,
+    /// The paths that monitors request, which do not count as use of a project that sleeps.
+    pub probes: Vec<String>,
 }
 
 fields! { RouteOptions {
@@ -132,7 +134,19 @@ fields! { RouteOptions {
     upstream_tls: "upstream_tls" flag() = false,
     is_async: "async" flag() = false,
     async_retries: "async_retries" whole(0..=100),
+    probes: "probes" with(probe_paths) = Vec::new(),
 }}
+
+fn probe_paths(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
+    const FORM: &str = "a list of paths without a query, such as /health";
+    let parse = |text: &str| {
+        if text.contains('?') {
+            return Err(ValueError::new("has a query", FORM));
+        }
+        address::target(text)
+    };
+    field.list(e, FORM, parse)
+}
 
 fn header_lines(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
     const FORM: &str = "a list of strings such as \"X-Frame-Options: DENY\"";

@@ -76,7 +76,7 @@ fn each_kind_gets_its_defaults() {
                 "basic_auth": null, "bearer_auth": null, "rate": null, "hold": false, "hsts": null,
                 "forward_auth": null, "forward_auth_headers": [], "response_headers": [],
                 "redirect": null, "compress": false, "cors": [], "cors_credentials": false, "upstream_tls": false,
-                "async": false, "async_retries": null}})
+                "async": false, "async_retries": null, "probes": []}})
     );
     assert_eq!(
         good(json!({"component": "api", "enabled": false, "cron": {"schedule": "0  8 * * mon", "path": "/run?x=1"}}))

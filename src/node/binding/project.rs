@@ -50,7 +50,7 @@ impl Group<'_> {
     fn has_direct_services(&self) -> bool {
         self.components
             .iter()
-            .any(|component| component.direct_project().is_some())
+            .any(|component| component.home_project().is_some())
     }
 
     /// The key by which new data is placed. It depends on the data alone, so that components that are
@@ -86,7 +86,7 @@ impl NodeDirectory<'_> {
             let mut members = group.components.iter();
             // A release moves the project's address only for data or a constraint.
             if group.anchors.is_empty()
-                && members.any(|it| it.direct_project().is_some() && it.uses_node_address())
+                && members.any(|it| it.home_project().is_some() && it.uses_node_address())
             {
                 let needs = combined_needs(&group.components);
                 group.anchors.extend(direct_node.filter(|node| {
@@ -331,13 +331,13 @@ fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a
             .data_sources()
             .filter(|source| touches(&pinning, source))
             .collect();
-        if matches!(component.workload, Workload::Command(_))
+        if (matches!(component.workload, Workload::Command(_)) && !component.sleeps_with_project())
             || (component.spans_nodes() && sources.is_empty())
         {
             continue;
         }
         let (joined, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(|group| {
-            (component.direct_project().is_some() && group.has_direct_services())
+            (component.home_project().is_some() && group.has_direct_services())
                 || sources.iter().any(|source| touches(&group.sources, source))
         });
         let mut group = Group {

@@ -1,6 +1,6 @@
 //! Reclaims memory for a start that does not fit.
 //!
-//! Any start may evict idle instances. One that events or a minimum wait for may also preempt busy
+//! Any start may evict idle instances, and put idle projects to sleep (`node::sleep`). One that events or a minimum wait for may also preempt busy
 //! ones beyond the placement plan, which divides memory fairly. A starved component, which has no
 //! instance at all, may preempt planned ones too, and claims the memory so that they cannot take it back, like a nominated pod
 //! in Kubernetes.
@@ -29,6 +29,20 @@ pub(super) struct MemoryClaim {
 }
 
 impl InstanceManager {
+    pub(crate) fn capacity(&self) -> u64 {
+        self.capacity
+    }
+
+    /// The components whose next start waits for memory.
+    pub(crate) fn short_of_memory(&self) -> impl Iterator<Item = &Activation> {
+        self.short_of_memory.iter().filter_map(|it| self.get(it))
+    }
+
+    /// Sets the bytes that the gates of projects free when a start needs them.
+    pub(crate) fn set_reclaimable(&mut self, bytes: u64) {
+        self.reclaimable = bytes;
+    }
+
     /// Bytes that new instances of this component may reserve.
     pub(super) fn available_memory(&self, name: &ComponentName, now: Mono) -> u64 {
         let left = self.capacity.saturating_sub(self.totals.reserved);
@@ -62,6 +76,7 @@ impl InstanceManager {
         let mut missing = staying.saturating_add(reserve).saturating_sub(capacity);
 
         let evicted = select(self.evictable_for(&name, now), &mut missing);
+        missing = missing.saturating_sub(self.reclaimable);
         let evict = |id: &InstanceId| {
             WorkItem::Apply(
                 id.component(),

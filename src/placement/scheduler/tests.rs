@@ -36,6 +36,7 @@ impl Cluster {
             is_job: false,
             is_global: false,
             awaits_binding: false,
+            sleeps_with_project: false,
             rule: ScalingPolicy {
                 target: number(7),
                 limit: number(10),

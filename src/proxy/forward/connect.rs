@@ -20,7 +20,7 @@ use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 
 use super::{Forwarder, Timing};
-use crate::admission::Permit;
+use crate::admission::{Permit, Purpose};
 use crate::body::Payload;
 use crate::deliver::{AttemptOutcome, Delivery, DeliveryOutcome, ProtocolSender};
 use crate::hop::call::{self, HopRequest, ResponsePayload};
@@ -71,7 +71,8 @@ impl TcpUpstream {
 
 impl Forwarder {
     /// Connects to a component's port; `None` is the main port. Waits up to `request_timeout` while
-    /// the component starts or its node restarts. `instance` selects one replica.
+    /// the component starts or its node restarts. `instance` selects one replica. `is_own` says that
+    /// the client belongs to the component's project, which it therefore does not keep awake.
     ///
     /// # Errors
     /// No instance accepted the connection.
@@ -80,6 +81,7 @@ impl Forwarder {
         live: &(Arc<Component>, Arc<EndpointSet>),
         port: Option<u16>,
         instance: Option<InstanceId>,
+        is_own: bool,
     ) -> Result<UpstreamConnection<'_>, Failure> {
         let component = &live.0;
         let tracked = RequestOutcome::begin(&*self.admission, &live.1, None);
@@ -91,7 +93,8 @@ impl Forwarder {
         let result = if component.overrides.is_stopped {
             Err(Failure::Stopped(component.name.clone()))
         } else {
-            self.deliver_connection(live, port, dispatch, limit).await
+            self.deliver_connection(live, port, dispatch, limit, is_own)
+                .await
         };
         match &result {
             Ok(_) => tracked.connected(),
@@ -119,7 +122,7 @@ impl Forwarder {
         let id = TunnelId::read(&head.headers)?;
         let connected = async {
             let dispatch = DispatchState::new(DispatchScope::Node, head.instance.clone());
-            (self.deliver_connection(&live?, head.port, dispatch, head.remaining)).await
+            (self.deliver_connection(&live?, head.port, dispatch, head.remaining, false)).await
         };
         let (instance, permit) = match connected.await {
             Ok(DeliveryOutcome::Responded(TcpUpstream::Local(instance, permit))) => {
@@ -159,6 +162,7 @@ impl Forwarder {
         port: Option<u16>,
         mut dispatch: DispatchState,
         limit: Duration,
+        is_own: bool,
     ) -> Result<DeliveryOutcome<TcpUpstream>, Failure> {
         if !live.0.accepts_connections() {
             let reason = "only a service or a running worker container accepts connections";
@@ -167,14 +171,22 @@ impl Forwarder {
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = WAITING_MEMORY;
         delivery.is_connection = true;
-        delivery.queue_lock = Some(self.tcp.connect_lock(&live.0.name));
+        if !is_own {
+            let describe = || format!("a connection to {}", live.0.name);
+            delivery.purpose = Purpose::using(&live.0, describe);
+        }
+        // One that waits for a wake must not block the connections that the wake needs.
+        let is_admitted = delivery.purpose.is_admitted(&live.1);
+        delivery.queue_lock = is_admitted.then(|| self.tcp.connect_lock(&live.0.name));
         let forwarder = self;
         let sender = &mut TcpSender {
             forwarder,
             port,
             replica: dispatch.instance().cloned(),
         };
-        let takes_any = sender.replica.is_none() && live.0.is_reachable_before_ready();
+        let takes_any = sender.replica.is_none()
+            && live.0.is_reachable_before_ready()
+            && delivery.purpose == Purpose::Own;
         // Boxed so that an open connection does not retain the memory of these futures.
         tokio::select! {
             biased;

@@ -58,7 +58,8 @@ impl UpstreamConnection<'_> {
 }
 
 impl Forwarder {
-    /// Proxies a new or inherited connection. `live` is its [`Connection::component`].
+    /// Proxies a new or inherited connection. `live` is its [`Connection::component`], and
+    /// `is_own` is as in [`Self::connect`].
     ///
     /// # Errors
     /// No instance accepted the connection, which is reset.
@@ -66,8 +67,14 @@ impl Forwarder {
         &self,
         mut connection: Connection,
         live: Option<LiveComponent>,
+        is_own: bool,
     ) -> Result<(), Failure> {
         let _running = self.tcp.running.token();
+        // An inherited connection has no permit that would keep its project awake.
+        let inherited = live
+            .as_ref()
+            .filter(|_| !is_own && connection.route.instance().is_some());
+        let _project_use = inherited.map(|(_, endpoints)| endpoints.usage.begin());
         let mut permit = None;
         if let Route::Pending(Destination {
             component,
@@ -82,7 +89,7 @@ impl Forwarder {
             let upstream = tokio::select! {
                 biased;
                 () = self.tcp.reached(Stage::Retiring) => None,
-                upstream = Box::pin(self.connect(live, *port, instance.clone())) => Some(upstream?),
+                upstream = Box::pin(self.connect(live, *port, instance.clone(), is_own)) => Some(upstream?),
                 // The client aborted. After a half-close it may still expect a response.
                 _ = connection.socket.ready(Interest::ERROR) => return Ok(()),
             };

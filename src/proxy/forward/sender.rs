@@ -22,12 +22,13 @@ use tokio::time::error::Elapsed;
 use super::attempt::{Attempt, AttemptStart, Origin};
 use super::response::{LocalResponse, UpstreamResponse};
 use super::{Forwarder, Timing};
-use crate::admission::Permit;
+use crate::admission::{Permit, Purpose};
 use crate::body::{Payload, UploadProgress};
 use crate::deliver::{AttemptOutcome, Delivery, ProtocolSender};
 use crate::headers;
 use crate::hop::call::{HopOutcome, HopRequest};
 use crate::hop::serve::BodyOwner;
+use crate::origin::CALLER;
 use crate::retry::{AttemptError, RetryBudget};
 use crate::upstream_tls;
 
@@ -81,6 +82,7 @@ impl Forwarder {
         delivery.held = REQUEST_MEMORY + request.body().held();
         // The event header identifies internal events, because it is stripped from client requests.
         delivery.is_internal = request.headers().contains_key(headers::EVENT);
+        delivery.purpose = self.purpose(&live.0, request);
         let start_within = request.headers().get(headers::START_WITHIN);
         if let Some(seconds) = start_within.and_then(|value| value.to_str().ok()?.parse().ok()) {
             let start_by = self.admission.now().after(Duration::from_secs(seconds));
@@ -117,6 +119,30 @@ impl Forwarder {
             first_byte: Duration::ZERO,
         };
         (delivery, sender)
+    }
+
+    /// What a request means for a project that sleeps. Only headers reach the project's node.
+    fn purpose(&self, component: &Component, request: &Request<Payload>) -> Purpose {
+        let headers = request.headers();
+        if component.sleeps_with_project() && headers.contains_key(headers::PROBE) {
+            return Purpose::Probe;
+        }
+        Purpose::using(component, || {
+            let text = |name| headers.get(name)?.to_str().ok();
+            if let Some(caller) = text(CALLER) {
+                return format!("a call from {caller}");
+            }
+            if let Some(event) = text(headers::EVENT) {
+                return format!("an event for {} ({event})", component.name);
+            }
+            let client =
+                (self.options.trusted_proxies).client_behind([127, 0, 0, 1].into(), headers);
+            format!(
+                "{:.10} {:.80} from {client}",
+                request.method().as_str(),
+                request.uri().path()
+            )
+        })
     }
 }
 

@@ -198,6 +198,12 @@ pub(crate) fn failed(
         ),
         F::Draining => (StatusCode::SERVICE_UNAVAILABLE, "draining", None, None),
         F::Stopped(name) => (StatusCode::SERVICE_UNAVAILABLE, "stopped", None, Some(name)),
+        F::Asleep { component, .. } => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "asleep",
+            None,
+            Some(component),
+        ),
         F::Upstream { component, .. } | F::NodeLost { component, .. } | F::Ended(component) => (
             StatusCode::BAD_GATEWAY,
             "upstream",
@@ -224,7 +230,7 @@ pub(crate) fn failed(
         F::Draining => Some(Duration::from_secs(1)),
         // Use a fixed delay, because the time at which an idle instance will free its memory is
         // unknown.
-        F::NoRoom { .. } | F::Nowhere { .. } => Some(NO_CAPACITY_RETRY_AFTER),
+        F::NoRoom { .. } | F::Nowhere { .. } | F::Asleep { .. } => Some(NO_CAPACITY_RETRY_AFTER),
         F::NoRoute
         | F::NoComponent(_)
         | F::Deadline { .. }
@@ -268,7 +274,7 @@ fn client_message(
         F::QueueFull { .. } | F::NoRoom { .. } => "the service has no capacity; try again later",
         F::Nowhere { .. } => "the service is unavailable; try again later",
         F::Deadline { .. } => "timed out waiting for the service to respond",
-        F::NotStarted { .. } => "the service could not be started",
+        F::NotStarted { .. } | F::Asleep { .. } => "the service could not be started",
         F::Stopped(_) => "the service is stopped",
         F::Upstream { .. } | F::NodeLost { .. } | F::Ended(_) => {
             "the service failed while handling the request"

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response, header};
 use http_body_util::{BodyExt as _, Limited};
+use maelstrom_model::component::WAKE_TIMEOUT;
 use maelstrom_model::failure::{Failure, Phase};
 use maelstrom_model::source::ForwardAuth;
 use maelstrom_router::{RouteTarget, pattern};
@@ -48,6 +49,7 @@ pub(super) async fn check(
     request: &mut Request<Payload>,
 ) -> Option<Response<Body>> {
     let mut identity = Vec::new();
+    let is_probe = target.is_probe(request.method().as_str(), request.uri().path());
     for route in routes {
         let Some(policy) = &route.guards else {
             continue;
@@ -56,7 +58,7 @@ pub(super) async fn check(
             continue;
         };
         let subrequest = subrequest(connection, auth, client, request);
-        let response = match ask(connection, route, auth, subrequest).await {
+        let response = match ask(connection, route, auth, subrequest, is_probe).await {
             Ok(response) if response.status().is_success() => response,
             Ok(response) => return Some(response.map(Body::from)),
             Err(failure) => {
@@ -130,6 +132,7 @@ async fn ask(
     route: &RouteTarget,
     auth: &ForwardAuth,
     subrequest: http::Result<Request<Payload>>,
+    is_probe: bool,
 ) -> Result<Response<Bytes>, Failure> {
     let server = &connection.server;
     let component = &auth.component;
@@ -141,7 +144,10 @@ async fn ask(
     let live = components
         .and_then(|all| all.live(component))
         .ok_or_else(|| Failure::NoComponent(component.clone()))?;
-    let limit = live.0.request_timeout.min(TIMEOUT);
+    let wake = live.0.sleep_project.as_ref().map(|_| WAKE_TIMEOUT);
+    let limit = (live.0.request_timeout).min(TIMEOUT + wake.unwrap_or_default());
+    // A probe must not wake the project of its auth service either.
+    let probe = is_probe.then(|| (headers::PROBE, http::HeaderValue::from_static("1")));
     let target = RouteTarget {
         port: auth.port.map(u16::from),
         ..RouteTarget::direct(component.clone(), Some(live))
@@ -156,7 +162,12 @@ async fn ask(
     let exchange = Box::pin(async {
         let response = server
             .forwarder
-            .call(&target, subrequest, HeaderMap::new(), Some(limit))
+            .call(
+                &target,
+                subrequest,
+                HeaderMap::from_iter(probe),
+                Some(limit),
+            )
             .await?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, BODY_MAX).collect().await;

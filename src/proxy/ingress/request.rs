@@ -75,7 +75,7 @@ pub(super) async fn handle_request(
     let mut response = match admitted {
         Err(rejection) => reject(rejection, &target, &format, head.is_some()),
         Ok(Some(response)) => *response,
-        Ok(None) if is_async(&target) => {
+        Ok(None) if is_async(&target, &request) => {
             let accepted = Box::pin(enqueue(connection, &target, client, request)).await;
             accepted.unwrap_or_else(|rejection| reject(rejection, &target, &format, head.is_some()))
         }
@@ -171,8 +171,10 @@ fn has_policy(target: &RouteTarget, others: &[Arc<RouteTarget>]) -> bool {
     target.guards.is_some() || target.options.is_some() || !others.is_empty()
 }
 
-fn is_async(target: &RouteTarget) -> bool {
-    target.options.as_ref().is_some_and(|route| route.is_async) && target.live.is_some()
+fn is_async(target: &RouteTarget, request: &Request<Payload>) -> bool {
+    target.options.as_ref().is_some_and(|route| route.is_async)
+        && target.live.is_some()
+        && !target.is_probe(request.method().as_str(), request.uri().path())
 }
 
 /// Tells the forwarder which replica a service mesh call addressed.

@@ -69,6 +69,14 @@ impl Connection {
         Self { socket, route }
     }
 
+    /// The address at which this node accepted the connection, or from which it dialed the server.
+    ///
+    /// # Errors
+    /// The socket is broken.
+    pub fn local_addr(&self) -> io::Result<std::net::SocketAddr> {
+        self.socket.local_addr()
+    }
+
     /// The component, unless the connection already leads to another node.
     pub fn component(&self) -> Option<ComponentName> {
         if let Route::Pending(destination) = &self.route {

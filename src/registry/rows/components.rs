@@ -83,7 +83,7 @@ impl ComponentRows {
         }
     }
 
-    /// Whether the component has a nonzero minimum instance count.
+    /// Whether the component has a nonzero minimum instance count, or sleeps with its project.
     pub(crate) fn has_minimum(&self, name: &ComponentName) -> bool {
         self.0.get(name).is_some_and(|lazy| lazy.has_minimum)
     }
@@ -93,7 +93,7 @@ impl ComponentRows {
 #[derive(Debug)]
 pub struct LazyComponent {
     register: Register,
-    /// Whether the minimum instance count is nonzero.
+    /// See [`ComponentRows::has_minimum`].
     has_minimum: bool,
     publishes_ports: bool,
     /// Settings referenced by the definition.
@@ -118,6 +118,7 @@ struct ComponentSummary {
     publish: Vec<String>,
     network_aliases: Vec<String>,
     volumes: Vec<serde_json::Value>,
+    sleep: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize, Default)]
@@ -148,7 +149,8 @@ impl LazyComponent {
         let mounts = named.filter_map(|volume| volume["source"].as_str());
         Some(Self {
             register: register.clone(),
-            has_minimum: summary.instances.min.map_or(is_kept, |min| min > 0),
+            has_minimum: summary.instances.min.map_or(is_kept, |min| min > 0)
+                || summary.sleep.is_some(),
             publishes_ports,
             uses: uses.filter_map(|named| named.name.parse().ok()).collect(),
             mounts: mounts.map(str::to_owned).collect(),
@@ -302,7 +304,7 @@ impl Definitions {
         own.cloned().collect()
     }
 
-    /// Components with a nonzero minimum instance count.
+    /// Components with a nonzero minimum instance count, and those that sleep with their project.
     pub fn kept(&self) -> impl Iterator<Item = &ComponentName> {
         self.components
             .0

@@ -52,7 +52,7 @@ impl ProjectNodeRows {
 
     /// The binding of a direct service that has none of its own.
     pub fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
-        let binding = self.0.get(component.direct_project()?);
+        let binding = self.0.get(component.home_project()?);
         // A binding replaces the `node=NAME` constraint, so only its own may apply.
         binding
             .filter(|_| component.named_node().is_none())
@@ -61,11 +61,11 @@ impl ProjectNodeRows {
 }
 
 impl Definitions {
-    /// The direct services of a project.
+    /// The direct services of a project, or all its components if it sleeps.
     pub fn direct_services(&self, project: &ProjectName) -> Vec<Arc<Component>> {
         let names = self.names_in(project);
         let members = names.iter().filter_map(|name| self.component(name));
-        let direct = members.filter(|entry| entry.value.direct_project() == Some(project));
+        let direct = members.filter(|entry| entry.value.home_project() == Some(project));
         direct.map(|entry| Arc::clone(&entry.value)).collect()
     }
 
@@ -76,7 +76,7 @@ impl Definitions {
         node: NodeId,
         placement: &PlacementSnapshot,
     ) -> bool {
-        component.direct_project().is_some_and(|project| {
+        component.home_project().is_some_and(|project| {
             let members = self.direct_services(project);
             let members: Vec<_> = members.iter().map(|member| &**member).collect();
             !members

@@ -16,6 +16,7 @@ use maelstrom_deploy::release::{
     Project, ProjectResources, Release, ReleaseFailure, RollbackSkipReason, Stage,
 };
 use maelstrom_deploy::{Outcome, Revision};
+use maelstrom_model::Component;
 use maelstrom_model::blob::Artifact;
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component;
@@ -30,6 +31,7 @@ use super::{
 };
 use crate::access::Principal;
 use crate::audit::AuditEntry;
+use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// The owner of a release: a project or a single component.
@@ -142,9 +144,35 @@ impl Rows for ProjectRows {
             ReleaseOwner::Component(name) => super::set(&mut rows.components, name, project),
         };
     }
+
+    fn announce(catalog: &Catalog, owner: ReleaseOwner, changed: &mut Vec<ComponentName>) {
+        // A release wakes its project.
+        let sleeper = catalog.read().first_sleeper(&owner);
+        changed.extend(sleeper.map(|member| member.name.clone()));
+    }
 }
 
 impl Definitions {
+    /// A component that stands for the project which a release of `owner` wakes.
+    pub fn first_sleeper(&self, owner: &ReleaseOwner) -> Option<Arc<Component>> {
+        let members = match owner {
+            ReleaseOwner::Project(project) => self.direct_services(project),
+            ReleaseOwner::Component(name) => vec![Arc::clone(&self.component(name)?.value)],
+        };
+        members.into_iter().find(|it| it.sleeps_with_project())
+    }
+
+    /// Whether a project that sleeps, or one of its components, has a release in progress other
+    /// than a removal.
+    pub fn is_releasing(&self, name: &ProjectName) -> bool {
+        self.projects.open().any(|(owner, row)| {
+            let target = (self.releases).get(&owner, row.release.id, SnapshotKind::Target);
+            let sleeper = self.first_sleeper(&owner);
+            sleeper.is_some_and(|it| it.sleep_project.as_ref() == Some(name))
+                && !target.is_some_and(|target| target.is_removal())
+        })
+    }
+
     /// Returns the project, or an error if it does not exist.
     pub fn require_project(&self, name: &ProjectName) -> Result<&Arc<Project>, EditError> {
         let names = self.projects.keys().map(ProjectName::as_str);
@@ -206,8 +234,8 @@ impl Definitions {
         let mut seen = BTreeSet::new();
         let mut services = BTreeSet::new();
         // A release starts its services in order itself, and may be changing that order.
-        let project = self.projects.containing(name);
-        if project.is_some_and(|(_, project)| project.release.is_open()) {
+        let release = (self.projects.containing(name)).map(|(_, project)| &project.release);
+        if release.is_some_and(|release| release.is_open() && !release.put.is_empty()) {
             return services;
         }
         let mut pending = self.depends_on(name);
@@ -218,7 +246,9 @@ impl Definitions {
             let dependency = &entry.value;
             let is_awaited = match dependency.kind {
                 component::Kind::Service => true,
-                component::Kind::Worker => dependency.direct_project().is_some(),
+                component::Kind::Worker => {
+                    dependency.home_project().is_some() && dependency.min_instances > 0
+                }
                 component::Kind::Job | component::Kind::Function => false,
             };
             if !is_awaited || dependency.is_completed() {
@@ -285,7 +315,7 @@ impl Definitions {
     }
 
     /// Returns a component's definition, or the one that an in-progress release is about to give it.
-    pub fn current_or_planned(&self, name: &ComponentName) -> Option<Arc<component::Component>> {
+    pub fn current_or_planned(&self, name: &ComponentName) -> Option<Arc<Component>> {
         if let Some(entry) = self.component(name) {
             return Some(Arc::clone(&entry.value));
         }

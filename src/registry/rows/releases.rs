@@ -73,6 +73,9 @@ pub struct ProjectSnapshot {
     /// Whether to remove project components absent from this snapshot.
     pub prune: bool,
     pub host: Option<String>,
+    /// See [`maelstrom_admin::api::ProjectSpec::idle`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle: Option<String>,
     /// Set in the targets of a preview. Its row is written when the release begins.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preview: Option<Preview>,
@@ -160,6 +163,7 @@ impl ProjectSnapshot {
         before.sources.extend(self.sources);
         before.seeds = self.seeds;
         before.host = self.host;
+        before.idle = self.idle;
         before.inputs = self.inputs;
         before.notes = self.notes;
         before.policies = self.policies;
@@ -323,6 +327,7 @@ impl Definitions {
             components: members.components.iter().filter_map(component).collect(),
             sources: members.sources.iter().filter_map(source).collect(),
             host: known.first().and_then(|content| content.host.clone()),
+            idle: known.first().and_then(|content| content.idle.clone()),
             inputs: known
                 .first()
                 .map(|content| content.inputs.clone())

@@ -269,6 +269,7 @@ fn failed(failure: &Failure) -> (Outcome, Option<Duration>) {
         | Failure::NoRoom { .. }
         | Failure::Nowhere { .. }
         | Failure::Stopped(_)
+        | Failure::Asleep { .. }
         | Failure::Draining => (Outcome::Unserved, None),
     }
 }

@@ -125,6 +125,8 @@ pub(super) fn state(component: &ComponentView) -> &'static str {
         "completed"
     } else if component.stopped {
         "stopped"
+    } else if component.asleep {
+        "asleep"
     } else if component.problem.is_some() {
         "failing"
     } else if missing(component) > 0 {
@@ -145,7 +147,7 @@ fn missing(component: &ComponentView) -> u64 {
     let min = component.definition.pointer("/instances/min");
     let all: u32 = component.instances.values().sum();
     let min = min.and_then(Value::as_u64).unwrap_or(0);
-    if component.stopped {
+    if component.stopped || component.asleep {
         return 0;
     }
     min.saturating_sub(u64::from(all) + u64::from(component.completed))

@@ -319,10 +319,11 @@ mod tests {
                 "host_number",
                 "network_options",
                 "container_name",
+                "sleep",
             ];
             let is_flag = !others.contains(&field.as_str());
             assert!(doc.get(field).is_some() == is_flag, "{field}");
-            for part in parts {
+            for part in parts.filter(|_| is_flag) {
                 assert!(
                     doc[field].get(part).is_some(),
                     "no flag sets {field}.{part}"

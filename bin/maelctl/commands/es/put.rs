@@ -133,6 +133,10 @@ struct HttpFlags {
     /// Number of retries before a queued request becomes a dead letter [default: 10]
     #[arg(long, value_name = "NUMBER")]
     async_retries: Option<u32>,
+    /// Paths that monitors request, such as `/health`. They neither wake a project that sleeps nor
+    /// keep it awake
+    #[arg(long, value_name = "PATH", value_delimiter = ',')]
+    probes: Vec<String>,
 }
 
 #[derive(Debug, clap::Args, Serialize)]
@@ -401,6 +405,7 @@ mod tests {
                     "--upstream-tls",
                     "--async",
                     "--async-retries=5",
+                    "--probes=/health",
                 ],
                 "http",
             ),

@@ -1,5 +1,7 @@
 //! Renders an overview as the lines of `maelctl status`, for a given terminal width.
 
+use std::collections::BTreeSet;
+
 use maelstrom_admin::api::{Overview, ProblemView, Verdict};
 use maelstrom_model::alert::ProblemKind;
 use maelstrom_model::terminal::sanitized;
@@ -83,7 +85,11 @@ impl<'a> Screen<'a> {
             pluralize(self.overview.instances.len(), "instance"),
             error_rate(errors, requests),
         );
-        vec![headline, totals]
+        let components = self.overview.components.values();
+        let asleep = components.filter_map(|it| it.project.as_ref().filter(|_| it.asleep));
+        let asleep = asleep.collect::<BTreeSet<_>>().len();
+        let asleep = (asleep > 0).then(|| format!("{} asleep", pluralize(asleep, "project")));
+        [headline, totals].into_iter().chain(asleep).collect()
     }
 
     fn problem_lines(&self, problem: &ProblemView) -> Vec<String> {

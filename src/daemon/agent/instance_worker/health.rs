@@ -17,7 +17,7 @@ use maelstrom_registry::rows::{observations, revisions};
 use maelstrom_runtime::probe::ProbeTarget;
 use maelstrom_runtime::{CheckError, InstanceSpec, probe};
 
-use super::PORT_POLL_INTERVAL;
+use super::{PORT_POLL_INTERVAL, WAKE_POLL_INTERVAL};
 use crate::agent::Agent;
 use crate::context::Context;
 
@@ -228,6 +228,7 @@ impl DeclaredPorts<'_> {
 
     /// Records the ports that an instance opens at startup.
     pub(super) async fn record_startup(&self) {
+        self.record_worker().await;
         if let Some(open) = self.open().await {
             self.record(&open | &(&self.recorded() & &self.declared()))
                 .await;
@@ -239,6 +240,7 @@ impl DeclaredPorts<'_> {
     /// Updates the record for a running instance. Only the main port can be added, because a new
     /// revision cannot be expected to listen on ports that are opened on demand.
     async fn refresh(&self, main: SocketAddr) {
+        self.record_worker().await;
         if !self.component.expose.is_empty()
             && let Some(mut open) = self.open().await
         {
@@ -248,10 +250,32 @@ impl DeclaredPorts<'_> {
         }
     }
 
-    async fn record(&self, ports: BTreeSet<u16>) {
-        if ports.is_empty() || ports == self.recorded() {
-            return;
+    /// Records whether a worker that sleeps listens at all. It declares no ports.
+    async fn record_worker(&self) {
+        if self.component.kind == Kind::Worker
+            && self.component.sleeps_with_project()
+            && let Some(open) = self.reachable().await
+            && open.is_empty() != self.recorded().is_empty()
+        {
+            self.write(open).await;
         }
+    }
+
+    /// Resolves once a worker listens again, if it did before.
+    pub(super) async fn until_worker_listens(&self) {
+        while !self.recorded().is_empty() && self.reachable().await.is_some_and(|it| it.is_empty())
+        {
+            tokio::time::sleep(WAKE_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn record(&self, ports: BTreeSet<u16>) {
+        if !ports.is_empty() && ports != self.recorded() {
+            self.write(ports).await;
+        }
+    }
+
+    async fn write(&self, ports: BTreeSet<u16>) {
         let edit = observations::set_listening(self.component.name.clone(), ports);
         if let Err(error) = self.context.registry_writer.edit(edit).await {
             tracing::debug!(instance = %self.id, %error, "cannot save the instance's listening ports to the cluster state");
@@ -273,11 +297,15 @@ impl DeclaredPorts<'_> {
         if self.component.kind != Kind::Service || self.component.port_variable {
             return None;
         }
+        Some(&self.reachable().await? & &self.declared())
+    }
+
+    async fn reachable(&self) -> Option<BTreeSet<u16>> {
         let sockets = self.context.runtime.listening(self.id).await?;
         let reachable = sockets
             .iter()
             .filter(|socket| !socket.ip().to_canonical().is_loopback());
-        Some(&reachable.map(SocketAddr::port).collect::<BTreeSet<_>>() & &self.declared())
+        Some(reachable.map(SocketAddr::port).collect())
     }
 
     fn recorded(&self) -> BTreeSet<u16> {

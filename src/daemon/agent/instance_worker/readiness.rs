@@ -11,7 +11,7 @@ use maelstrom_base::time::{Backoff, Mono};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
-use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, Workload};
+use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, WAKE_TIMEOUT, Workload};
 use maelstrom_model::failure::Phase;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::components;
@@ -333,14 +333,19 @@ impl InstanceTask {
         self.check_command(component, address).await
     }
 
-    /// Waits for a worker's health command to succeed or, without one, for a minimum uptime.
+    /// Waits for a worker's health command to succeed or, without one, for a minimum uptime. A
+    /// wake skips that time, and waits only for a worker that is known to listen, such as a database
+    /// without `expose`.
     async fn until_steady(
         &self,
         component: &Arc<Component>,
         address: SocketAddr,
         limit: Duration,
     ) -> Result<(), HealthError> {
-        if !component.health.has_command() {
+        let ports = self.agent.ports(&self.id, component);
+        if component.sleeps_with_project() && !ports.is_new_revision() {
+            _ = timeout(WAKE_TIMEOUT.min(limit), ports.until_worker_listens()).await;
+        } else if !component.health.has_command() {
             tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
         }
         let check = || self.check_command(component, address);

@@ -14,6 +14,7 @@ use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::{Output, Request};
+use maelstrom_observe::events::Subject;
 use maelstrom_pki::keyring::LockoutVerdict;
 use maelstrom_transport::{CloseReason, TransportEvent};
 
@@ -198,6 +199,11 @@ impl NodeTask {
                 instances,
             } => self.context.event_log.part(node, &name, instances),
             Output::Component(name, effect) => self.execute_effect(&name, effect),
+            Output::Project(name, kind, text) => {
+                tracing::info!(project = %name, "{kind}: {text}");
+                let subject = Subject::Project(name.to_string());
+                self.context.event_log.note(kind, subject, None, &text);
+            }
             Output::LeaseExtended(name, until) => self.agent.watchdogs.extend(&name, until),
             Output::Source(assignment) => self.execute_assignment(assignment),
             Output::Planned => {

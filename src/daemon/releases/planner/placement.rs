@@ -44,7 +44,7 @@ impl ReleasePlanner<'_> {
             let is_new = |source: &str| {
                 old.is_none_or(|old| old.value.data_sources().all(|it| it != source))
             };
-            let is_free = component.named_node().is_none() && component.direct_project().is_none();
+            let is_free = component.named_node().is_none() && component.home_project().is_none();
             owner.scope() == Scope::Project || (is_free && component.data_sources().any(is_new))
         });
         components
@@ -80,7 +80,7 @@ impl ReleasePlanner<'_> {
             ))
             .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
         })?;
-        let direct = components.iter().filter(|it| it.direct_project().is_some());
+        let direct = components.iter().filter(|it| it.home_project().is_some());
         self.check_room(
             owner.as_str(),
             &direct.collect::<Vec<_>>(),

@@ -601,6 +601,7 @@ impl Planner<'_> {
             step.components.push(component.name.to_string());
             if component.kind != Kind::Job
                 && component.min_instances > 0
+                && !component.sleeps_with_project()
                 && !component.overrides.is_stopped
             {
                 step.restarted.push(component.name.to_string());

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_base::time::{Backoff, Mono};
+use maelstrom_base::time::{Backoff, Mono, Wall};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
-use maelstrom_model::snapshot::{SnapshotPolicy, SnapshotSupport, Trigger};
+use maelstrom_model::snapshot::{Snapshot, SnapshotPolicy, SnapshotSupport, Trigger};
+use maelstrom_node::sleep::SleepPhase;
+use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::rows;
 use maelstrom_runtime::docker::{CopyError, VolumeCopier};
 use tokio_util::task::AbortOnDropHandle;
@@ -44,6 +46,8 @@ pub(crate) struct VolumeState {
     policy: Option<SnapshotPolicy>,
     next_release: Mono,
     next_measure: Mono,
+    /// The start of the sleep during which the last snapshot began.
+    captured_sleep: Option<Wall>,
     /// A snapshot that is slow and continues in the background.
     running: Option<AbortOnDropHandle<Result<String, SnapshotError>>>,
 }
@@ -87,6 +91,50 @@ impl SnapshotController {
         was_moved && is_first_attempt
             || is_reconfigured && status.error.is_some()
             || history.is_due(every, lacks_replica, Clock::wall())
+    }
+
+    /// Whether a volume has a current snapshot, but one that is older than its interval.
+    fn is_outdated(&self, volume: &str, every: Duration) -> bool {
+        let definitions = self.manager.context.catalog.read();
+        definitions.snapshots.get(volume).is_some_and(|history| {
+            let current = history
+                .status
+                .as_ref()
+                .and_then(|it| history.current(it.epoch));
+            current.is_some() && history.recent(every, Clock::wall()).is_none()
+        })
+    }
+
+    /// The time since which all components that mount a volume have been asleep.
+    fn asleep_since(&self, volume: &str) -> Option<Wall> {
+        let context = &self.manager.context;
+        let users = context.catalog.read().users(volume);
+        let times = users.iter().map(|name| {
+            let (component, _) = context.catalog.live(name)?;
+            // A command can run in a stopped component without waking its project.
+            let SleepPhase::Asleep { since } =
+                context.view.status().sleep_status(&component)?.phase
+            else {
+                return None;
+            };
+            (!component.overrides.is_stopped).then_some(since)
+        });
+        times.collect::<Option<Vec<_>>>()?.into_iter().max()
+    }
+
+    /// Records that the current snapshot still has the volume's content.
+    async fn confirm_unchanged(&self, volume: &str) -> Result<(), BoxError> {
+        let edit = rows::snapshots::update([volume.to_owned()], |_, history, verified| {
+            let status = history.status.as_ref();
+            if let Some(current) = status.and_then(|it| history.current(it.epoch)).cloned() {
+                history.insert(Snapshot {
+                    verified,
+                    ..current
+                });
+            }
+        });
+        self.manager.context.registry_writer.edit(edit).await?;
+        Ok(())
     }
 
     /// Deletes a staging copy that is no longer needed, or whose space applications need.
@@ -186,6 +234,13 @@ impl Controller for SnapshotController {
         if !self.is_due(volume, every, is_reconfigured) {
             return Ok(());
         }
+        // Copying a recent snapshot to another node does not read the volume.
+        let sleep = self
+            .asleep_since(volume)
+            .filter(|_| self.is_outdated(volume, every));
+        if sleep.is_some() && sleep == state.captured_sleep {
+            return self.confirm_unchanged(volume).await;
+        }
         // Do not let a long operation on one volume delay the others.
         let volumes = with_group(context, [volume.clone()].into());
         let lock = tokio::time::timeout(INTERVAL, manager.snapshots.lock(volumes)).await;
@@ -197,7 +252,10 @@ impl Controller for SnapshotController {
                 capture::create(&manager, &lock, Trigger::Scheduled, &Progress::default()).await
             }));
             match tokio::time::timeout(COPY_WAIT, &mut task).await {
-                Ok(result) => drop(result??),
+                Ok(result) => {
+                    result??;
+                    state.captured_sleep = sleep.or(state.captured_sleep);
+                }
                 Err(_) => state.running = Some(task),
             }
         }

@@ -40,12 +40,12 @@ impl From<PutComponent> for Edit {
         Self::new(move |definitions, now| {
             let component = workers::checked(definitions, new.component, new.has_explicit_kind)?;
             let name = &component.name;
-            if let Some(project) = &component.project
+            if let Some(project) = (component.project.as_ref()).or(component.sleep_project.as_ref())
                 && !(definitions.projects.get(project))
                     .is_some_and(|row| row.members.components.contains(name))
             {
                 return Err(EditError::Rejected(format!(
-                    "project: component {name} is not a service of project {project}, so it cannot join its networks; omit this field"
+                    "project: component {name} is not a service of project {project}, so it cannot join its networks or sleep with it; omit this field"
                 )));
             }
             let is_undo = matches!(new.reason, ChangeReason::Undo { .. });

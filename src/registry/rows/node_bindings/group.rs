@@ -90,7 +90,7 @@ impl Definitions {
         loop {
             let members = group.components.values();
             let projects: BTreeSet<_> = members
-                .filter_map(|member| member.direct_project().cloned())
+                .filter_map(|member| member.home_project().cloned())
                 .collect();
             if projects == group.projects {
                 return group;

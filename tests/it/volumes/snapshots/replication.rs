@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Fleet;
 use crate::support::cluster::index_of;
+use crate::support::engine::IMAGE;
 
 /// The hosts with an intact replica.
 fn stored_on(snapshot: &Value) -> BTreeSet<usize> {
@@ -80,6 +81,36 @@ fn the_schedule_replicates_changes_and_prunes_expired_snapshots() {
         &format!("volume restore data --at {id} --no-snapshot --yes"),
     );
     assert_eq!(fleet.read(owner, "db"), "2");
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn the_schedule_skips_a_volume_that_has_slept_since_its_last_snapshot() {
+    let fleet = Fleet::start("slept", 3);
+    let file = json!({"name": "shop", "services": {"db": {
+        "image": IMAGE, "volumes": ["data:/data"], "environment": {"BIND": "0.0.0.0"},
+        "expose": [8080], "stop_grace_period": "1s",
+        "x-maelstrom": {"pull": "never", "constraints": ["node=n0"], "http": {"host": "db"}},
+    }}, "volumes": {"data": {"name": "data"}}});
+    let path = fleet.dir.path().join("compose.yaml");
+    std::fs::write(&path, file.to_string()).expect("a file");
+    fleet.ok(0, &format!("deploy --idle 1s -f {}", path.display()));
+    fleet.ok(0, "volume set data --every 10s");
+    let next = |last: &Value| await_snapshot(&fleet, 0, |it| it["verified"] != last["verified"]);
+    fleet.until("it is asleep", || fleet.node(0).instances().is_empty());
+    let slept = next(&next(&await_snapshot(&fleet, 0, |_| true)));
+
+    // Only a snapshot that reads the volume would find this.
+    fleet.write(0, "data", "unseen");
+    assert_eq!(next(&next(&slept))["id"], slept["id"]);
+    assert_eq!(fleet.read(0, "db"), "unseen");
+    await_snapshot(&fleet, 0, |it| it["id"] != slept["id"]);
+
+    fleet.write(0, "data", "lost");
+    fleet.ok(0, "volume set data --every off");
+    let id = slept["id"].as_str().expect("an ID");
+    fleet.ok(0, &format!("volume restore data --at {id} --yes"));
+    assert_eq!(fleet.node(0).ask("db", "/read?path=/data/row").0, 404);
 }
 
 #[test]

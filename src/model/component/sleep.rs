@@ -1,0 +1,65 @@
+//! Components that sleep and wake with their project. `node::sleep` decides when.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use maelstrom_base::id::ProjectName;
+
+use crate::component::Component;
+use crate::reader::{Errors, Object};
+
+/// The allowed idle times of a project. Nodes sample its use twice per second.
+pub const SLEEP_AFTER_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_hours(365 * 24);
+
+/// The longest time for which events wait until all services of a waking project are ready.
+pub const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Component {
+    pub fn sleeps_with_project(&self) -> bool {
+        self.sleep_project.is_some()
+    }
+
+    /// The project on whose node the component runs, because it is a direct service or sleeps with
+    /// that project.
+    pub fn home_project(&self) -> Option<&ProjectName> {
+        self.sleep_project
+            .as_ref()
+            .or_else(|| self.direct_project())
+    }
+
+    pub(super) fn check_sleep(&self, top: &Object<'_>, e: &mut Errors) {
+        let Some(project) = &self.sleep_project else {
+            if self.sleep_after.is_some() {
+                let allowed = "omit this field, and deploy a project with `--idle`";
+                (top.get("sleep.after")).reject(e, "requires `sleep.project`", allowed);
+            }
+            return;
+        };
+        let one_node = "is not supported in a project that sleeps, which runs on one node";
+        let unseen =
+            "is not supported in a project that sleeps, because its traffic cannot wake it";
+        let (field, problem, allowed) = if self.sleep_after.is_none() {
+            ("sleep.project", "requires `sleep.after`", "both fields")
+        } else if self.project.as_ref().is_some_and(|own| own != project) {
+            ("sleep.project", "differs from `project`", "the same name")
+        } else if self.is_global {
+            let allowed = "a number of replicas, or `--idle never`";
+            ("instances.global", one_node, allowed)
+        } else if self.spans_nodes() {
+            let allowed = "instances that fit on one node, or `--idle never`";
+            ("instances.per_node", one_node, allowed)
+        } else if self.workload.publishes_ports() {
+            let allowed = "a `tcp` event source instead, or `--idle never`";
+            ("publish", unseen, allowed)
+        } else if self.network.as_deref() == Some("host") {
+            ("network", unseen, "another network, or `--idle never`")
+        } else if self.queue_limit == 0 {
+            let problem = "is too small to queue the request that wakes the project";
+            ("queue", problem, "at least 1, or `--idle never`")
+        } else {
+            return;
+        };
+        top.get(field).reject(e, problem, allowed);
+    }
+}

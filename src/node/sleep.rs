@@ -1,0 +1,362 @@
+//! Projects that sleep and wake as a whole.
+//!
+//! All components of such a project run on the project's node, so that node decides alone. It has
+//! one [`Gate`] per project. This module observes the components for it, finds the memory for a
+//! wake, and turns its state into an order for each activation.
+//!
+//! Invariants: an event from outside is served only while the gate is open, and the gate closes
+//! only while there is none. A gate that is asleep is not visited until something changes.
+
+mod gate;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use maelstrom_activation::endpoints::UsageSample;
+use maelstrom_activation::{Activation, ActivationInput, GateOrder, GateState};
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_crdt::Kind;
+use maelstrom_model::Component;
+use maelstrom_model::failure::Failure;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::units::round_bytes;
+use serde::{Deserialize, Serialize};
+
+use super::status::{self, StatusView};
+use super::{Node, Output};
+use gate::{Gate, Observation};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SleepPhase {
+    /// No instance has run `since` then.
+    Asleep {
+        since: Wall,
+    },
+    Waking,
+    Awake,
+    Stopping,
+}
+
+/// The state of a project's gate, as its node reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SleepStatus {
+    pub phase: SleepPhase,
+    /// Why the last wake failed.
+    pub failure: Option<String>,
+}
+
+impl StatusView {
+    /// The state of a component's project. `None` if it does not sleep, or its node is down.
+    pub fn sleep_status(&self, component: &Component) -> Option<&SleepStatus> {
+        let nodes = self.sleep.get(component.sleep_project.as_ref()?)?;
+        nodes.get(&component.home.as_ref()?.node)
+    }
+
+    /// Whether a component's project is asleep or on its way there, so that no instance is expected.
+    /// A stopped component is not asleep, because no use wakes it.
+    pub fn is_asleep(&self, component: &Component) -> bool {
+        let phase = self.sleep_status(component).map(|status| status.phase);
+        matches!(
+            phase,
+            Some(SleepPhase::Asleep { .. } | SleepPhase::Stopping)
+        ) && !component.overrides.is_stopped
+    }
+}
+
+/// The projects that sleep, including those of other nodes.
+#[derive(Debug, Default)]
+pub(super) struct SleepingProjects {
+    all: BTreeMap<ProjectName, SleepingProject>,
+    /// Those that the next pass visits: all that have changed, and all that are not asleep here.
+    active: BTreeSet<ProjectName>,
+}
+
+#[derive(Debug, Default)]
+struct SleepingProject {
+    /// The components that have an activation here. Each pass drops those that have left.
+    members: BTreeSet<ComponentName>,
+    /// `None` until the first pass, and while no member belongs on this node.
+    gate: Option<Gate>,
+}
+
+impl SleepingProjects {
+    /// Schedules a visit to the project of a component that has changed, or has got an event.
+    pub(super) fn touch(&mut self, component: &Component) {
+        if let Some(name) = &component.sleep_project {
+            let project = self.all.entry(name.clone()).or_default();
+            project.members.insert(component.name.clone());
+            self.active.insert(name.clone());
+        }
+    }
+
+    pub(super) fn touch_all(&mut self) {
+        self.active.extend(self.all.keys().cloned());
+    }
+
+    fn gate(&mut self, name: &ProjectName) -> Option<&mut Gate> {
+        self.all.get_mut(name)?.gate.as_mut()
+    }
+
+    fn gates(&self) -> impl Iterator<Item = (&ProjectName, &Gate)> {
+        let active = self.active.iter();
+        active.filter_map(|name| Some((name, self.all.get(name)?.gate.as_ref()?)))
+    }
+}
+
+impl Node {
+    /// Advances the active gates. Returns whether an activation got an order.
+    pub(super) fn run_gates(&mut self, now: Now) -> bool {
+        if !self.has_planned {
+            return false;
+        }
+        let names: Vec<_> = self.projects.active.iter().cloned().collect();
+        for name in &names {
+            self.advance_gate(name, now);
+        }
+        let mut made_progress = self.share_memory(now);
+        for name in &names {
+            made_progress |= self.give_orders(name, now);
+        }
+        made_progress
+    }
+
+    fn members(&self, name: &ProjectName) -> impl Iterator<Item = &Activation> {
+        let project = self.projects.all.get(name).into_iter();
+        let members = project.flat_map(|project| &project.members);
+        members.filter_map(|member| self.instances.get(member))
+    }
+
+    /// Whether a member belongs on this node. A drain that empties the node leaves none.
+    fn hosts(&self, member: &Activation) -> bool {
+        let home = member.component().home.as_ref();
+        let is_emptied = self.mode == (NodeMode::Draining, false) && !self.must_empty;
+        home.is_some_and(|home| home.node == self.me) && !is_emptied
+    }
+
+    /// Returns `None` if no member belongs on this node.
+    fn observe(&self, name: &ProjectName) -> Option<Observation> {
+        let mut seen = None;
+        for member in self.members(name).filter(|member| self.hosts(member)) {
+            let seen: &mut Observation = seen.get_or_insert_default();
+            let component = member.component();
+            seen.idle = seen.idle.max(component.sleep_after.unwrap_or_default());
+            seen.usage = seen.usage.max(member.endpoints().usage.sample());
+            seen.cause = seen.cause.take().or_else(|| member.wake_cause().cloned());
+            // A successor adopts the instances, and would restart those that had stopped.
+            seen.is_busy |= member.postpones_sleep() || self.keeps_instances;
+            seen.has_instances |= member.instance_count() > 0;
+            if !member.has_woken() {
+                seen.unready.push(component.name.clone());
+            }
+        }
+        let mut seen = seen?;
+        if seen.cause.is_none() && self.definitions.is_releasing(name) {
+            seen.cause = Some("a release".into());
+        }
+        Some(seen)
+    }
+
+    fn advance_gate(&mut self, name: &ProjectName, now: Now) {
+        if let Some(project) = self.projects.all.get_mut(name) {
+            project.members.retain(|member| {
+                let activation = self.instances.get(member);
+                activation.is_some_and(|it| it.component().sleep_project.as_ref() == Some(name))
+            });
+        }
+        let seen = self.observe(name);
+        let Some(project) = self.projects.all.get_mut(name) else {
+            return;
+        };
+        let Some(seen) = seen else {
+            project.gate = None;
+            return;
+        };
+        let gate = (project.gate).get_or_insert_with(|| Gate::new(seen.has_instances, now));
+        let report = gate.handle(&seen, now);
+        if let Some(reason) = gate.expiry(&seen, now.mono) {
+            self.put_to_sleep(name, reason, now);
+        }
+        if let Some((kind, text)) = report {
+            (self.outputs).push_back(Output::Project(name.clone(), kind, text));
+        }
+    }
+
+    /// Closes an idle project's gate, unless an event has slipped in since it was observed.
+    fn put_to_sleep(&mut self, name: &ProjectName, reason: String, now: Now) {
+        for member in self.members(name) {
+            member.endpoints().usage.set_open(false);
+        }
+        let seen = self.observe(name);
+        if let Some((seen, gate)) = seen.zip(self.projects.gate(name)) {
+            gate.handle(&seen, now);
+            if seen.usage == UsageSample::Unused {
+                gate.sleep(reason, &seen.unready);
+            }
+        }
+    }
+
+    /// Finds memory for wakes and for starts that lack it. Returns whether a wake began or failed.
+    fn share_memory(&mut self, now: Now) -> bool {
+        let gates = self.projects.gates();
+        let waiting = gates.filter(|(_, gate)| gate.needs_memory());
+        let waiting: Vec<_> = waiting.map(|(name, _)| name.clone()).collect();
+        let mut made_progress = false;
+        for name in waiting {
+            let bytes = self.members(&name).map(minimum_memory).sum();
+            let found = self.make_room(bytes, name.as_str(), Some(&name), now);
+            made_progress |= found.is_ok();
+            let gate = self.projects.gate(&name);
+            if gate.is_some_and(|gate| gate.handle_memory(found, now)) {
+                made_progress = true;
+                // The orders carry the reason with which the events are rejected.
+                self.give_orders(&name, now);
+                let members = self.members(&name).map(|it| it.component().name.clone());
+                for member in members.collect::<Vec<_>>() {
+                    (self.instances).handle(member, ActivationInput::RejectHeld(None), now);
+                }
+            }
+        }
+        let has_idle = (self.projects.gates()).any(|(_, gate)| gate.idle_since().is_some());
+        let short = self.instances.short_of_memory().filter(|_| has_idle);
+        let short = short.filter_map(|it| {
+            let wanted = it.kept_memory(now.mono) + it.missing_memory()?;
+            let bytes = wanted.saturating_sub(self.committed_memory(it, now.mono));
+            Some((it.component().clone(), bytes))
+        });
+        for (component, bytes) in short.collect::<Vec<_>>() {
+            let own = component.sleep_project.as_ref();
+            // The activation reports a shortage that remains.
+            _ = self.make_room(bytes, component.name.as_str(), own, now);
+        }
+        let gates = self.projects.gates();
+        let leaving = gates.filter(|(_, gate)| !gate.runs() || gate.idle_since().is_some());
+        let members = leaving.flat_map(|(name, _)| self.members(name));
+        let bytes = members.map(|it| it.kept_memory(now.mono)).sum();
+        self.instances.set_reclaimable(bytes);
+        made_progress
+    }
+
+    /// Bytes that a component keeps, or is about to reserve because its project is awake.
+    fn committed_memory(&self, activation: &Activation, now: Mono) -> u64 {
+        let Some(name) = &activation.component().sleep_project else {
+            return activation.kept_memory(now);
+        };
+        let gate = self.projects.all.get(name).and_then(|it| it.gate.as_ref());
+        if gate.is_some_and(Gate::runs) {
+            activation.kept_memory(now).max(minimum_memory(activation))
+        } else {
+            0
+        }
+    }
+
+    /// Puts the longest-idle projects other than `own` to sleep, until `bytes` will be free for
+    /// `user`. If they do not suffice, leaves all awake and returns the reason.
+    fn make_room(
+        &mut self,
+        bytes: u64,
+        user: &str,
+        own: Option<&ProjectName>,
+        now: Now,
+    ) -> Result<(), String> {
+        let committed = |activation| self.committed_memory(activation, now.mono);
+        let capacity = self.instances.capacity();
+        let mut taken: u64 = self.instances.iter().map(committed).sum();
+        let others = self.projects.gates().filter(|(name, _)| Some(*name) != own);
+        let mut idle: Vec<_> = others
+            .filter_map(|(name, gate)| Some((gate.idle_since()?, name.clone())))
+            .collect();
+        idle.sort();
+        let size = |name| self.members(name).map(committed).sum::<u64>();
+        taken -= idle.iter().map(|(_, name)| size(name)).sum::<u64>();
+        if taken + bytes <= capacity {
+            // Spare each project that still fits, beginning with the one that was used last.
+            let mut victims = Vec::new();
+            for (_, name) in idle.iter().rev() {
+                if taken + size(name) + bytes <= capacity {
+                    taken += size(name);
+                } else {
+                    victims.push(name.clone());
+                }
+            }
+            for name in &victims {
+                self.put_to_sleep(name, format!("its memory was needed for {user}"), now);
+            }
+            let mut gates = self.projects.gates();
+            if !gates.any(|(name, gate)| gate.runs() && victims.contains(name)) {
+                return Ok(());
+            }
+        }
+        let [bytes, taken, capacity] = [bytes, taken, capacity].map(round_bytes);
+        Err(format!(
+            "it needs {bytes} of memory, but what is in use reserves {taken} of the node's {capacity}"
+        ))
+    }
+
+    /// Publishes a gate's state, and passes it to the activations. Returns whether one got an order.
+    fn give_orders(&mut self, name: &ProjectName, now: Now) -> bool {
+        let gate = self.projects.all.get(name).and_then(|it| it.gate.as_ref());
+        let runs = |member: &Activation| gate.is_some_and(Gate::runs) && self.hosts(member);
+        let leaving = self
+            .members(name)
+            .filter(|it| !runs(it) && it.instance_count() > 0);
+        let leaving: Vec<_> = leaving.map(|it| it.component().name.clone()).collect();
+        let clients = self.definitions.stop_order(&leaving);
+        let mut inputs = Vec::new();
+        for member in self.members(name) {
+            let component = member.component().name.clone();
+            let is_needed = clients.get(&component).is_some_and(|all| !all.is_empty());
+            let order = match runs(member) {
+                true if gate.is_some_and(Gate::is_open) => GateOrder::Open,
+                true => GateOrder::Run,
+                false if is_needed && !mutants::is(Mutant::SleepsOutOfOrder) => GateOrder::Keep,
+                false => GateOrder::Stop,
+            };
+            member.endpoints().usage.set_open(order == GateOrder::Open);
+            let failure = gate.and_then(Gate::failure).cloned();
+            let state = GateState { order, failure };
+            if *member.gate() != state {
+                inputs.push((component.clone(), ActivationInput::SetGate(state)));
+            }
+            if member.wake_cause().is_some() && !self.hosts(member) {
+                let failure = Failure::Nowhere {
+                    component: component.clone(),
+                    reason: "its project does not run on this node".to_owned(),
+                };
+                inputs.push((component, ActivationInput::RejectHeld(Some(failure))));
+            }
+        }
+        let is_quiet = leaving.is_empty() && inputs.is_empty() && gate.is_none_or(Gate::is_asleep);
+        self.publish_sleep(name, gate.map(Gate::status));
+        if self.members(name).next().is_none() {
+            self.projects.all.remove(name);
+        }
+        if is_quiet {
+            self.projects.active.remove(name);
+        }
+        let has_orders = !inputs.is_empty();
+        for (member, input) in inputs {
+            self.instances.handle(member, input, now);
+        }
+        has_orders
+    }
+
+    fn publish_sleep(&mut self, name: &ProjectName, status: Option<SleepStatus>) {
+        let view = self.view.status();
+        let known = view.sleep.get(name).and_then(|nodes| nodes.get(&self.me));
+        let is_new = known != status.as_ref();
+        drop(view);
+        if is_new {
+            let row = status.as_ref().and_then(status::row);
+            self.publish(Kind::SLEEP, name.as_str(), row);
+            self.view.status_mut().set_sleep(name, self.me, status);
+        }
+    }
+}
+
+/// Bytes that a member reserves while its project is awake.
+fn minimum_memory(member: &Activation) -> u64 {
+    let reserve = member.component().memory_reserve;
+    reserve.saturating_mul(member.awake_count().into())
+}
