@@ -13,6 +13,9 @@ mod screen;
 
 use screen::Screen;
 
+/// The number of volumes that a note names.
+const LISTED_MAX: usize = 10;
+
 pub(super) const EXAMPLES: &str = "\
 Examples:
   maelctl status
@@ -71,7 +74,11 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let mut at_risk = overview.volumes.clone();
     at_risk.retain(|_, is_backed_up| !*is_backed_up);
     if !at_risk.is_empty() && !context.format.is_for_scripts() {
-        let names = at_risk.into_keys().collect::<Vec<_>>().join(", ");
+        let mut names: Vec<_> = at_risk.keys().take(LISTED_MAX).cloned().collect();
+        if at_risk.len() > LISTED_MAX {
+            names.push(format!("and {} more", at_risk.len() - LISTED_MAX));
+        }
+        let names = names.join(", ");
         context.print_status(&format!("note: the following volumes are not protected against disk loss: {names}; see `maelctl volume ls`"));
     }
     exit_with(health.verdict)
