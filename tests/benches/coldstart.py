@@ -11,19 +11,17 @@ import argparse
 import json
 import os
 import random
-import socket
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
-from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from statistics import median
 from urllib.parse import quote
 
-from harness import Failure, Node, mebibytes, run, until, workspace
+from harness import Failure, Node, call, docker, get, mebibytes, run, until, workspace
 from report import bar_charts, table, target
 
 IMAGE = 'maelstrom-bench'
@@ -38,32 +36,6 @@ DOCKER, PROGRAM, PARKED = 'Docker', 'Program alone', 'Maelstrom'
 UNPARKED, FROZEN = 'Maelstrom, not parked', 'Maelstrom, frozen'
 # Seconds between measurements, so that background work of one does not slow down the next.
 PAUSE = 0.2
-
-
-def call(address, method, path, body=None):
-    with closing(HTTPConnection('localhost')) as client:
-        client.sock = socket.socket(socket.AF_UNIX)
-        client.sock.settimeout(120)
-        client.sock.connect(address)
-        client.request(method, path, body and json.dumps(body), {'Content-Type': 'application/json'})
-        response = client.getresponse()
-        text = response.read()
-    if response.status >= 300:
-        raise Failure(f'{method} {path}: {text}')
-    return json.loads(text or 'null')
-
-
-docker = partial(call, '/var/run/docker.sock')
-
-
-def get(address, port, host='localhost'):
-    with closing(HTTPConnection(address, port, timeout=120)) as client:
-        client.request('GET', '/', headers={'Host': host})
-        response = client.getresponse()
-        body = response.read()
-    if response.status != 200:
-        raise Failure(f'{host}: {response.status} {body}')
-    return True
 
 
 def milliseconds(action):

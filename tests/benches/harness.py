@@ -1,12 +1,16 @@
 """Starts standalone nodes and nginx in a temporary directory, and stops them afterwards."""
 import contextlib
+import json
 import os
 import resource
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent / 'browser'))
@@ -63,6 +67,32 @@ def until(what, check, seconds=30, interval=0.05):
     raise Failure(f'timed out waiting until {what}') from cause
 
 
+def call(address, method, path, body=None):
+    with contextlib.closing(HTTPConnection('localhost')) as client:
+        client.sock = socket.socket(socket.AF_UNIX)
+        client.sock.settimeout(120)
+        client.sock.connect(address)
+        client.request(method, path, body and json.dumps(body), {'Content-Type': 'application/json'})
+        response = client.getresponse()
+        text = response.read()
+    if response.status >= 300:
+        raise Failure(f'{method} {path}: {text}')
+    return json.loads(text or 'null')
+
+
+docker = partial(call, '/var/run/docker.sock')
+
+
+def get(address, port, host='localhost', path='/'):
+    with contextlib.closing(HTTPConnection(address, port, timeout=120)) as client:
+        client.request('GET', path, headers={'Host': host})
+        response = client.getresponse()
+        body = response.read()
+    if response.status != 200:
+        raise Failure(f'{host}: {response.status} {body}')
+    return body
+
+
 def create_certificate():
     run(*'openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -addext '
         'subjectAltName=DNS:localhost -keyout key.pem -out cert.pem'.split())
@@ -84,7 +114,7 @@ class Proxy:
         child = stack.enter_context(subprocess.Popen(
             list(map(str, command)), stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=os.environ | env))
         stack.callback(child.terminate)
-        self.pid = child.pid
+        self.child, self.pid, self.respawn = child, child.pid, partial(self.spawn, stack, *command, **env)
 
     def pids(self):
         return [self.pid]
@@ -121,6 +151,11 @@ class Node(Proxy):
                    '--redirect-port', self.http + 2, '--peer', f'127.0.0.1:{self.http + 3}', '--trusted-proxies', 'none',
                    '--on-shutdown', 'stop', *flags, **env)
         until('the node is up', lambda: self.ctl('node', 'ls'))
+
+    def restart(self):
+        self.child.terminate()
+        self.child.wait()
+        self.respawn()
 
     def ctl(self, *arguments):
         return run(self.programs / 'maelctl', '--node', f'unix:{self.socket}', *arguments)

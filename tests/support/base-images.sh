@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Imports stand-ins for public images, made of this machine's programs and AWS's runtime interface clients.
 #
-# Usage: base-images.sh TOOLS_DIR python|bench|node|postgres...
+# Usage: base-images.sh TOOLS_DIR python|bench|wake|node|postgres...
 set -euo pipefail
 tools=$1
+tests=$(realpath "$(dirname "$0")/..")
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 
@@ -52,6 +53,22 @@ for name in "${@:2}"; do
         echo 'def handler(event, context): return "hello"' >var/task/function.py
         echo hello >var/task/index.html
         tar -c . | docker import -c 'ENV PATH=/usr/bin:/bin NODE_PATH=/usr/share/nodejs' -c 'WORKDIR /var/task' - maelstrom-bench
+        ;;
+    wake)
+        python=$(basename "$(readlink -f /usr/bin/python3)") home=$(printf '%s\n' /usr/lib/postgresql/* | tail -n 1)
+        add /usr/bin/{python3,redis-cli,redis-server} "/usr/lib/$python" /usr/share/zoneinfo "/usr/share/postgresql/${home##*/}" \
+            "$home"/bin/{initdb,pg_controldata,pg_isready,postgres} "$home"/lib/{dict_snowball,plpgsql}.so
+        # The dependencies differ between Debian releases.
+        for package in django gunicorn psycopg2 redis asgiref sqlparse pkg_resources packaging async_timeout deprecated wrapt pytz; do
+            if [ -e "/usr/lib/python3/dist-packages/$package" ]; then add "/usr/lib/python3/dist-packages/$package"; fi
+        done
+        rm -rf "usr/lib/$python"/{config-*,test}
+        /usr/bin/python3 -m compileall -q usr/lib/python3/dist-packages >/dev/null || true
+        ln -s busybox bin/grep
+        cp "$tests"/benches/wake/{db.sh,*.py} var/task/
+        chmod -R a+rX .
+        install -d -o postgres -m 700 data
+        tar -c . | docker import -c "ENV PATH=$home/bin:/usr/bin:/bin PGDATA=/data" -c 'WORKDIR /var/task' - maelstrom-wake
         ;;
     node)
         node=$(readlink -f "$(command -v node)") npm=$(readlink -f "$(command -v npm)")
