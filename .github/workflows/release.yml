@@ -8,6 +8,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # The address of the releases, which is built into maelctl and its install script. Users override it for a mirror.
+  MAEL_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download
+
 jobs:
   check:
     runs-on: ubuntu-24.04
@@ -20,7 +24,7 @@ jobs:
           set -x
           version="${GITHUB_REF_NAME#v}"
           grep -Fx "version = \"$version\"" Cargo.toml
-          grep -Ex "## $version \([0-9-]{10}\)" CHANGELOG.md
+          grep -Fx "## $version" CHANGELOG.md
           test -s "tests/compatibility/${version%.*}.0/disk.txt"
 
   test:
@@ -106,12 +110,32 @@ jobs:
           pattern: dist-*
           merge-multiple: true
           path: dist
-      - run: cd dist && sha256sum -- *.deb *.tar.gz >SHA256SUMS
+      - run: scripts/installer >dist/install-maelctl.sh
+      - run: cd dist && sha256sum -- *.deb *.tar.gz *.sh >SHA256SUMS
       - uses: actions/attest-build-provenance@v2
         with:
           subject-path: dist/*
       - run: |
-          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { found = $2 == version; next } found' CHANGELOG.md >notes.md
+          cat >notes.md <<END
+          To install \`maelctl\`, which downloads the rest:
+
+              curl -fsSL $MAEL_RELEASE_URL/$GITHUB_REF_NAME/install-maelctl.sh | sh
+          END
+          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { found = $2 == version; next } found' CHANGELOG.md >>notes.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md dist/*
         env:
           GH_TOKEN: ${{ github.token }}
+
+  download:
+    needs: publish
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 5
+    steps:
+      - name: The install line works without configuration
+        run: |
+          curl -fsSL "$MAEL_RELEASE_URL/$GITHUB_REF_NAME/install-maelctl.sh" | env -u MAEL_RELEASE_URL sh
+          test "$(maelctl --version)" = "maelctl ${GITHUB_REF_NAME#v}"
