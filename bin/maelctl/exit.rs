@@ -211,7 +211,7 @@ impl From<ClientError> for Failure {
             )
             .hint(
                 "check that maelstromd is running (`systemctl status maelstrom`), or choose another node \
-                 with --node or MAEL_NODE",
+                 with --node or MAEL_NODE. If you have no cluster yet, run `maelctl cluster init`",
             ),
             error @ ClientError::Timeout { .. } => {
                 Self::new(Exit::Timeout, error.to_string())

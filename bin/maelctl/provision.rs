@@ -15,6 +15,7 @@ mod host;
 pub(crate) mod init;
 mod package;
 mod plan;
+mod release;
 pub(crate) mod upgrade;
 
 use host::Host;

@@ -23,7 +23,7 @@ const ROTATE_AFTER_HELP: &str = "\
 
 #[derive(Debug, Subcommand)]
 #[command(
-    before_help = "Examples:\n  maelctl cluster init ssh://admin@n1 --package maelstrom.deb\n  maelctl cluster upgrade --package maelstrom.deb\n  maelctl cluster rotate\n",
+    before_help = "Examples:\n  maelctl cluster init ssh://admin@n1 --https\n  maelctl cluster upgrade\n  maelctl cluster rotate\n",
     disable_help_subcommand = true
 )]
 pub(crate) enum ClusterCommand {

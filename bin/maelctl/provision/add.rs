@@ -10,6 +10,7 @@ use super::config::{self, NodeConfig};
 use super::host::Host;
 use super::package::Package;
 use super::plan::{Plan, PlanOptions, SETTLE_MS, check_nodes, is_up};
+use super::release;
 use crate::config::Contexts;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -30,7 +31,7 @@ pub(crate) struct Args {
     #[arg(long)]
     replace: bool,
     /// Path or HTTPS URL of the Maelstrom .deb package (repeatable, one per CPU architecture)
-    /// [default: the package of an existing node]
+    /// [default: copy the package of an existing node, or download its version]
     #[arg(long, value_name = "FILE|URL")]
     package: Vec<String>,
     /// Set a key of the node configuration, such as `labels=zone=b` (repeatable)
@@ -68,7 +69,13 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     };
     let mut packages = Package::load(&args.package, &member).await?;
     if packages.is_empty() && !hosts.iter().all(is_set_up) {
-        packages.push(Package::copy_from(&member).await?);
+        if member.sha256.is_some() {
+            packages.push(Package::copy_from(&member).await?);
+        }
+        // The cluster's version, because only `cluster upgrade` changes that.
+        let version = member.client.version().await?.version;
+        let new_hosts = hosts.iter().filter(|host| !is_set_up(host));
+        release::download_missing(&mut packages, &version, new_hosts, context).await?;
     }
     let mut plans = Vec::new();
     let mut names = BTreeSet::new();
@@ -87,6 +94,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         }
         if !names.insert(name.clone()) {
             return Err(name_in_use(host, &name));
+        }
+        if host.architecture != member.architecture {
+            context.print_status(&format!(
+                "warning: {} is {}, but {} is {}; placement ignores that, so images must support both",
+                host.target, host.architecture, member.target, member.architecture
+            ));
         }
         config.inherit(&member.config)?;
         let mut plan = Plan::new(host, Some(Package::select(&packages, host)?), config);

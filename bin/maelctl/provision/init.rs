@@ -8,6 +8,7 @@ use super::config::{self, NodeConfig};
 use super::host::Host;
 use super::package::Package;
 use super::plan::{Plan, PlanOptions};
+use super::release::{self, OWN_VERSION};
 use crate::cli;
 use crate::config::{Contexts, DEFAULT};
 use crate::context::Context;
@@ -15,7 +16,7 @@ use crate::exit::{Exit, Failure};
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl cluster init ssh://admin@n1 --package maelstrom.deb --https\n",
+    before_help = "Examples:\n  maelctl cluster init ssh://admin@n1 --https\n",
     after_help = "Installs Docker if needed and Maelstrom, and saves the cluster as the current context. \
                   The host needs Debian 12, Ubuntu 24.04 or later, and the SSH user must be root or have \
                   passwordless sudo. The command is safe to repeat. Add more hosts with `maelctl node add`."
@@ -23,9 +24,10 @@ use crate::exit::{Exit, Failure};
 pub(crate) struct Args {
     /// Host of the first node, as `ssh://USER@HOST`
     host: Target,
-    /// Path or HTTPS URL of the Maelstrom .deb package
+    /// Path or HTTPS URL of the Maelstrom .deb package [default: download the version of maelctl,
+    /// from `$MAEL_RELEASE_URL` if that is set]
     #[arg(long, value_name = "FILE|URL")]
-    package: String,
+    package: Option<String>,
     /// Name of the context to save
     #[arg(long, default_value = "prod", value_parser = cli::name)]
     name: String,
@@ -50,16 +52,20 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let config = args.config()?;
     let host = Host::probe(&args.host).await?;
     check_context(&args.name, &host)?;
-    let packages = Package::load(std::slice::from_ref(&args.package), &host).await?;
-    let package = Package::select(&packages, &host)?;
+    let mut packages = Package::load(args.package.as_slice(), &host).await?;
     // Only `cluster upgrade` changes the package of a cluster that is in use.
-    let keeps_package = host.is_in_use() && host.version.is_some();
-    if keeps_package && host.sha256.as_ref() != Some(&package.sha256) {
+    let package = if host.is_in_use() && host.version.is_some() {
         context.print_status(
             "note: Maelstrom is already installed; to change the version, run `maelctl cluster upgrade`",
         );
-    }
-    let plan = Plan::new(&host, (!keeps_package).then_some(package), config);
+        None
+    } else {
+        if packages.is_empty() {
+            release::download_missing(&mut packages, OWN_VERSION, [&host], context).await?;
+        }
+        Some(Package::select(&packages, &host)?)
+    };
+    let plan = Plan::new(&host, package, config);
     if !args.options.confirm(std::slice::from_ref(&plan), context)? {
         return Ok(());
     }

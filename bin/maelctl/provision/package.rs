@@ -29,17 +29,8 @@ impl Package {
         Ok(packages)
     }
 
-    /// Downloads the package that a node runs.
+    /// Downloads the package that a node runs. The node must have a copy; see [`Host::sha256`].
     pub(super) async fn copy_from(member: &Host) -> Result<Self, Failure> {
-        if member.sha256.is_none() {
-            let message = format!(
-                "no cached copy of the Maelstrom package found on {}",
-                member.target
-            );
-            return Err(
-                Failure::usage(message).hint("specify the Maelstrom .deb package with --package")
-            );
-        }
         let bytes = member
             .run("copy the package", &["read_package"], &[])
             .await?;
@@ -60,7 +51,7 @@ impl Package {
         })
     }
 
-    async fn inspect(bytes: Vec<u8>, host: &Host) -> Result<Self, Failure> {
+    pub(super) async fn inspect(bytes: Vec<u8>, host: &Host) -> Result<Self, Failure> {
         let header = &bytes[..bytes.len().min(HEADER_SIZE)];
         let fields = host
             .run("read the package", &["inspect_package"], header)
@@ -68,7 +59,7 @@ impl Package {
         let fields = String::from_utf8_lossy(&fields);
         let (version, architecture) = fields.split_once(' ').unwrap_or_default();
         Ok(Self {
-            sha256: hex::encode(digest(&SHA256, &bytes)),
+            sha256: sha256(&bytes),
             bytes,
             version: version.to_owned(),
             architecture: architecture.to_owned(),
@@ -76,22 +67,31 @@ impl Package {
     }
 }
 
+pub(super) fn sha256(bytes: &[u8]) -> String {
+    hex::encode(digest(&SHA256, bytes))
+}
+
 async fn read(source: &str) -> anyhow::Result<Vec<u8>> {
-    use anyhow::{Context as _, ensure};
-    if !source.contains("://") {
-        return Ok(std::fs::read(source)?);
+    if source.contains("://") {
+        download(source).await
+    } else {
+        Ok(std::fs::read(source)?)
     }
+}
+
+pub(super) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
+    use anyhow::{Context as _, ensure};
     ensure!(
-        source.starts_with("https://"),
+        url.starts_with("https://"),
         "the package URL must use https, because the package is installed as root"
     );
     let mut curl = Command::new("curl");
-    curl.args(["-fsSL", "--proto", "=https", "--max-time", "1800", source]);
+    curl.args(["-fsSL", "--proto", "=https", "--connect-timeout", "30"]);
+    curl.args(["--max-time", "1800", url]);
     let output = curl.output().await.context("cannot run curl")?;
-    ensure!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    // The other lines are general advice.
+    let cause = stderr.lines().next().unwrap_or_default();
+    ensure!(output.status.success(), "{cause}");
     Ok(output.stdout)
 }

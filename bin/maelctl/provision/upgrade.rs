@@ -9,19 +9,21 @@ use super::config::{self, NodeConfig};
 use super::host::Host;
 use super::package::Package;
 use super::plan::{Plan, PlanOptions, SETTLE_MS, check_nodes, is_up};
+use super::release::{self, OWN_VERSION};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl cluster upgrade --package maelstrom.deb\n  maelctl cluster upgrade --set 'api=[::]:8374'\n",
+    before_help = "Examples:\n  maelctl cluster upgrade\n  maelctl cluster upgrade --package maelstrom.deb\n  maelctl cluster upgrade --set 'api=[::]:8374'\n",
     after_help = "Instances keep running while each daemon reloads. The command checks the cluster's health \
                   before and after each node, and stops at the first failure. Repeat the command to resume. \
                   The context must contain an SSH address for every node."
 )]
 pub(crate) struct Args {
     /// Path or HTTPS URL of the Maelstrom .deb package (repeatable, one per CPU architecture)
-    #[arg(long, value_name = "FILE|URL", required_unless_present = "set")]
+    /// [default: download the version of maelctl; with --set, keep the installed package]
+    #[arg(long, value_name = "FILE|URL")]
     package: Vec<String>,
     /// Set a key of the node configuration on every node (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = config::cluster_option)]
@@ -53,7 +55,10 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         })?;
     }
 
-    let packages = Package::load(&args.package, &member).await?;
+    let mut packages = Package::load(&args.package, &member).await?;
+    if packages.is_empty() && args.set.is_empty() {
+        release::download_missing(&mut packages, OWN_VERSION, &hosts, context).await?;
+    }
     let mut plans = Vec::new();
     for host in &hosts {
         let config = NodeConfig::new(&args.set);
