@@ -56,6 +56,12 @@ def broken_links(site):
         for link in re.findall(r'<(?:a|img) [^>]*?(?:href|src)="([^":#]+)[#"]', file.read_text(encoding='utf-8')):
             if not (file.parent / link).exists():
                 yield f'{file.relative_to(site)}: broken link to {link}'
+    links = re.findall(r'^- \[.+?\]\((.+?)\)', (site / 'llms.txt').read_text(encoding='utf-8'), re.MULTILINE)
+    if not links:
+        yield 'llms.txt lists no pages'
+    for link in links:
+        if not (site / link).exists():
+            yield f'llms.txt: broken link to {link}'
 
 
 async def search(page, question):
