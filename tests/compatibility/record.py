@@ -24,6 +24,16 @@ services:
     environment: {RELEASE: "%d"}
     x-maelstrom: {kind: job, code: code, http: ["GET /reports/{id}"]}
 """
+SLEEPING = """
+name: wiki
+x-maelstrom: {idle: 1h}
+services:
+  cache:
+    command: [sleep, infinity]
+  worker:
+    command: [sleep, infinity]
+    depends_on: [cache]
+"""
 
 
 def dump(root, paths):
@@ -56,6 +66,8 @@ def main(binaries, out, work):
         for release in (1, 2):
             (work / "compose.yaml").write_text(COMPOSE % release)
             maelctl("deploy", "--host", "shop.example.com", "--allow", "host-process", "--yes")
+        (work / "compose.yaml").write_text(SLEEPING)
+        maelctl("deploy", "--allow", "host-process", "--yes")
         maelctl("run", "peek")
         maelctl("backup", "run", "--file", "backup")
     finally:

@@ -3,6 +3,7 @@
 
 use maelstrom_model::bake::BakeReport;
 use maelstrom_model::failure::Failure;
+use maelstrom_node::sleep::SleepStatus;
 use maelstrom_node::status::{ComponentLoad, NodeInfo};
 use maelstrom_node::{KnownNodes, NodeResponse};
 use maelstrom_observe::metrics::blocks::MetricsBlock;
@@ -38,6 +39,7 @@ fn released_messages_are_compatible() {
     assert_compatible::<NodeInfo>("NodeInfo");
     assert_compatible::<PartitionClaim>("PartitionClaim");
     assert_compatible::<QueuedEvent>("QueuedEvent");
+    assert_compatible::<SleepStatus>("SleepStatus");
 }
 
 #[test]
@@ -68,6 +70,7 @@ fn released_rpcs_are_compatible() {
     check::<moves::rpc::StartMove>();
     check::<seeds::PreviewMerge>();
     check::<snapshots::rpc::GetOperation>();
+    check::<snapshots::rpc::ListRestoreSources>();
     check::<snapshots::rpc::StartRestore>();
     check::<snapshots::rpc::StartSnapshot>();
     check::<volumes::rpc::FindComposeMounts>();

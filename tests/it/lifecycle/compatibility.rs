@@ -51,6 +51,7 @@ fn assert_cluster_state(node: &Daemon) {
     // The job prints a secret and a setting.
     assert_prints(node, "run peek", "example debug");
     assert_prints(node, "es ls", "GET shop.example.com/reports/{id}");
+    assert_prints(node, "comp show wiki-worker -o yaml", "after: 1h");
 }
 
 #[test]
