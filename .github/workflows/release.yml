@@ -70,13 +70,30 @@ jobs:
           sudo maelctl comp put hello --kind job --image busybox --command 'echo hello'
           sudo maelctl run hello | grep -x hello
 
-  macos:
+  # Not on macOS, which lacks the script's Bash 4 and GNU find.
+  macos-notices:
     needs: check
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchain
+      - run: scripts/notices aarch64-apple-darwin x86_64-apple-darwin >THIRD-PARTY-NOTICES
+      - uses: actions/upload-artifact@v4
+        with:
+          name: macos-notices
+          path: THIRD-PARTY-NOTICES
+
+  macos:
+    needs: macos-notices
     runs-on: macos-15
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/toolchain
+      - uses: actions/download-artifact@v4
+        with:
+          name: macos-notices
       - name: Build a universal maelctl
         run: |
           for target in aarch64-apple-darwin x86_64-apple-darwin; do
@@ -84,7 +101,6 @@ jobs:
             cargo build --locked --profile dist --target "$target" --package maelstrom --no-default-features --features client --bin maelctl
           done
           lipo -create -output maelctl target/*-apple-darwin/dist/maelctl
-          scripts/notices aarch64-apple-darwin x86_64-apple-darwin >THIRD-PARTY-NOTICES
           version="$(./maelctl --version)"
           tar -czf "maelctl-${version#* }-darwin-universal.tar.gz" maelctl LICENSE THIRD-PARTY-NOTICES
       - uses: actions/upload-artifact@v4
@@ -139,3 +155,4 @@ jobs:
         run: |
           curl -fsSL "$MAEL_RELEASE_URL/$GITHUB_REF_NAME/install-maelctl.sh" | env -u MAEL_RELEASE_URL sh
           test "$(maelctl --version)" = "maelctl ${GITHUB_REF_NAME#v}"
+          grep -qF "$MAEL_RELEASE_URL" "$(command -v maelctl)"
