@@ -4,6 +4,7 @@
 //!
 //! Uses Debian's packages, both as host processes and in containers that mount the host's `/usr`.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
@@ -53,12 +54,12 @@ held = []
 def session(request):
     """Uses an open transaction and a LISTEN, and never reconnects."""
     if not held:
-        held.extend(psycopg2.connect(**connection.get_connection_params()).cursor() for _ in "12")
-        held[1].connection.autocommit = True
+        held.extend(psycopg2.connect(**connection.get_connection_params()).cursor() for _ in "123")
+        held[1].connection.autocommit = held[2].connection.autocommit = True
         held[1].execute("listen news")
-    transaction, listener = held
+    transaction, listener, notifier = held
     transaction.execute("select txid_current()")
-    sql("notify news")
+    notifier.execute("notify news")
     while not listener.connection.notifies:
         listener.execute("select 1")
     listener.connection.notifies.clear()
@@ -181,6 +182,8 @@ struct CustomerLoad {
     customers: Vec<(String, Load)>,
     /// The beginning and the end of each kill or outage.
     kills: Vec<Instant>,
+    /// When the node of a shop's database or cache was down. New connections to those fail at once.
+    closed: Vec<(&'static str, Range<Instant>)>,
 }
 
 impl CustomerLoad {
@@ -195,18 +198,24 @@ impl CustomerLoad {
                 customers.push((format!("{shop}-{ingress}"), load));
             }
         }
-        let kills = Vec::new();
-        Self { customers, kills }
+        Self {
+            customers,
+            kills: Vec::new(),
+            closed: Vec::new(),
+        }
     }
 
-    /// Excuses a node that is down, which a load balancer would skip, and a request that was in
-    /// flight while a daemon was being killed.
-    fn has_failed(&self, result: &RequestResult) -> bool {
+    /// Excuses a node that is down, which a load balancer would skip, a request that was in flight
+    /// while a daemon was being killed, and one to a shop that was closed.
+    fn has_failed(&self, customer: &str, result: &RequestResult) -> bool {
         let kills = |until: Instant| self.kills.iter().filter(|at| **at <= until).count();
         let before = kills(result.planned);
         let is_excused =
             result.entrance.is_none() || before % 2 == 1 || before != kills(result.done);
-        result.status() != 200 && !is_excused
+        let was_closed = self.closed.iter().any(|(shop, time)| {
+            customer.starts_with(shop) && result.planned < time.end && result.done > time.start
+        });
+        result.status() != 200 && !is_excused && !was_closed
     }
 
     /// Waits until every customer has been served again, so that no earlier call is still in
@@ -221,7 +230,7 @@ impl CustomerLoad {
             let results = load.results();
             let failed: Vec<_> = results
                 .iter()
-                .filter(|result| self.has_failed(result))
+                .filter(|result| self.has_failed(name, result))
                 .collect();
             assert!(failed.is_empty(), "{name}: {failed:#?}\n{}", cluster.logs());
         }
@@ -251,7 +260,8 @@ fn kill(
 ) {
     let mut instances = cluster.nodes[index].instances();
     instances.retain(|instance| instance["node"] == format!("n{index}"));
-    customers.kills.push(Instant::now());
+    let since = Instant::now();
+    customers.kills.push(since);
     let killed = cluster.kill_9(index);
     kill_instances.inspect(|kill| kill(index, &instances));
     customers.kills.push(Instant::now());
@@ -260,6 +270,11 @@ fn kill(
     });
     cluster.start_again(index, killed);
     cluster.all_alive();
+    for (db_node, shop) in SHOPS.into_iter().enumerate() {
+        if [db_node, db_node + 1].contains(&index) {
+            customers.closed.push((shop, since..Instant::now()));
+        }
+    }
     customers.are_served(cluster);
 }
 
