@@ -164,14 +164,19 @@ fn a_full_repository_keeps_the_snapshots_that_a_restore_has_yet_to_read() {
     fleet.snapshot(0, "second");
     fleet.deploy("other", "other");
 
-    let restore = fleet.hold(0, "volume restore first --no-snapshot --yes", 0, "restore");
-    fill("other", 20);
-    let has_room = || fleet.run(0, "volume snapshot other").0 == 0;
-    consistently(Duration::from_secs(12), "the disk stays full", || {
-        !has_room()
-    });
+    let both = "volume restore first second --no-snapshot --yes";
+    let restore = fleet.hold(0, both, 0, "restore");
+    // As large as the disk, so that no other pruning can make room for it.
+    fill("other", 64);
+    let evictions = || fleet.ok(0, "events").matches("to free up").count();
+    let before = evictions();
+    let evicts = || {
+        assert_ne!(fleet.run(0, "volume snapshot other").0, 0);
+        evictions() > before
+    };
+    consistently(Duration::from_secs(30), "the snapshots stay", || !evicts());
     fleet.release(0, "restore");
     let output = restore.wait_with_output().expect("a status");
     assert!(output.status.success(), "{output:?}");
-    fleet.until("there is room", has_room);
+    fleet.until("a snapshot is given up", evicts);
 }
