@@ -13,7 +13,7 @@ use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now, Wall};
 use maelstrom_gossip::Peer;
 use maelstrom_model::Component;
-use maelstrom_model::component::WAKE_TIMEOUT;
+use maelstrom_model::component::{Singleton, WAKE_TIMEOUT};
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failure::Failure;
 use maelstrom_node::sleep::SleepPhase;
@@ -858,6 +858,19 @@ fn a_stopped_member_wakes_nothing_and_is_not_awaited() {
     assert!(sim.is_asleep(0));
     let ticket = sim.visit(0, 1);
     assert_eq!((&sim.results[&ticket], sim.instances.len()), (&Ok(()), 1));
+}
+
+#[test]
+fn a_request_that_was_held_during_a_wake_starts_a_strict_singleton() {
+    let mut sim = Simulation::new(0, 100, &[(100, 10)]);
+    let web = member(0, "web");
+    let mut component = Component::clone(&sim.definitions.rows().components[&web]);
+    component.singleton = Singleton::Strict;
+    component.min_instances = 0;
+    sim.put(component);
+    let ticket = sim.send(web, request(), 1);
+    sim.pass(MS * 8_000);
+    assert_eq!(sim.results.get(&ticket), Some(&Ok(())), "{sim}");
 }
 
 #[test]

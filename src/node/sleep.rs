@@ -337,7 +337,10 @@ impl Node {
         }
         let has_orders = !inputs.is_empty();
         for (member, input) in inputs {
-            self.instances.handle(member, input, now);
+            self.instances.handle(member.clone(), input, now);
+            // An open gate moves the held events to the queue. The plan must learn of that demand,
+            // because a strict singleton starts only where it is planned.
+            self.publish_load(&member, now.mono);
         }
         has_orders
     }
