@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use maelstrom_activation::ActivationInput;
 use maelstrom_activation::endpoints::{GracePeriod, Use};
+use maelstrom_activation::{ActivationInput, GateOrder};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::Mono;
 use maelstrom_model::instance::InstanceState;
@@ -185,8 +185,8 @@ impl Simulation {
 
     // ---- affinity ----
 
-    /// Returns the process hosting this instance, if the instance is serving and the process is not
-    /// stopping.
+    /// Returns the process hosting this instance, if the instance is serving, and neither the
+    /// process nor its project is stopping.
     fn serving_process(&self, id: &InstanceId) -> Option<(Host, u64)> {
         let host = self
             .machines
@@ -197,7 +197,11 @@ impl Simulation {
             process.state_of(id)?,
             InstanceState::Ready | InstanceState::Frozen
         );
-        (serves && !process.stops).then_some((host, process.start))
+        // A project stops in order, so an instance stays ready for its dependents alone.
+        let activation = process.node.instances().get(&id.component())?;
+        let is_leaving = activation.component().sleeps_with_project()
+            && activation.gate().order == GateOrder::Keep;
+        (serves && !is_leaving && !process.stops).then_some((host, process.start))
     }
 
     /// Records that a new request must reach the instance named in its affinity cookie, provided

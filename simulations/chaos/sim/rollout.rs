@@ -263,7 +263,10 @@ impl Simulation {
                     .iter()
                     .filter(|revision| revision.number < current.number && revision.doc.is_some());
                 // The rollout of a component that is scaled to zero is done if nothing starts it.
-                let is_done = now.since(self.put_at[version]) >= START_WINDOW / 2
+                // That time is measured between the clocks of two nodes.
+                let seems_old = self.oracle.has_clock_skew
+                    && self.now(host).wall.since(current.at()) >= START_WINDOW;
+                let is_done = (seems_old || now.since(self.put_at[version]) >= START_WINDOW / 2)
                     && (self.watched()).is_some_and(|at| self.script.mix.components[at].min == 0);
                 if is_done || !earlier.any(has_served) {
                     return;
