@@ -28,7 +28,7 @@ const PROGRESS_EVERY: u64 = 500;
 /// suffices and leaves time for new ones.
 const DETERMINISM_CHECK_EVERY: u64 = 10;
 
-/// Maximum failures printed in full. All are counted.
+/// Maximum failures printed in full. The others get one line.
 const FAILURES_SHOWN: usize = 10;
 
 /// Inclusive range of cluster sizes.
@@ -195,6 +195,9 @@ impl SeedSearch {
             );
             println!("  {text}");
             println!("  replay: cargo chaos replay {seed} --nodes {}", self.nodes);
+        }
+        for (seed, property, _) in results.failed.iter().skip(FAILURES_SHOWN) {
+            println!("FAIL seed={seed}: {property}");
         }
         for seed in &results.nondeterministic {
             println!("FAIL seed={seed}: two runs differ");
