@@ -110,8 +110,7 @@ impl Activation {
         }
         endpoint.use_until(instance.used_until);
         instance.endpoint = Some(Arc::new(endpoint));
-        let took = timings.ready.since(timings.pulled);
-        self.starts.succeeded(instance.fingerprint.clone(), took);
+        self.starts.succeeded();
         // For jobs, only start and exit go to the event log.
         let event = (instance.component.kind != Kind::Job).then_some(EventKind::Ready);
         let all = timings.ready.since(timings.asked).as_millis();

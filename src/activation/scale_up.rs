@@ -6,8 +6,7 @@ use std::time::Duration;
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
-use maelstrom_model::Component;
-use maelstrom_model::component::{Affinity, Kind, START_TIMEOUT};
+use maelstrom_model::component::{Affinity, Kind};
 use maelstrom_model::event_kind::EventKind;
 
 use super::instance::{Instance, State};
@@ -17,9 +16,6 @@ use crate::endpoints::StartTimings;
 
 /// Maximum time for which a start occupies a start slot, so that a slow one does not block all others.
 pub const START_SLOT_DURATION: Duration = Duration::from_secs(1);
-
-/// Lower bound of the shortened start timeout used in a stop-first replacement.
-const MIN_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hint added to the event log when a second instance starts.
 const AFFINITY_HINT: &str = "; if this service needs sticky sessions, set `affinity: cookie`";
@@ -150,7 +146,7 @@ impl Activation {
                 Some(EventKind::Starting),
                 reason,
             ));
-            let component = self.component_to_start();
+            let component = Arc::clone(&self.component);
             let fingerprint = self.fingerprint.clone();
             let started = Arc::clone(&component);
             out.push(Effect::Start(id.clone(), started, fingerprint.clone()));
@@ -207,20 +203,6 @@ impl Activation {
         } else {
             let took = ready.since(asked).min(START_SLOT_DURATION);
             (usize::MAX, ready.after(took / 10))
-        }
-    }
-
-    /// The definition for the next instance. A stop-first replacement causes downtime, so the
-    /// default start timeout is shortened to twice the previous start's duration.
-    fn component_to_start(&self) -> Arc<Component> {
-        let is_default = self.component.start_timeout == START_TIMEOUT;
-        match self.starts.previous_start_duration(&self.fingerprint) {
-            Some(took) if is_default && self.is_exclusive() => {
-                let mut component = Component::clone(&self.component);
-                component.start_timeout = (took * 2).clamp(MIN_START_TIMEOUT, START_TIMEOUT);
-                Arc::new(component)
-            }
-            Some(_) | None => Arc::clone(&self.component),
         }
     }
 }

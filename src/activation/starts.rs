@@ -32,14 +32,11 @@ pub(super) struct StartBackoff {
     /// Earliest time of the next start.
     next_try: Mono,
     problem: Option<StartFailureDetails>,
-    /// Fingerprint and duration of the last successful start.
-    last: Option<(String, Duration)>,
 }
 
 impl StartBackoff {
     /// Records a successful start.
-    pub(super) fn succeeded(&mut self, fingerprint: String, duration: Duration) {
-        self.last = Some((fingerprint, duration));
+    pub(super) fn succeeded(&mut self) {
         self.problem = None;
     }
 
@@ -97,12 +94,6 @@ impl StartBackoff {
 
     pub(super) fn problem(&self) -> Option<&StartFailureDetails> {
         self.problem.as_ref()
-    }
-
-    /// Duration of the last successful start, if its fingerprint differs from the given one.
-    pub(super) fn previous_start_duration(&self, fingerprint: &str) -> Option<Duration> {
-        let (last, duration) = self.last.as_ref()?;
-        (last != fingerprint).then_some(*duration)
     }
 
     /// Converts the last start problem into an error for a rejected event.
