@@ -180,6 +180,13 @@ pub struct StartFailure {
     pub at: u64,
 }
 
+impl StartFailure {
+    /// False if this only says why a first start is not ready yet.
+    pub fn has_failed(&self) -> bool {
+        self.failures > 0 || self.phase != Phase::Ready
+    }
+}
+
 /// A component's counters on one node, served to peers on request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComponentCounters {

@@ -11,6 +11,7 @@ use maelstrom_model::alert::ProblemKind;
 use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::instance::InstanceState;
 use maelstrom_node::sleep::SleepPhase;
+use maelstrom_node::status::StartFailure;
 use maelstrom_observe::health::{self, ComponentState, Fault};
 use maelstrom_placement::scheduler::needs;
 
@@ -107,7 +108,7 @@ impl Monitor {
             state.in_transition += load.starting.saturating_sub(frozen)
                 + count(InstanceState::Draining)
                 + count(InstanceState::Stopping);
-            state.has_start_failure |= load.failure.is_some();
+            state.has_start_failure |= load.failure.as_ref().is_some_and(StartFailure::has_failed);
         }
         state
     }

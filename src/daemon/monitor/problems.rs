@@ -17,7 +17,7 @@ use maelstrom_deploy::release::Stage;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
-use maelstrom_model::failure::Phase;
+use maelstrom_node::status::StartFailure;
 use maelstrom_observe::events::{EventRecord, Filter, Subject};
 use maelstrom_observe::health::Fault;
 use maelstrom_registry::rows::projects::ReleaseOwner;
@@ -277,18 +277,11 @@ impl Monitor {
         let mut failures = Vec::new();
         for (name, loads) in &status.loads {
             for (node, load) in loads {
-                let failure = load.failure.clone();
+                let failure = load.failure.clone().filter(StartFailure::has_failed);
                 failures.extend(failure.map(|it| (name.clone(), status.node_name(*node), it)));
             }
         }
         drop(status);
-        // As in Docker, a check may fail during a declared start period. If that leaves too few
-        // instances for long, the component is reported as unavailable.
-        failures.retain(|(name, _, failure)| {
-            let is_starting = failure.failures == 0 && failure.phase == Phase::Ready;
-            let definition = self.definition(name).filter(|_| is_starting);
-            definition.is_none_or(|component| component.health.start_period.is_zero())
-        });
         let problems = failures.into_iter().map(|(name, node, failure)| {
             let text = format!(
                 "An instance failed to start on node {node}: {}.",

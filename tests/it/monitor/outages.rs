@@ -124,12 +124,13 @@ fn node_loss_rows() -> [Row; 3] {
 }
 
 #[test]
-fn a_check_that_fails_during_its_start_period_is_no_crash() {
+fn a_check_that_fails_before_the_start_timeout_is_no_crash() {
     let node = Daemon::start("process");
-    // The second starts later, so the first has been reported by the time that it is.
-    for (name, start_period) in [("patient", "1h"), ("impatient", "0s")] {
-        let health = json!({"command": ["false"], "start_period": start_period});
-        let document = json!({"command": [testapp()], "min": 1, "health": health});
+    // By the time that the second fails, the first has said why it is not ready.
+    for (name, timeout) in [("patient", "5m"), ("impatient", "7s")] {
+        let health = json!({"command": ["false"]});
+        let document =
+            json!({"command": [testapp()], "min": 1, "health": health, "start_timeout": timeout});
         node.put("components", name, &document);
     }
     let is_open = |key: &str| node.get_json("/v1/overview")["problems"][key].is_object();
