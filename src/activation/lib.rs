@@ -216,6 +216,11 @@ impl Activation {
         self.starts.failures()
     }
 
+    /// Whether a start of the current definition has done more than exit.
+    pub fn has_run(&self) -> bool {
+        self.starts.has_run
+    }
+
     /// Whether the component is removed and has no instances or queued events left.
     pub fn is_gone(&self) -> bool {
         self.removed && self.instances.is_empty() && self.queue.is_empty()
@@ -559,7 +564,7 @@ impl Activation {
     ) {
         self.removed = false;
         if fingerprint != self.fingerprint {
-            self.starts.redefined();
+            self.starts = StartBackoff::default();
             self.memory.used = 0;
             self.bake
                 .begin(self.endpoints.meter(&fingerprint), now.mono);

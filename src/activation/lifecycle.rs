@@ -111,6 +111,7 @@ impl Activation {
         endpoint.use_until(instance.used_until);
         instance.endpoint = Some(Arc::new(endpoint));
         self.starts.succeeded();
+        self.starts.has_run |= instance.fingerprint == self.fingerprint;
         // For jobs, only start and exit go to the event log.
         let event = (instance.component.kind != Kind::Job).then_some(EventKind::Ready);
         let all = timings.ready.since(timings.asked).as_millis();
@@ -163,6 +164,7 @@ impl Activation {
         if problem.phase == Phase::Ready {
             // The instance is running, so stop it. Queued events are rejected without waiting for
             // the stop.
+            self.starts.has_run |= instance.fingerprint == self.fingerprint;
             instance.stop(out);
         } else {
             self.instances.remove(&id);

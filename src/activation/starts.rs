@@ -32,6 +32,9 @@ pub(super) struct StartBackoff {
     /// Earliest time of the next start.
     next_try: Mono,
     problem: Option<StartFailureDetails>,
+    /// Whether an instance of the current definition has become ready, or has run without doing so
+    /// until it was given up.
+    pub(super) has_run: bool,
 }
 
 impl StartBackoff {

@@ -82,6 +82,8 @@ pub(super) struct Service<'a> {
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
     /// The route that the project's host name gives the service, as a source of `x-maelstrom`.
     pub(super) host_route: Option<Node>,
+    /// The path or the inline text of the Dockerfile from which the project builds the image.
+    pub(super) dockerfile: Option<String>,
     pub(super) consent: &'a Consent,
     /// The permissions requested on the caller's machine.
     pub(super) permissions: BTreeSet<Permission>,
@@ -498,6 +500,8 @@ impl Service<'_> {
         if image.is_none() {
             self.set("image", build, self.component.clone());
         }
+        let inline = build.get_text("dockerfile_inline");
+        self.dockerfile = Some(inline.map_or_else(|| file.display().to_string(), str::to_owned));
         let mut is_allowed = if is_remote {
             self.request_remote_context(context)
         } else {
@@ -518,7 +522,7 @@ impl Service<'_> {
         if !is_allowed {
             return None;
         }
-        new.dockerfile = build.get_text("dockerfile_inline").map(str::to_owned);
+        new.dockerfile = inline.map(str::to_owned);
         new.platform = node.get_text("platform").map(str::to_owned);
         // Services share a build only if its arguments are equal, so omit the default file.
         let named = build.get_text("dockerfile");

@@ -126,6 +126,24 @@ impl Service<'_> {
             .collect()
     }
 
+    /// Says whether a failed release may revert this service, if the default rule does not apply.
+    pub(super) fn read_failure_action(&mut self, is_application: bool) {
+        let node = self.node.clone();
+        let action = node.get("deploy.update_config.failure_action");
+        let at = action.unwrap_or(&node);
+        match action.and_then(Node::text) {
+            Some("rollback") => self.set("rollout.rollback", at, true),
+            // A release that halts still starts all that it can.
+            Some("pause" | "continue") => self.set("rollout.rollback", at, false),
+            Some(_) => {
+                let text = "invalid `failure_action`: expected `rollback`, `pause` or `continue`";
+                self.diagnostics.error(at, text);
+            }
+            None if is_application => self.set("rollout.rollback", at, true),
+            None => {}
+        }
+    }
+
     /// The `restart_policy` of a service with a fixed number of containers.
     pub(super) fn restart_policy(&self) -> &'static str {
         let given =
@@ -202,6 +220,15 @@ impl<'n> Topology<'_, 'n> {
         } else {
             Kind::Worker
         }
+    }
+
+    /// Whether a service runs the code that the project builds for a routed service. Unlike a
+    /// database, such code rarely changes the format of its files.
+    pub(super) fn is_application(&self, service: &Service<'n>) -> bool {
+        let routed = self.services.iter().filter(|it| it.has_own_source("http"));
+        routed.filter(|it| it.dockerfile.is_some()).any(|it| {
+            it.dockerfile == service.dockerfile || it.doc["image"] == service.doc["image"]
+        })
     }
 
     /// Whether each service is a direct service, given their `kinds`.

@@ -154,18 +154,36 @@ impl ComposeFiles {
                 }
             }
         }
+        self.add_services(&mut project, services, &runs, diagnostics);
+        (!diagnostics.has_errors()).then_some(project)
+    }
+
+    /// Completes the translated services, and adds them and their event sources to the project.
+    fn add_services(
+        &self,
+        project: &mut Project,
+        services: Vec<Service<'_>>,
+        runs: &[bool],
+        diagnostics: &Diagnostics,
+    ) {
+        let host = self.host_or_default(project);
         let mut order = self.order(&services, diagnostics);
+        let topology = Topology {
+            services: &services,
+        };
+        let mut is_application = Vec::new();
         for service in &services {
             let sources = service.checked_sources(&self.name, &host, &services);
             project.spec.sources.extend(sources);
+            is_application.push(topology.is_application(service));
         }
-        for (service, runs) in services.into_iter().zip(runs) {
+        for (index, mut service) in services.into_iter().enumerate() {
+            service.read_failure_action(is_application[index]);
             let (name, mut spec) = service.finish(&mut project.permissions);
-            spec.runs = runs;
+            spec.runs = runs[index];
             spec.depends_on = order.remove(&name).unwrap_or_default();
             project.spec.components.insert(name, spec);
         }
-        (!diagnostics.has_errors()).then_some(project)
     }
 
     /// The project host name set in the file.
@@ -246,6 +264,7 @@ impl ComposeFiles {
                     origins: BTreeMap::new(),
                     secrets: BTreeMap::new(),
                     host_route: None,
+                    dockerfile: None,
                     consent: &self.consent,
                     permissions: BTreeSet::new(),
                 });

@@ -20,7 +20,7 @@ pub const START_WINDOW: Duration = Duration::from_secs(10);
 
 /// Failed starts after which a revision fails; one or two may be transient. With restart backoff, a
 /// process that exits immediately reaches this in about a second.
-const FAILED_STARTS_MAX: u32 = 3;
+pub const FAILED_STARTS_MAX: u32 = 3;
 
 /// Hint appended when a failed revision differs from a working one only in its settings.
 const SETTINGS_ADVICE: &str =
@@ -71,7 +71,7 @@ pub fn decide(
     let is_in_progress = component.min_instances > 0
         || !observed.serving.is_empty()
         || age < START_WINDOW + observed.elapsed;
-    let may_roll_back = is_in_progress && rollout.rollback;
+    let may_roll_back = is_in_progress && rollout.rollback != Some(false);
     let is_baking = is_in_progress && all.get(number)?.is_pending() && component.has_bake_time();
     let verdict = evaluate_revision(all, number, observed, rollout.deadline, may_roll_back);
     let (mut problem, back_to, outcome): (_, _, fn(String) -> Outcome) = match verdict {

@@ -11,7 +11,7 @@ mod revisions;
 mod status;
 mod tracker;
 
-pub use evaluate::{RolloutDecision, START_WINDOW, StartupObservation, decide};
+pub use evaluate::{FAILED_STARTS_MAX, RolloutDecision, START_WINDOW, StartupObservation, decide};
 pub use revisions::{ChangeReason, Outcome, Revision, Revisions};
 pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};
 pub use tracker::{CHECK_INTERVAL, RolloutTracker};

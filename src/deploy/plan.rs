@@ -11,6 +11,7 @@
 //! 3. **The file's order holds,** for starts, restarts and removals.
 //!
 //! The rollback is the same ordering from the new state to the old one, so it follows the same rules.
+//! It covers the whole release, or does not happen at all; see [`Plan::halts`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +70,7 @@ pub struct Facts {
     pub deployed: Services,
     /// The services that have a serving instance.
     pub running: BTreeSet<ComponentName>,
-    /// The services that a failed first release has left broken.
+    /// The services that a halted release has left broken.
     pub failed: BTreeSet<ComponentName>,
     /// Why a requested or deployed service cannot start.
     pub obstacles: BTreeMap<ComponentName, String>,
@@ -151,6 +152,10 @@ pub struct Plan {
     pub rollback: Sequence,
     /// The services that restart although their definition does not require it, and why.
     pub restarts: BTreeMap<ComponentName, Restart>,
+    /// The services that cannot be reverted once they have changed. If the release fails after that,
+    /// it halts in place.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub halts: BTreeMap<ComponentName, HaltReason>,
 }
 
 impl Plan {
@@ -176,6 +181,17 @@ pub enum Restart {
     Dependency(ComponentName),
     #[strum(to_string = "it failed in the previous release")]
     Failure,
+}
+
+/// Why a service keeps a failed release from being rolled back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+pub enum HaltReason {
+    /// Does not hold if the image only exits at each start.
+    #[strum(to_string = "its new image can upgrade the files in its volume")]
+    Upgrade,
+    #[strum(to_string = "its automatic rollback is turned off")]
+    Pause,
 }
 
 /// Why a request cannot be planned.
@@ -277,7 +293,31 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
         forward,
         rollback,
         restarts,
+        halts: halts(old, &new),
     })
+}
+
+/// Finds the services whose change cannot be reverted.
+fn halts(old: &Services, new: &Services) -> BTreeMap<ComponentName, HaltReason> {
+    let handovers = handovers(old, new);
+    let reason = |name: &ComponentName, service: &Service| {
+        // A renamed service continues with the data of the one that stops for it.
+        let taken = handovers.iter().filter(|handover| handover.to == name);
+        let mut predecessors = taken.map(|it| &old[it.from]).chain(old.get(name));
+        match service.component.rollout.rollback {
+            Some(true) => None,
+            Some(false) => old
+                .get(name)
+                .is_none_or(|old| service.replaces(old))
+                .then_some(HaltReason::Pause),
+            None => predecessors
+                .any(|old| service.component.may_have_upgraded_data(&old.component))
+                .then_some(HaltReason::Upgrade),
+        }
+    };
+    new.iter()
+        .filter_map(|(name, service)| Some((name.clone(), reason(name, service)?)))
+        .collect()
 }
 
 /// A service that has left the file keeps running unless it is pruned, so it cannot hand anything over.
@@ -373,7 +413,7 @@ fn jobs<'a>(facts: &Facts, request: &'a Request) -> BTreeSet<&'a ComponentName> 
         return BTreeSet::new();
     }
     let changed = request.services.iter().filter(|(name, new)| {
-        // A failed first release may have run none of them.
+        // A halted release may have run none of them.
         !facts.failed.is_empty()
             || (facts.deployed.get(*name)).is_none_or(|old| new.differs_beyond_peers(old))
     });

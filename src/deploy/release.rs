@@ -21,7 +21,7 @@ use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
 use crate::Revision;
-use crate::plan::{Plan, Scope};
+use crate::plan::{HaltReason, Plan, Scope};
 
 mod snapshots;
 mod steps;
@@ -83,6 +83,9 @@ pub struct Release {
     /// The git commit that the client reported.
     pub commit: Option<String>,
     pub stage: Stage,
+    /// Why the release must halt where it is: it was aborted after an irreversible change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub aborted: Option<ReleaseFailure>,
     /// Whether all nodes have confirmed the release's lock. Only releases with jobs or snapshots
     /// request confirmation.
     pub is_locked: bool,
@@ -112,10 +115,6 @@ pub struct Release {
 pub enum RollbackSkipReason {
     #[strum(to_string = "the job has already run, and its effects are not reverted")]
     Migration,
-    #[strum(
-        to_string = "the new image is kept because it may have upgraded the volume's data format"
-    )]
-    Data,
     /// The registry rejected the write.
     #[strum(to_string = "{0}")]
     Rejected(String),
@@ -130,7 +129,8 @@ pub enum Stage {
     Done,
     /// The rollback is complete.
     Failed(ReleaseFailure),
-    /// The release failed and stays in place, because no earlier one has succeeded.
+    /// The release failed and stays in place, because of [`Plan::halts`] or because no earlier one
+    /// has succeeded.
     Halted(ReleaseFailure),
 }
 
@@ -188,6 +188,7 @@ impl Release {
             snapshots: BTreeMap::new(),
             generation: 0,
             stage: Stage::Rolling,
+            aborted: None,
             put: BTreeSet::new(),
             stopped: BTreeSet::new(),
             started: BTreeSet::new(),
@@ -198,6 +199,21 @@ impl Release {
 
     pub fn is_open(&self) -> bool {
         matches!(self.stage, Stage::Rolling | Stage::GoingBack(_))
+    }
+
+    /// Whether the release has ended without being rolled back.
+    pub fn was_applied(&self) -> bool {
+        matches!(self.stage, Stage::Done | Stage::Halted(_))
+    }
+
+    /// The services of [`Plan::halts`] that the release has changed so far.
+    pub fn irreversible<'a>(
+        &'a self,
+        plan: &'a Plan,
+    ) -> impl Iterator<Item = (&'a ComponentName, &'a HaltReason)> {
+        plan.halts
+            .iter()
+            .filter(|(name, _)| self.put.contains(*name))
     }
 
     /// Whether a component's current revision comes from this release.
@@ -226,10 +242,11 @@ impl Project {
             .collect();
         // Evict the oldest release other than the currently deployed one, which must survive a
         // series of failed releases.
+        let in_place = previous.and_then(Self::in_place);
         if history.len() > HISTORY_MAX
             && let Some(oldest) = history
                 .iter()
-                .rposition(|past| Some(past.number) != release.parent)
+                .rposition(|past| Some(past.number) != release.parent && Some(past) != in_place)
         {
             history.remove(oldest);
         }
@@ -256,10 +273,15 @@ impl Project {
         self.succeeded().next()
     }
 
-    /// The release whose definitions are deployed: the current one, or a failed first one.
+    /// The release whose definitions are deployed: the current one, or a later one that has halted.
     pub fn in_place(&self) -> Option<&Release> {
-        self.releases()
-            .find(|release| matches!(release.stage, Stage::Done | Stage::Halted(_)))
+        self.releases().find(|release| release.was_applied())
+    }
+
+    /// The release in place, if it has halted.
+    pub fn halted(&self) -> Option<&Release> {
+        self.in_place()
+            .filter(|release| release.stage != Stage::Done)
     }
 
     /// The release that introduced the current state, and that an undo therefore reverts.
@@ -320,6 +342,7 @@ impl Project {
             if other.release.id == release.id {
                 release.started.extend(other.release.started);
                 release.is_locked |= other.release.is_locked;
+                release.aborted = release.aborted.take().or(other.release.aborted);
                 release.ran.extend(other.release.ran);
                 release.merge_snapshots(other.release.snapshots);
             }

@@ -569,7 +569,8 @@ pub enum Singleton {
 pub struct RolloutStrategy {
     pub order: RolloutOrder,
     /// Whether a definition that fails is rolled back.
-    pub rollback: bool,
+    /// `None` rolls back unless a new image may have upgraded the files of a volume.
+    pub rollback: Option<bool>,
     /// Time from the first start of a new definition until one of its instances must be ready.
     /// After that, the definition has failed.
     pub deadline: Duration,

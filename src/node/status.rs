@@ -178,6 +178,9 @@ pub struct StartFailure {
     pub problem: String,
     /// Time of the failure in Unix milliseconds.
     pub at: u64,
+    /// See [`Activation::has_run`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_run: bool,
 }
 
 impl StartFailure {
@@ -253,6 +256,7 @@ impl LoadSample {
             phase: problem.phase,
             problem: problem.with_output(),
             at: problem.at.0,
+            has_run: activation.has_run(),
         });
         Some(Self {
             load,
@@ -722,6 +726,19 @@ impl StatusView {
                 state: instance.state,
             })
         })
+    }
+
+    /// Whether a definition has failed only by exiting at each start, or by not starting at all, as
+    /// a database does that refuses the files of another version.
+    pub fn only_exits(&self, name: &ComponentName, fingerprint: &str) -> bool {
+        let loads = self.loads.get(name).into_iter().flat_map(BTreeMap::values);
+        let mut failures = loads
+            .filter_map(|load| load.failure.as_ref())
+            .filter(|failure| failure.version == fingerprint);
+        let count: u64 = failures.clone().map(|it| u64::from(it.failures)).sum();
+        count >= maelstrom_deploy::FAILED_STARTS_MAX.into()
+            && !failures.any(|failure| failure.has_run)
+            && !self.serves(name, fingerprint)
     }
 
     /// The last failed start of a component on each node that reports one.

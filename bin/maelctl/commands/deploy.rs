@@ -47,8 +47,8 @@ Examples:
 const AFTER_HELP: &str = "\
     maelctl shows the planned changes and then starts a release, which is a versioned deployment \
     of the whole project. The release runs in the cluster and continues if maelctl disconnects. If \
-    any service fails to deploy, the whole release is rolled back, except that a failed first \
-    release stays in place. To revert a successful release, run `maelctl rollback`. If Docker \
+    any service fails to deploy, the whole release is rolled back. It halts in place instead if it \
+    is the first, or if a new image may have upgraded the files of a volume. To revert a successful release, run `maelctl rollback`. If Docker \
     Compose is still running the project on a node, stop those \
     containers first, because Maelstrom does not take over a volume that another container is \
     writing to. Without a Compose file, maelctl builds the directory's Dockerfile, or runs its code \
@@ -341,7 +341,7 @@ fn show_dry_run(
     artifacts: &LocalArtifacts,
     context: &Context,
 ) -> Result<(), Failure> {
-    context.warn_all(&plan.warnings);
+    release::print_advice(plan, context);
     let mut lines = vec![release::plan_text(plan, Detail::Full)];
     lines.extend(
         artifacts

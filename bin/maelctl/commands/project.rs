@@ -7,7 +7,7 @@ use maelstrom_admin::api::{ProjectView, ReleaseQuery, ReleaseState, ReleaseView}
 
 use super::deploy::local_project;
 use super::release::{
-    begun, confirm_plan, follow, is_address, print_restore_advice, problem, report_outcome,
+    abort, begun, confirm_plan, follow, is_address, print_restore_advice, problem, report_outcome,
     unchanged, url_lines,
 };
 use crate::cli::{self, Confirmation};
@@ -219,24 +219,24 @@ pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<()
         no_snapshot: args.no_snapshot,
         ..ReleaseQuery::default()
     };
-    let plan = context.client.release(name, None, &query).await?;
+    let mut plan = context.client.release(name, None, &query).await?;
+    if let Some(open) = &plan.release {
+        let prompt = format!("A release of {name} is in progress. Cancel it and roll back?");
+        context.require_confirmation(&prompt, yes)?;
+        let view = abort(name, open, time, context).await?;
+        if !view.halted {
+            print_restore_advice(&view, context);
+            let text = format!("project {name}: release {} was rolled back", view.number);
+            return context.show(&view, name, text);
+        }
+        // A release of its own returns to the new image if the old one refuses the files.
+        plan = context.client.release(name, None, &query).await?;
+    }
     let query = ReleaseQuery {
         dry_run: false,
         base: Some(plan.base.clone()),
         ..query
     };
-    if let Some(open) = &plan.release {
-        let prompt = format!("A release of {name} is in progress. Cancel it and roll back?");
-        context.require_confirmation(&prompt, yes)?;
-        context.client.release(name, None, &query).await?;
-        let view = follow(name, open, &[], time, context).await?;
-        print_restore_advice(&view, context);
-        return context.show(
-            &view,
-            name,
-            format!("project {name}: release {} was rolled back", view.number),
-        );
-    }
     if !confirm_plan(&plan, yes, context)? {
         return unchanged(&plan, context).await;
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use maelstrom_admin::api::{
-    CertificateState, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView, ReleaseState,
-    restore_advice,
+    CertificateState, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView, ReleaseQuery,
+    ReleaseState, restore_advice,
 };
 use maelstrom_admin::client::ClientError;
 use maelstrom_model::instance::InstanceState;
@@ -34,13 +34,37 @@ const SEARCHED_LOG_LINES: u32 = 500;
 /// Seconds to wait for new certificates, which usually take less than ten.
 const CERTIFICATE_WAIT_SECONDS: u32 = 30;
 
+/// Prints the notes and warnings of a plan.
+pub(super) fn print_advice(plan: &ProjectPlan, context: &Context) {
+    for note in &plan.notes {
+        context.print_status(&format!("note: {note}"));
+    }
+    context.warn_all(&plan.warnings);
+}
+
+/// Ends the release `open`, which rolls back or halts, and waits for that.
+pub(super) async fn abort(
+    name: &str,
+    open: &str,
+    time: WaitOptions,
+    context: &Context,
+) -> Result<ProjectView, Failure> {
+    let query = ReleaseQuery {
+        // No plan has this base, so a release that has succeeded meanwhile is not reverted.
+        base: Some(String::new()),
+        ..ReleaseQuery::default()
+    };
+    context.client.release(name, None, &query).await?;
+    follow(name, open, &[], time, context).await
+}
+
 /// Prints a plan and asks for confirmation, unless `yes` is set. Returns whether the plan has changes.
 pub(super) fn confirm_plan(
     plan: &ProjectPlan,
     yes: bool,
     context: &Context,
 ) -> Result<bool, Failure> {
-    context.warn_all(&plan.warnings);
+    print_advice(plan, context);
     if plan.changes.is_empty() {
         return Ok(false);
     }
@@ -302,17 +326,38 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
             format!("for more output, run `maelctl logs {component}`")
         };
     }
-    let is_kept = |component: &String| view.kept.contains_key(component);
-    let outcome = if view.failed.as_ref().is_some_and(is_kept) {
-        "failed and was left in place"
+    let (outcome, hint) = if view.halted {
+        ("failed and was left in place", hint + &halt_advice(view))
     } else {
-        "failed and was rolled back"
+        (
+            "failed and was rolled back",
+            with_restore_advice(hint, &view.restore_commands),
+        )
     };
     let text = format!(
         "release {number} of project {name} {outcome}: {}",
         problem(view)
     );
-    Err(Failure::other(text).hint(with_restore_advice(hint, &view.restore_commands)))
+    Err(Failure::other(text).hint(hint))
+}
+
+/// The ways out of a halted release, each on a new line.
+fn halt_advice(view: &ProjectView) -> String {
+    let name = &view.name;
+    let mut text = "\nto go on, fix the cause and run `maelctl deploy`".to_owned();
+    if !view.kept.is_empty() {
+        text += &format!(
+            "\nto roll back and keep the data as it is now, run `maelctl rollback {name}`"
+        );
+    }
+    if !view.restore_commands.is_empty() {
+        // A new image that is still running would upgrade the restored files again.
+        text += &format!(
+            "\nto restore the data too, which discards all writes since the release began, run `maelctl stop {name} && {} && maelctl rollback {name}`",
+            view.restore_commands.join(" && ")
+        );
+    }
+    text
 }
 
 pub(super) fn print_restore_advice(view: &ProjectView, context: &Context) {

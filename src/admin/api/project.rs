@@ -120,7 +120,11 @@ pub struct ProjectPlan {
     /// The other components, which are reached through the service mesh.
     #[serde(default)]
     pub mesh: Vec<String>,
+    /// What the user must act on.
     pub warnings: Vec<String>,
+    /// What is worth knowing, but needs no action.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
     /// What the project newly gets from outside, as `KIND:NAME`, followed by `@PROJECT` if it has an
     /// owner. The kinds are `volume`, `network`, `secret`, `component` for calls, and `name` for the
     /// logs and image volumes of a removed component.
@@ -130,7 +134,8 @@ pub struct ProjectPlan {
     pub unresolved: Vec<String>,
     /// A token that identifies this plan and the cluster state it was computed from.
     pub base: String,
-    /// The ID of the release, if one has begun.
+    /// The ID of the release, if one has begun. In a dry run, that of a release in progress, which
+    /// an undo must end first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<String>,
 }
@@ -197,6 +202,9 @@ pub struct ProjectView {
     /// The component that caused the release to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<String>,
+    /// Whether the latest release has failed and was left in place.
+    #[serde(default)]
+    pub halted: bool,
     /// The host name of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
@@ -209,7 +217,7 @@ pub struct ProjectView {
     /// The names of the variables and env files that `maelctl deploy` requires for the next release.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,
-    /// The components that the rollback of the latest release left in place, each with the reason.
+    /// The components that the latest release could not roll back, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kept: BTreeMap<String, String>,
     /// The conditions that the release in progress is waiting for.
@@ -221,7 +229,7 @@ pub struct ProjectView {
     /// The pre-release snapshot in progress. Omitted in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<OperationView>,
-    /// After a rollback, the commands that restore volumes from their pre-release snapshots.
+    /// After a failure or a rollback, the commands that restore volumes from their pre-release snapshots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restore_commands: Vec<String>,
     /// A short status for each component.
@@ -255,8 +263,7 @@ pub struct BlobList {
     pub blobs: BTreeMap<String, u64>,
 }
 
-/// The state of a project's latest release: `failed` once it has been rolled back, or has been left
-/// in place because no earlier release succeeded.
+/// The state of a project's latest release: `failed` once it has been rolled back, or has halted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]

@@ -302,6 +302,7 @@ fn plan_notes(context: &ApiContext, planned: &PlannedRelease, is_dry_run: bool) 
     let mut notes: Vec<_> = restarts
         .map(|(name, reason)| format!("restarting {name}, because {reason}"))
         .collect();
+    notes.extend(planned.plan.notes.iter().cloned());
     let at_risk = context.catalog.read().volumes_at_risk(target);
     for PlannedVolume {
         name,
@@ -396,7 +397,10 @@ impl ApiContext {
             hints.push(format!("view the output with `maelctl logs {failed}`"));
         }
         hints.extend(commands.map(|command| restore_advice(&command)));
-        let outcome = if release.put.contains(name) && !release.kept.contains_key(name) {
+        let outcome = if release.put.contains(name)
+            && !release.was_applied()
+            && !release.kept.contains_key(name)
+        {
             "was rolled back"
         } else if release.put.contains(name) {
             "was changed, but its release failed"

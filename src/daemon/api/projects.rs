@@ -137,7 +137,7 @@ pub(super) async fn get_spec(
 }
 
 /// Deploys the project definition in the request body as a new release. If any component fails to
-/// deploy, the whole release is rolled back, unless no earlier one has succeeded.
+/// deploy, the whole release is rolled back or halts in place.
 #[utoipa::path(
     put,
     path = "/v1/projects/{name}",
@@ -196,11 +196,11 @@ pub(super) async fn undo_project(
                 name: owner,
                 project,
             };
-            let stage = Stage::GoingBack(ReleaseFailure {
+            let failure = ReleaseFailure {
                 component: None,
-                text: "aborted by a manual rollback".to_owned(),
-            });
-            context.edit(observed.enter(stage)).await?;
+                text: "aborted by a manual rollback or a newer deploy".to_owned(),
+            };
+            context.edit(observed.abort(failure)).await?;
         }
         return Ok(Json(plan));
     }
@@ -222,7 +222,10 @@ pub(super) async fn undo_project(
         ));
     }
     let number = project.release.number;
-    if matches!(project.release.stage, Stage::Failed(_)) && query.to.is_none() {
+    if matches!(project.release.stage, Stage::Failed(_))
+        && query.to.is_none()
+        && project.halted().is_none()
+    {
         plan.warnings.push(format!(
             "release {number} failed and was already rolled back; this command goes back further and also reverts the last successful release"
         ));
@@ -380,9 +383,10 @@ impl ApiContext {
             .map(|(name, reason)| (name.to_string(), reason.to_string()))
             .collect();
         let failed = problem.and_then(|problem| Some(problem.component.as_ref()?.to_string()));
-        if let Stage::Halted(_) = release.stage {
-            let reason = "no earlier release has succeeded, or automatic rollback is disabled";
-            kept.extend(failed.clone().map(|name| (name, reason.to_owned())));
+        let halted = matches!(release.stage, Stage::Halted(_));
+        if halted && let Some(content) = content {
+            let causes = release.irreversible(&content.plan);
+            kept.extend(causes.map(|(name, reason)| (name.to_string(), reason.to_string())));
         }
         ProjectView {
             name: owner.as_str().to_owned(),
@@ -393,6 +397,7 @@ impl ApiContext {
             began_at: rfc3339(release.began),
             problem: problem.map(|problem| problem.text.clone()),
             failed,
+            halted,
             host: content.and_then(|content| content.host.clone()),
             idle: content.and_then(|content| content.idle.clone()),
             asleep: components.values().any(|state| state == ASLEEP),

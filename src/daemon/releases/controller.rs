@@ -193,7 +193,7 @@ impl ReleaseProgress {
             return Ok(());
         };
         let is_going_back = release.stage != Stage::Rolling;
-        let may_act = if is_going_back {
+        let may_act = if is_going_back || release.aborted.is_some() {
             self.tasks.terminate_jobs(agent, release, &target).await
         } else {
             !waited.is_zero() && !self.awaits_wake(context, observed, now)
@@ -261,12 +261,6 @@ impl ReleaseProgress {
                     Some(wanted) => definitions.differs(name, wanted, members, pass.is_undo()),
                     None => current.is_some(),
                 };
-                if let Some((current, wanted)) = current.zip(wanted).filter(|_| pass.is_going_back)
-                {
-                    let old = definitions.wanted(name, wanted);
-                    seen.has_upgraded_data =
-                        old.is_ok_and(|old| current.value.may_have_upgraded_data(&old));
-                }
             }
             let mut stops = (plan.forward.components(Operation::Stop))
                 .chain(plan.rollback.components(Operation::Stop));
@@ -280,10 +274,10 @@ impl ReleaseProgress {
                     .updates
                     .last()
                     .is_some_and(|last| last.component != *name);
-            if release.put.contains(name) && (!seen.differs && is_awaited || seen.has_upgraded_data)
-            {
+            if release.put.contains(name) && !seen.differs && is_awaited {
                 seen.health = self.observer.health(pass.agent, release, name);
                 seen.has_started = self.observer.has_started(&pass.agent.context, name).await;
+                seen.only_exits = health::only_exits(&pass.agent.context, name);
             }
             all.insert(name.clone(), seen);
         }
@@ -321,9 +315,6 @@ impl ReleaseProgress {
                 return Ok(());
             }
             ReleaseAction::Ran(name) => record(observed, |it| _ = it.ran.insert(name)),
-            ReleaseAction::Keep(name) => record(observed, |it| {
-                _ = it.kept.insert(name, RollbackSkipReason::Data)
-            }),
             ReleaseAction::Route => {
                 pass.put_sources().await?;
                 self.driver.is_routed = true;
@@ -344,7 +335,8 @@ impl ReleaseProgress {
         context.audited_edit(edit).await.map(drop)
     }
 
-    /// Handles an action that the registry has refused for good. A rollback continues without it.
+    /// Handles an action that the registry has refused for good. A release that is already ending
+    /// continues without it.
     async fn reject(
         &mut self,
         pass: &Pass<'_>,
@@ -353,8 +345,8 @@ impl ReleaseProgress {
     ) -> Result<(), EditError> {
         let observed = pass.observed;
         let edit = match component {
-            _ if !pass.is_going_back => {
-                observed.enter(Stage::GoingBack(ReleaseFailure { component, text }))
+            _ if !pass.is_going_back && observed.project.release.aborted.is_none() => {
+                observed.abort(ReleaseFailure { component, text })
             }
             Some(name) => record(observed, |release| {
                 release
@@ -543,9 +535,12 @@ impl Pass<'_> {
         let wanted: Result<Vec<_>, _> =
             wanted.map(|(name, doc)| Source::parse(name, doc)).collect();
         let mut wanted = wanted.map_err(EditError::Invalid)?;
-        // A failed first release may not have reached every service.
         let catalog = &self.agent.context.catalog;
         wanted.retain(|source| catalog.read().component(&source.component).is_some());
+        // A release that halts may not have reached every service. The old routes still work then.
+        if wanted.len() < self.content.sources.len() && !members.is_empty() && !self.is_going_back {
+            return Ok(());
+        }
         self.edit(sources::apply(wanted, dropped)).await.map(drop)
     }
 }

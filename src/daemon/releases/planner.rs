@@ -252,6 +252,9 @@ impl<'a> ReleasePlanner<'a> {
                 format_duration(idle)
             ));
         }
+        plan.notes.extend(steps.halts.iter().map(|(name, reason)| {
+            format!("once {name} runs, a failure halts this release instead of rolling it back, because {reason}")
+        }));
         for (name, reason) in &steps.restarts {
             let effect = format!("restarts, because {reason}");
             match plan

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use maelstrom_base::id::ComponentName;
 use maelstrom_crdt::Version;
 use maelstrom_deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker};
+use maelstrom_model::Component;
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::edit::Edit;
 use maelstrom_registry::rows::{components, revisions};
@@ -69,7 +70,10 @@ impl RolloutController {
             let definitions = self.context.catalog.read();
             revisions::has_different_definition(&definitions, name, good, &revision.fingerprint)
         };
-        let RolloutDecision { outcome, back_to } = self.context.view.evaluate_rollout(
+        let RolloutDecision {
+            outcome,
+            mut back_to,
+        } = self.context.view.evaluate_rollout(
             &mut self.tracker,
             &component,
             &all,
@@ -77,6 +81,18 @@ impl RolloutController {
             now,
             is_other,
         )?;
+        if component.rollout.rollback.is_none()
+            && let Some(doc) = back_to.and_then(|to| all.get(to)?.doc.as_ref())
+            && let Ok(old) = Component::parse_stored(name, doc, &component.image_volumes)
+            && component.may_have_upgraded_data(&old)
+            && !self
+                .context
+                .view
+                .status()
+                .only_exits(name, &revision.fingerprint)
+        {
+            back_to = None;
+        }
         if let Some(problem) = outcome.problem() {
             tracing::warn!(component = %name, revision = number, back_to, problem, "a rollout failed");
         }

@@ -238,7 +238,8 @@ pub(crate) fn undo_target(
             .get(owner, release.id, side)
             .map(|content| ProjectSnapshot::clone(content))
     };
-    let Some(number) = to else {
+    // A halted release is reverted by going back to the last one that succeeded.
+    let Some(number) = to.or_else(|| project.halted()?.parent) else {
         let found = project.origin().and_then(|origin| {
             let mut before = content(origin, SnapshotKind::Before)?;
             let parent = project

@@ -15,9 +15,7 @@ use maelstrom_model::component::RESTART_LABEL;
 use self::host::{Definitions, Host, Phase, definitions, differs, result};
 use self::project::File;
 use super::*;
-use crate::release::{
-    DriverState, Health, Release, ReleaseAction, ReleaseFailure, RollbackSkipReason, Stage,
-};
+use crate::release::{DriverState, Health, Release, ReleaseAction, ReleaseFailure, Stage};
 
 const SEEDS: u64 = 1_500;
 
@@ -149,11 +147,7 @@ impl Scenario {
         let aborts_at = (self.rng.below(4) == 0).then(|| self.rng.below(40));
         for tick in 0..TICKS_MAX {
             if aborts_at == Some(tick) && self.release.stage == Stage::Rolling {
-                let text = "aborted".to_owned();
-                self.enter(Stage::GoingBack(ReleaseFailure {
-                    component: None,
-                    text,
-                }));
+                self.abort();
             }
             self.drive(Mono(0).after(Duration::from_secs(tick)))?;
             self.host.tick(&mut self.rng);
@@ -163,6 +157,18 @@ impl Scenario {
             }
         }
         Err("a release ends".to_owned())
+    }
+
+    fn abort(&mut self) {
+        let failure = ReleaseFailure {
+            component: None,
+            text: "aborted".to_owned(),
+        };
+        if self.release.irreversible(&self.plan).next().is_none() {
+            return self.enter(Stage::GoingBack(failure));
+        }
+        self.release.aborted = Some(failure);
+        self.enter(Stage::Rolling);
     }
 
     fn enter(&mut self, stage: Stage) {
@@ -236,9 +242,6 @@ impl Scenario {
                 }
             }
             ReleaseAction::Ran(name) => _ = self.release.ran.insert(name),
-            ReleaseAction::Keep(name) => {
-                _ = self.release.kept.insert(name, RollbackSkipReason::Data)
-            }
             ReleaseAction::Route => self.driver.is_routed = true,
             ReleaseAction::Enter(stage) => self.enter(stage),
         }
@@ -301,7 +304,11 @@ impl Scenario {
         } else {
             &self.facts.deployed
         };
-        let is_start = !matches!(action, ReleaseAction::Stop(_));
+        // A release that halts leaves nothing stopped, although a dependency may have failed.
+        let is_halting = is_forward
+            && (self.release.aborted.is_some() || self.host.has_failures())
+            && self.release.stopped.contains(name);
+        let is_start = !matches!(action, ReleaseAction::Stop(_)) && !is_halting;
         let dependencies = services.get(name).filter(|_| is_start).into_iter();
         for (other, dependency) in dependencies.flat_map(|service| &service.depends_on) {
             let current = self.host.definitions.get(other);
@@ -309,11 +316,7 @@ impl Scenario {
             let is_written = !differs(current, self.goal().get(other));
             let holds = match dependency.condition {
                 // These follow the service that changes, or stay as they are.
-                _ if self.plan.scope == Scope::Component
-                    || self.release.kept.contains_key(other) =>
-                {
-                    true
-                }
+                _ if self.plan.scope == Scope::Component => true,
                 _ if is_forward && self.plan.jobs().any(|job| job == other) => {
                     self.release.ran.contains(other)
                 }
@@ -346,23 +349,17 @@ impl Scenario {
         }
         let is_broken = self.new.values().any(|it| it.lacks_image() || it.crashes());
         if let Stage::Halted(_) = self.release.stage {
-            // Every service that waits for nothing has been deployed.
-            let mut free = self
-                .request
-                .services
-                .iter()
-                .filter(|(_, it)| it.depends_on.is_empty());
-            let is_complete = free.all(|(name, _)| self.host.definitions.contains_key(name));
-            return check(self.old.is_empty() && is_broken && is_complete, || {
-                "only a failed first release stays in place".to_owned()
-            });
+            self.check_halt(is_broken)?;
+        } else {
+            for name in self.old.keys().chain(self.new.keys()) {
+                check(
+                    !differs(self.host.definitions.get(name), self.goal().get(name)),
+                    || format!("{name} has the definition of the release that is in place"),
+                )?;
+            }
         }
-        for name in self.old.keys().chain(self.new.keys()) {
-            let is_settled = !differs(self.host.definitions.get(name), self.goal().get(name));
-            let is_kept = self.release.kept.contains_key(name);
-            check(is_settled || (is_kept && !self.new[name].crashes()), || {
-                format!("{name} has the definition of the release that is in place")
-            })?;
+        if let Stage::Failed(_) = self.release.stage {
+            self.check_formats()?;
         }
         if is_broken && self.release.stage == Stage::Done {
             return check(self.plan.scope == Scope::Component, || {
@@ -375,6 +372,61 @@ impl Scenario {
         }
         if self.release.stage == Stage::Done {
             self.check_followers()?;
+        }
+        Ok(())
+    }
+
+    fn check_halt(&self, is_broken: bool) -> Checked {
+        for name in &self.release.put {
+            check(
+                !differs(self.host.definitions.get(name), self.new.get(name)),
+                || format!("{name} is not reverted alone"),
+            )?;
+        }
+        if self.release.aborted.is_some() {
+            return Ok(());
+        }
+        // Every service that waits for nothing has been deployed.
+        let mut free = self
+            .plan
+            .forward
+            .updates
+            .iter()
+            .filter(|it| it.after.is_empty());
+        let is_complete = free.all(|step| {
+            !differs(
+                self.host.definitions.get(&step.component),
+                self.new.get(&step.component),
+            )
+        });
+        let has_upgraded = self
+            .old
+            .values()
+            .flat_map(|it| it.formats())
+            .any(|(volume, image)| {
+                self.host
+                    .formats
+                    .iter()
+                    .any(|new| new.0 == volume && new.1 != image)
+            });
+        check(
+            (self.old.is_empty() || has_upgraded) && is_broken && is_complete,
+            || "only a failed first release or upgrade stays in place".to_owned(),
+        )
+    }
+
+    /// Checks that a rollback has not put the only writer of a volume back on upgraded files.
+    fn check_formats(&self) -> Checked {
+        for (volume, image) in &self.host.formats {
+            let [old, new] = [&self.old, &self.new].map(|file| {
+                let formats = file.values().flat_map(|it| it.formats());
+                formats.filter(|it| it.0 == *volume).collect::<Vec<_>>()
+            });
+            if let ([(_, old)], [_]) = (&old[..], &new[..]) {
+                check(old == image, || {
+                    format!("{old} does not return to {volume} after {image}")
+                })?;
+            }
         }
         Ok(())
     }
@@ -461,8 +513,8 @@ fn simulate(seed: u64) -> &'static str {
         (Stage::Done, true) => "handed over",
         (Stage::Done, false) if scenario.plan.restarts.is_empty() => "done",
         (Stage::Done, false) => "restarted others",
-        (Stage::Halted(_), _) => "halted",
-        _ if !scenario.release.kept.is_empty() => "kept data",
+        (Stage::Halted(_), _) if scenario.old.is_empty() => "halted at first",
+        (Stage::Halted(_), _) => "halted after an upgrade",
         (_, true) => "handed back",
         (_, false) => "rolled back",
     }

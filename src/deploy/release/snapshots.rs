@@ -70,9 +70,11 @@ impl Project {
     /// The releases that the latest failure or undo reverted, whose changes to data remain.
     pub fn reverted(&self) -> Vec<&Release> {
         match (&self.release.stage, self.release.undo_to) {
-            (Stage::Failed(_), _) if self.release.is_locked => vec![&self.release],
+            (Stage::Failed(_) | Stage::Halted(_), _) if self.release.is_locked => {
+                vec![&self.release]
+            }
             (Stage::Done, Some(to)) => {
-                let earlier = self.succeeded().skip(1);
+                let earlier = self.history.iter().filter(|release| release.was_applied());
                 earlier.filter(|release| release.number > to).collect()
             }
             _ => Vec::new(),

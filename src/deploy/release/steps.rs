@@ -9,7 +9,7 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
 
 use super::{MIN_READY_TIME, Release, ReleaseFailure, Stage};
-use crate::plan::{Condition, Operation, Plan, Scope, Step};
+use crate::plan::{Condition, HaltReason, Operation, Plan, Scope, Step};
 
 /// The observed state of one component of a release.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,8 +26,8 @@ pub struct Observation {
     pub pull: Health,
     /// The result of [`ReleaseAction::Run`].
     pub job: Health,
-    /// Whether the current image may have migrated data that the previous one cannot read.
-    pub has_upgraded_data: bool,
+    /// Whether the current definition has done nothing but exit at each start.
+    pub only_exits: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -81,8 +81,6 @@ pub enum ReleaseAction {
     Run(ComponentName),
     /// Add the job to [`Release::ran`].
     Ran(ComponentName),
-    /// Add the component to [`Release::kept`], because of its data.
-    Keep(ComponentName),
     /// Write the event sources of the components that exist.
     Route,
     Enter(Stage),
@@ -104,8 +102,6 @@ struct Pass<'a> {
     release: &'a Release,
     plan: &'a Plan,
     observations: &'a BTreeMap<ComponentName, Observation>,
-    /// Set during a rollback.
-    cause: Option<&'a ReleaseFailure>,
     actions: Vec<ReleaseAction>,
 }
 
@@ -123,7 +119,6 @@ impl Release {
             release: self,
             plan,
             observations,
-            cause: None,
             actions: Vec::new(),
         };
         match &self.stage {
@@ -135,7 +130,7 @@ impl Release {
     }
 }
 
-impl<'a> Pass<'a> {
+impl Pass<'_> {
     /// Does what precedes the first change, and returns whether it is done.
     fn prepare(&mut self) -> bool {
         let release = self.release;
@@ -176,12 +171,11 @@ impl<'a> Pass<'a> {
             }
         }
         let is_project = self.plan.scope == Scope::Project;
+        if let Some(failure) = &release.aborted {
+            return self.halt(failure.clone(), driver);
+        }
         if let Some(failure) = self.failure() {
-            if release.parent.is_some() || !is_project {
-                let stage = Stage::GoingBack(failure);
-                return self.actions.push(ReleaseAction::Enter(stage));
-            }
-            return self.halt(failure, driver);
+            return self.fail(failure, driver);
         }
         let progress = self.advance(&forward.updates);
         if is_project {
@@ -206,23 +200,54 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Ends a release that has nothing to go back to, after starting all that still can.
-    fn halt(&mut self, failure: ReleaseFailure, driver: &DriverState) {
-        if self.advance(&self.plan.forward.updates) == Progress::Waiting {
-            return;
+    /// Rolls the whole release back. If that is impossible or unsafe, starts all that still can, and
+    /// halts.
+    fn fail(&mut self, failure: ReleaseFailure, driver: &DriverState) {
+        let mut must_halt = self.release.parent.is_none() && self.plan.scope == Scope::Project;
+        for (name, reason) in self.release.irreversible(self.plan) {
+            let observed = &self.observations[name];
+            let has_started = observed.has_started || self.release.started.contains(name);
+            must_halt |= match reason {
+                HaltReason::Pause => true,
+                // It may be upgrading its files, or be about to refuse them.
+                HaltReason::Upgrade if observed.health == Health::Pending => return,
+                HaltReason::Upgrade => has_started && !observed.only_exits,
+            };
         }
-        // No later release would know what these have handed over.
-        let stopped = &self.release.stopped;
-        self.actions
-            .extend(stopped.iter().cloned().map(ReleaseAction::Put));
-        if stopped.is_empty() && self.route(driver) {
-            let stage = Stage::Halted(failure);
-            self.actions.push(ReleaseAction::Enter(stage));
+        if !must_halt {
+            self.act(ReleaseAction::Enter(Stage::GoingBack(failure)));
+        } else if self.advance(&self.plan.forward.updates) != Progress::Waiting {
+            self.halt(failure, driver);
         }
     }
 
-    fn roll_back(&mut self, cause: &'a ReleaseFailure, driver: &DriverState) {
-        self.cause = Some(cause);
+    /// Ends the release in place. It completes the handovers that it has begun, because no later
+    /// release would know of them.
+    fn halt(&mut self, failure: ReleaseFailure, driver: &DriverState) {
+        let release = self.release;
+        let forward = &self.plan.forward;
+        let mut stopped = release.stopped.clone();
+        stopped.retain(|name| !release.kept.contains_key(name));
+        if stopped.is_empty() {
+            if self.route(driver) {
+                self.act(ReleaseAction::Enter(Stage::Halted(failure)));
+            }
+            return;
+        }
+        // A stopped service that starts again may take what another has yet to give up.
+        let restarts = forward
+            .components(Operation::Put)
+            .any(|name| stopped.contains(name));
+        let mut stops = forward.updates.iter().filter(|step| {
+            step.operation == Operation::Stop && (restarts || stopped.contains(&step.component))
+        });
+        if stops.all(|step| self.step(step).0 == Progress::Done) {
+            self.actions
+                .extend(stopped.into_iter().map(ReleaseAction::Put));
+        }
+    }
+
+    fn roll_back(&mut self, cause: &ReleaseFailure, driver: &DriverState) {
         let rollback = &self.plan.rollback;
         if self.advance(&rollback.updates) >= Progress::Applied
             && self.route(driver)
@@ -290,14 +315,15 @@ impl<'a> Pass<'a> {
         let release = self.release;
         let name = &step.component;
         let observed = &self.observations[name];
+        let is_forward = release.stage == Stage::Rolling;
         let is_written = release.put.contains(name);
         // A rollback reverts only what this release did, and not the work of a competing one.
-        let differs = observed.differs && (self.cause.is_none() || is_written);
+        let differs = observed.differs && (is_forward || is_written);
         let is_pending = differs || release.stopped.contains(name);
         let progress = match step.operation {
             _ if release.kept.contains_key(name) => Progress::Done,
             Operation::Stop if !is_pending => Progress::Done,
-            Operation::Put if is_pending => self.put(name, observed),
+            Operation::Put if is_pending => self.act(ReleaseAction::Put(name.clone())),
             Operation::Remove if differs => self.act(ReleaseAction::Put(name.clone())),
             Operation::Put | Operation::Remove if !is_written => Progress::Done,
             Operation::Stop | Operation::Remove => match observed.presence {
@@ -313,7 +339,7 @@ impl<'a> Pass<'a> {
                 };
                 match observed.health {
                     Health::Pending => so_far,
-                    Health::Failed(_) if self.cause.is_none() => return (so_far, true),
+                    Health::Failed(_) if is_forward => return (so_far, true),
                     Health::Baking | Health::Ready | Health::Failed(_) => Progress::Done,
                 }
             }
@@ -330,27 +356,6 @@ impl<'a> Pass<'a> {
             },
         };
         (progress, false)
-    }
-
-    /// Writes a component, except that a rollback keeps a healthy one that may have upgraded its data.
-    fn put(&mut self, name: &ComponentName, observed: &Observation) -> Progress {
-        let mut stopped = self.plan.rollback.components(Operation::Stop);
-        if let Some(cause) = self.cause
-            && observed.has_upgraded_data
-            && cause.component.as_ref() != Some(name)
-            && !stopped.any(|other| other == name)
-        {
-            let has_run = observed.has_started || self.release.started.contains(name);
-            match observed.health {
-                Health::Ready | Health::Baking if has_run => {
-                    return self.act(ReleaseAction::Keep(name.clone()));
-                }
-                // The upgrade may be in progress. A user who aborts the release does not wait for it.
-                Health::Pending if cause.component.is_some() => return Progress::Waiting,
-                Health::Ready | Health::Baking | Health::Pending | Health::Failed(_) => {}
-            }
-        }
-        self.act(ReleaseAction::Put(name.clone()))
     }
 
     fn act(&mut self, action: ReleaseAction) -> Progress {

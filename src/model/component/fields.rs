@@ -443,9 +443,10 @@ fields! { RolloutStrategy {
     /// (one node, then all others) [default: series-first]
     #[flag(Rollouts, 3, "ORDER")]
     order: live "rollout.order" choice() = RolloutOrder::SeriesFirst,
-    /// Roll back automatically if a new release fails [default: true]
+    /// Roll back automatically if a new release fails [default: true, unless a new image has run on
+    /// an existing volume]
     #[flag(Rollouts, 4, "BOOL", long = "rollback")]
-    rollback: live "rollout.rollback" flag() = true,
+    rollback: live "rollout.rollback" flag(),
     /// Time allowed for the first instance of a new release to become ready before the rollout
     /// fails [default: 10m]
     #[flag(Rollouts, 5, "DURATION")]

@@ -161,15 +161,27 @@ impl Component {
         self.home.is_none() && self.is_stateful() && self.named_node().is_none()
     }
 
-    /// Whether this definition's image may have migrated volume data to a format that the image of
-    /// `old` cannot read.
+    /// Returns the volume names and host paths in which the component keeps data.
+    pub fn written_data(&self) -> BTreeSet<&str> {
+        let mounts = self.named_volumes().chain(self.data_mounts());
+        mounts
+            .filter(|mount| !mount.read_only)
+            .map(|mount| mount.source.as_str())
+            .collect()
+    }
+
+    /// Whether this definition's image may have migrated the data of `old` to a format that the image
+    /// of `old` cannot read.
     pub fn may_have_upgraded_data(&self, old: &Self) -> bool {
-        let (Workload::Image(new), Workload::Image(old)) = (&self.workload, &old.workload) else {
+        let (Workload::Image(image), Workload::Image(old_image)) = (&self.workload, &old.workload)
+        else {
             return false;
         };
+        let is_same_image = image.pinned == old_image.pinned
+            && (image.pinned.is_some() || image.reference == old_image.reference);
         self.kind != Kind::Job
-            && writes_to(&self.volumes, &self.image_volumes)
-            && (&new.reference, &new.pinned) != (&old.reference, &old.pinned)
+            && !is_same_image
+            && !self.written_data().is_disjoint(&old.written_data())
     }
 
     /// Whether instances on one node write to the same volume or host path.

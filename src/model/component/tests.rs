@@ -133,7 +133,7 @@ fn an_image_alone_gets_every_default() {
             "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3,
                 "start_period": "0s", "policy": "replace"},
             "affinity": null, "singleton": null, "before": null, "update_order": "start-first",
-            "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "bake_time": "15s"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
+            "rollout": {"order": "series-first", "rollback": null, "deadline": "10m", "bake_time": "15s"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
         })
     );
 }
@@ -1121,7 +1121,7 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
         rollout,
         RolloutStrategy {
             order: RolloutOrder::SeriesFirst,
-            rollback: true,
+            rollback: None,
             deadline,
             bake_time: Duration::from_secs(15),
         }
@@ -1135,7 +1135,7 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
     let deadline = Duration::from_secs(120);
     let expected = RolloutStrategy {
         order: RolloutOrder::Series,
-        rollback: false,
+        rollback: Some(false),
         deadline,
         bake_time: Duration::ZERO,
     };

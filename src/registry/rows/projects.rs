@@ -552,6 +552,28 @@ impl ObservedRelease {
         })
     }
 
+    /// Rolls the release back, or makes it halt if it has made an irreversible change.
+    pub fn abort(&self, failure: ReleaseFailure) -> Edit {
+        let observed = self.clone();
+        Edit::new(move |definitions, now| {
+            let owner = &observed.name;
+            let release = &definitions
+                .projects
+                .of(owner)
+                .ok_or(EditError::Conflict)?
+                .release;
+            let target = definitions
+                .releases
+                .get(owner, release.id, SnapshotKind::Target);
+            let edit = if target.is_some_and(|it| release.irreversible(&it.plan).next().is_some()) {
+                observed.with(None, |_, project| project.release.aborted = Some(failure))
+            } else {
+                observed.enter(Stage::GoingBack(failure))
+            };
+            edit.check(definitions, now)
+        })
+    }
+
     /// Stops a component until a later step writes or removes it.
     pub fn stop(&self, name: ComponentName) -> Edit {
         let stop = overrides::stop(name.clone(), true);

@@ -316,7 +316,7 @@ impl DeclaredPorts<'_> {
             .listening(&self.component.name)
     }
 
-    /// Whether the revision has yet to become healthy. A rollback or a failed first release does not
+    /// Whether the revision has yet to become healthy. A rollback or a halted release does not
     /// count, because nothing would replace it if it failed.
     pub(super) fn is_new_revision(&self) -> bool {
         let definitions = self.context.catalog.read();

@@ -196,6 +196,24 @@ impl HealthTracker {
     }
 }
 
+/// Whether the current definition of a component has done nothing but exit.
+pub(super) fn only_exits(context: &Context, name: &ComponentName) -> bool {
+    let definitions = context.catalog.read();
+    let is_completed = definitions
+        .component(name)
+        .is_some_and(|it| it.value.is_completed());
+    let revision = revisions::current_revision(&definitions, name);
+    drop(definitions);
+    revision.is_some_and(|revision| {
+        !revision.is_settled()
+            && (is_completed
+                || context
+                    .view
+                    .status()
+                    .only_exits(name, &revision.fingerprint))
+    })
+}
+
 /// Starts an instance in the background. A failed start is reported through the node status, and a
 /// node refuses one while the others that it is starting fill its memory.
 fn request_start(agent: &Arc<Agent>, name: &ComponentName) -> JoinHandle<()> {

@@ -40,6 +40,15 @@ impl Definition {
         matches!(&self.component.workload, Workload::Image(it) if it.reference == MISSING_IMAGE)
     }
 
+    /// Its volumes, each with its image.
+    pub(super) fn formats(&self) -> Vec<(String, String)> {
+        let Workload::Image(image) = &self.component.workload else {
+            return Vec::new();
+        };
+        let volumes = self.component.writable_volumes().into_iter();
+        volumes.map(|it| (it, image.reference.clone())).collect()
+    }
+
     pub(super) fn crashes(&self) -> bool {
         self.component.env[CRASH] == "true"
     }
@@ -77,6 +86,8 @@ pub(super) struct Host {
     /// The jobs that have ended, with their results.
     pub(super) jobs: BTreeMap<ComponentName, Health>,
     pub(super) has_stopped_any: bool,
+    /// The volumes, each with the images that have been ready on it.
+    pub(super) formats: BTreeSet<(String, String)>,
 }
 
 impl Host {
@@ -142,7 +153,11 @@ impl Host {
                     self.failed.insert(definition.fingerprint.clone());
                     continue;
                 }
-                Phase::Started | Phase::Ready => instance.phase = Phase::Ready,
+                Phase::Started => {
+                    instance.phase = Phase::Ready;
+                    self.formats.extend(definition.formats());
+                }
+                Phase::Ready => {}
             }
             self.instances.push(instance);
         }
@@ -201,6 +216,10 @@ impl Host {
         })
     }
 
+    pub(super) fn has_failures(&self) -> bool {
+        !self.failed.is_empty() || self.jobs.values().any(|it| *it != Health::Ready)
+    }
+
     pub(super) fn has_started(&self, name: &ComponentName) -> bool {
         (self.definitions.get(name)).is_some_and(|it| self.started.contains(&it.fingerprint))
     }
@@ -228,8 +247,7 @@ impl Host {
             health,
             pull: Health::Pending,
             job: self.jobs.get(name).cloned().unwrap_or_default(),
-            has_upgraded_data: (current.zip(goal.get(name)))
-                .is_some_and(|(new, old)| new.component.may_have_upgraded_data(&old.component)),
+            only_exits: current.is_some_and(|it| self.failed.contains(&it.fingerprint)),
         }
     }
 }

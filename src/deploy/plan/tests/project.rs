@@ -95,7 +95,7 @@ impl File {
         let Some(mut entry) = self.entries[at].take() else {
             return self.add(at, rng);
         };
-        match rng.below(15) {
+        match rng.below(17) {
             0 if at > 0 => return,
             1 | 2 => {
                 entry.alias = (rng.below(2) == 0).then(|| entry.name());
@@ -136,7 +136,7 @@ impl File {
                     .insert(rng.below(at as u64) as usize, dependency);
             }
             9 if !entry.is_job && entry.port.is_none() => entry.is_replicated ^= true,
-            10 => entry.image = format!("app:{}", rng.below(1000)),
+            10 | 14 | 15 => entry.image = format!("app:{}", rng.below(1000)),
             11 => self.subnet = (rng.below(4) > 0).then(|| (rng.below(2), 1400 + rng.below(2))),
             12 if !entry.is_job => {
                 let address = Some(200 + rng.below(2));

@@ -90,7 +90,8 @@ impl From<PutComponent> for Edit {
 }
 
 /// Records a revision's outcome and, on failure, rolls back to `rollback_to` if given. A release in
-/// progress rolls back by its own steps instead, because another service may have to stop first.
+/// progress rolls back by its own steps instead, because another service may have to stop first, and
+/// no part of a halted one rolls back alone.
 pub fn record_outcome(
     name: ComponentName,
     number: u32,
@@ -105,7 +106,13 @@ pub fn record_outcome(
         }
         let holder = definitions.projects.lock_holder(&[name.clone()].into());
         let is_releasing = holder.is_some_and(|(_, row)| row.release.put.contains(&name));
-        let rollback_to = rollback_to.filter(|_| !is_releasing);
+        let project = definitions.projects.containing(&name);
+        let is_halted = project.is_some_and(|(_, row)| row.halted().is_some());
+        let rollback_to = if is_releasing || is_halted {
+            None
+        } else {
+            rollback_to
+        };
         let (kind, text) = outcome_event(definitions, &name, &outcome, rollback_to);
         let edit_outcome = match (outcome, rollback_to) {
             (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(to)) => {

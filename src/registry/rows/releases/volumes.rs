@@ -25,12 +25,8 @@ impl Definitions {
         let mut affected: Vec<_> = target.components.keys().filter_map(after).collect();
         affected.retain(|new| {
             // A renamed service continues with the data of the one that stops for it.
-            let volumes = new.writable_volumes();
-            let writes = |volume: &String| volumes.contains(volume);
             let stopped = target.plan.forward.components(Operation::Stop);
-            let predecessors = stopped
-                .filter_map(|name| self.component(name))
-                .filter(|old| old.value.writable_volumes().iter().any(writes));
+            let predecessors = stopped.filter_map(|name| self.component(name));
             let mut old = predecessors.chain(self.component(&new.name));
             migrates_project || old.any(|old| new.may_have_upgraded_data(&old.value))
         });
@@ -73,10 +69,10 @@ impl Definitions {
             let component = wanted.and_then(|wanted| self.wanted(name, wanted).ok());
             component.is_some_and(|it| it.writable_volumes().iter().any(|own| own == volume))
         };
-        release.started.iter().any(|name| {
-            target.plan.jobs().any(|job| job == name)
-                || (writes(name) && !release.kept.contains_key(name))
-        })
+        release
+            .started
+            .iter()
+            .any(|name| target.plan.jobs().any(|job| job == name) || writes(name))
     }
 }
 
