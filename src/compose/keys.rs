@@ -27,7 +27,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("image", Supported("Sets the component field `image`. Without `build`, the image comes from its registry if that has the tag. Otherwise, your local image is uploaded to the cluster")),
     ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache build.dockerfile_inline build.extra_hosts build.shm_size build.ulimits build.isolation platform", Supported("The image is built by your local Docker daemon and uploaded to the cluster")),
     ("build.additional_contexts build.secrets build.ssh build.privileged build.entitlements", Supported("Passed to `docker build` and requires Buildx. SSH access and entitlements require `--allow build`. A `service:` context is rejected")),
-    ("pull_policy pull_refresh_after", Supported("Image tags are resolved on every `maelctl deploy`, regardless of the pull policy")),
+    ("pull_policy pull_refresh_after", Supported("`always` follows a moved tag on every deploy, and `missing` only with `--pull`. The default is `missing` for the tag of a service with a writable volume")),
     ("command entrypoint init user hostname read_only cap_add cap_drop security_opt ulimits sysctls shm_size pids_limit extra_hosts devices labels", Supported("Maps to the component field of the same name")),
     ("working_dir", Supported("Sets the component field `cwd`")),
     ("environment env_file env_file[].path env_file[].required env_file[].format", Supported("Sets the component field `env`. Variables that appear to contain passwords, tokens or keys are stored as encrypted secrets")),

@@ -161,22 +161,25 @@ impl Service<'_> {
                 pairs.map(|(name, value)| (name, Json::from(value.text().unwrap_or_default())));
             self.set("labels", labels, pairs.collect::<Json>());
         }
-        if let Some((policy, text)) = node.get("pull_policy").zip(node.get_text("pull_policy")) {
-            // Warn about other pull policies, which have no effect: tags are resolved and pinned at
-            // each release.
-            if !["always", "missing", "if_not_present", "never", "build"].contains(&text) {
-                self.diagnostics.warn(
-                    policy,
-                    format!(
-                        "`pull_policy: {text}` is ignored: image tags are resolved on every `maelctl deploy`"
-                    ),
-                );
-            }
-        }
         self.read_lists(&node);
         self.read_health(&node);
         self.read_environment(&node, files);
         self.read_options(&node);
+    }
+
+    /// Whether `pull_policy` asks for the current digest of an unchanged tag, if it says.
+    pub(super) fn pull(&self) -> Option<bool> {
+        let policy = self.node.get("pull_policy")?;
+        match policy.text()? {
+            "always" => Some(true),
+            "missing" | "if_not_present" | "never" => Some(false),
+            "build" => None,
+            other => {
+                let text = format!("`pull_policy: {other}` is ignored; use `always` or `missing`");
+                self.diagnostics.warn(policy, text);
+                None
+            }
+        }
     }
 
     fn read_lists(&mut self, node: &Node) {

@@ -604,10 +604,12 @@ impl Service<'_> {
                     .error(location.unwrap_or(&self.node), error.to_string());
             }
         }
+        let pull = self.pull();
         let secrets = self.secrets.into_iter();
         let spec = ComponentSpec {
             service: self.name.to_owned(),
             definition: self.doc,
+            pull,
             secrets: secrets
                 .map(|(name, value)| (name, value.map(|bytes| BASE64_STANDARD.encode(bytes))))
                 .collect(),

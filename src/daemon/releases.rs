@@ -1,6 +1,7 @@
 //! Plans and executes releases, watches rollouts and removes expired previews.
 
 pub(crate) mod controller;
+pub(crate) mod held_tags;
 pub(crate) mod host_checks;
 pub(crate) mod locks;
 pub(crate) mod planner;

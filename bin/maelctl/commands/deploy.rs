@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use maelstrom_admin::ErrorCode;
-use maelstrom_admin::api::{ProjectPlan, ReleaseQuery};
+use maelstrom_admin::api::{ProjectPlan, ProjectSpec, ReleaseQuery};
 use maelstrom_admin::client::ClientError;
 use maelstrom_compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Project, check_inputs};
 use maelstrom_model::seed::OnConflict;
@@ -109,6 +109,10 @@ pub(crate) struct DeployArgs {
     /// Deploy without a variable or env file that an earlier release had
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     unset: Vec<String>,
+    /// Update these services, or all, to the images that their tags have now. Otherwise a service
+    /// with a writable volume keeps its image until you change its tag
+    #[arg(long, value_name = "SERVICE", num_args = 0..=1, value_delimiter = ',')]
+    pull: Option<Vec<String>>,
     /// Use existing local images instead of building them
     #[arg(long)]
     no_build: bool,
@@ -146,7 +150,10 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         return Ok(());
     };
     let mut notes = Notes::default();
-    let (mut files, project) = args.load(&source, &mut notes, context).await?;
+    let (mut files, mut project) = args.load(&source, &mut notes, context).await?;
+    if let Some(services) = &args.pull {
+        request_pulls(&mut project.spec, services)?;
+    }
     let builds = if args.dry_run {
         args.build
     } else {
@@ -315,6 +322,29 @@ impl DeployArgs {
             );
         }
     }
+}
+
+/// Applies `--pull` to `services` and to those with the same image, or to all if none is named.
+fn request_pulls(spec: &mut ProjectSpec, services: &[String]) -> Result<(), Failure> {
+    let mut images = Vec::new();
+    for service in services {
+        let mut all = spec.components.iter();
+        let Some((_, found)) = all.find(|(name, it)| *name == service || it.service == *service)
+        else {
+            let known: Vec<_> = spec.components.values().map(|it| &*it.service).collect();
+            return Err(
+                Failure::usage(format!("--pull: the project has no service {service}"))
+                    .hint(format!("its services are {}", known.join(", "))),
+            );
+        };
+        images.push(found.definition["image"].clone());
+    }
+    for component in spec.components.values_mut() {
+        if images.is_empty() || images.contains(&component.definition["image"]) {
+            component.pull = Some(true);
+        }
+    }
+    Ok(())
 }
 
 /// Requests a plan from the node. Local images that no registry has are added to `artifacts`.

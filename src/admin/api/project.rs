@@ -63,6 +63,10 @@ pub struct ComponentSpec {
     /// Whether the component is a job that runs in every release that changes the job or one of its
     /// dependents.
     pub runs: bool,
+    /// Whether an unchanged image tag gets the digest that its registry has now. By default it does,
+    /// unless a service with that tag keeps data in a volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pull: Option<bool>,
     /// Component-scoped secrets, in base64. `null` keeps the stored value. Always `null` in
     /// responses.
     pub secrets: BTreeMap<String, Option<String>>,

@@ -25,7 +25,7 @@ use crate::releases::planner::{ReleasePlanner, is_affected, listens_to};
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
 use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
-use crate::releases::waiting;
+use crate::releases::{held_tags, waiting};
 use crate::volumes::snapshots::rpc::GetOperation;
 
 /// The state of a component whose project sleeps.
@@ -117,6 +117,7 @@ pub(super) async fn get_spec(
                 .map(|(name, entry)| (name.to_string(), entry))
                 .collect(),
             runs: wanted.runs,
+            pull: None,
             secrets: wanted
                 .settings
                 .into_keys()
@@ -153,11 +154,13 @@ pub(super) async fn put_project(
 ) -> ApiResult<ProjectPlan> {
     let spec: ProjectSpec = document.read()?;
     let ttl = spec.preview_ttl_seconds;
+    let pulls = held_tags::requested_pulls(&spec);
     let mut warnings = Vec::new();
     let may_run = |name: &ComponentName| context.may_run(name);
     let complete = |new: &mut Component| context.complete(new);
     let (mut target, unresolved) =
         check_spec(&context, &name, spec, &mut warnings, &may_run, &complete).await?;
+    let held = held_tags::hold(&context.catalog.read(), &name, &mut target, &pulls);
     let mut limits = plan_preview(&context, &name, &mut target, ttl).await?;
     ReleasePlanner::of(&context).assign_addresses(&name, &mut target)?;
     target.prune = query.prune;
@@ -167,6 +170,12 @@ pub(super) async fn put_project(
     limits.retain(|(resource, _)| is_affected(&plan, resource));
     warnings.extend(limits.into_iter().map(|(_, warning)| warning));
     plan.warnings.extend(warnings);
+    if plan.changes.is_empty() {
+        // The new image is the only thing that this deploy could have been meant for.
+        plan.warnings.extend(held);
+    } else {
+        plan.notes.extend(held);
+    }
     Ok(Json(ProjectPlan { unresolved, ..plan }))
 }
 
