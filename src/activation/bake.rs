@@ -10,12 +10,16 @@ use maelstrom_observe::metrics::Meter;
 /// Interval between checkpoints. The baseline of the next revision begins at the last but one.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Clients that must give up on a revision before it is taken to hang.
+const HANG_UPS_MIN: u64 = 5;
+
 #[derive(Debug)]
 pub(super) struct BakeState {
     /// Request metrics of the current revision.
     meter: Arc<Meter>,
     /// The meter's counts when the revision became current. Not zero after a rollback.
     initial: RequestCounts,
+    initial_hang_ups: u64,
     /// The meter's counts at the last two checkpoints, the older one first.
     checkpoints: [RequestCounts; 2],
     checkpoint_at: Mono,
@@ -26,6 +30,7 @@ impl BakeState {
     pub(super) fn new(meter: Arc<Meter>) -> Self {
         let initial = meter.request_counts();
         Self {
+            initial_hang_ups: meter.hang_ups(),
             meter,
             initial,
             checkpoints: [initial; 2],
@@ -64,7 +69,14 @@ impl BakeState {
 
     /// The report for the component's owner. `None` if neither revision has had a request.
     pub(super) fn report(&self) -> Option<BakeReport> {
-        let new = self.meter.request_counts().since(self.initial);
+        let mut new = self.meter.request_counts().since(self.initial);
+        // A client may leave for reasons of its own. But clients give up long before a timeout, so
+        // they are the only sign of a revision that answers nobody, unlike its predecessor.
+        let hang_ups = self.meter.hang_ups() - self.initial_hang_ups;
+        if hang_ups >= HANG_UPS_MIN && new.answered == 0 && self.baseline.answered > 0 {
+            new.requests += hang_ups;
+            new.failed += hang_ups;
+        }
         (new.requests > 0 || self.baseline.requests > 0).then(|| BakeReport {
             version: self.meter.fingerprint.clone(),
             new,
@@ -78,6 +90,26 @@ mod tests {
     use maelstrom_observe::outliers::Outcome;
 
     use super::*;
+
+    #[test]
+    fn hang_ups_count_only_if_the_new_revision_alone_answers_nobody() {
+        for (old_answers, new_answers, hang_ups, failed) in
+            [(9, 0, 1, 0), (0, 0, 9, 0), (9, 1, 9, 0), (9, 0, 9, 9)]
+        {
+            let [old, new] = ["old", "new"].map(|it| Arc::new(Meter::new(it.to_owned())));
+            let mut bake = BakeState::new(Arc::clone(&old));
+            (0..old_answers).for_each(|_| old.record_outcome(Outcome::Success));
+            bake.begin(Arc::clone(&new), Mono(0));
+            (0..new_answers).for_each(|_| new.record_outcome(Outcome::Success));
+            (0..hang_ups).for_each(|_| new.record_hang_up());
+
+            let counts = bake.report().unwrap_or_default().new;
+            assert_eq!(
+                (counts.requests, counts.failed),
+                (new_answers + failed, failed)
+            );
+        }
+    }
 
     #[test]
     fn the_baseline_is_the_last_minute_of_the_previous_revision() {

@@ -21,7 +21,7 @@ pub struct RequestCounts {
     pub requests: u64,
     /// Requests that ended before a timeout and before their client gave up.
     pub answered: u64,
-    /// Requests that got a server error, timed out or were abandoned.
+    /// Requests that got a server error or timed out.
     pub failed: u64,
 }
 

@@ -49,6 +49,8 @@ pub struct Meter {
     outcomes: [AtomicU64; 3],
     /// Client requests that are waiting for their response.
     pending: AtomicU32,
+    /// Cumulative number of requests whose client left. They are not among `outcomes`.
+    hang_ups: AtomicU64,
     /// The counters that are not updated on every request.
     slow_path: Mutex<MetricCounters>,
 }
@@ -68,6 +70,7 @@ impl Meter {
             micros: AtomicU64::new(0),
             outcomes: Default::default(),
             pending: AtomicU32::new(0),
+            hang_ups: AtomicU64::new(0),
             slow_path: Mutex::default(),
         }
     }
@@ -127,6 +130,15 @@ impl Meter {
     /// Adds a request that has ended to the [`RequestCounts`].
     pub fn record_outcome(&self, outcome: Outcome) {
         self.outcomes[outcome as usize].fetch_add(1, Relaxed);
+    }
+
+    /// Records that a client has left before its response.
+    pub fn record_hang_up(&self) {
+        self.hang_ups.fetch_add(1, Relaxed);
+    }
+
+    pub fn hang_ups(&self) -> u64 {
+        self.hang_ups.load(Relaxed)
     }
 
     /// The counts since the meter was created.

@@ -59,6 +59,8 @@ pub(super) struct Attempt<'a> {
     started: Mono,
     concurrency: u32,
     outcome: Option<Outcome>,
+    /// Tells a timeout from a client that hangs up, which drops the attempt.
+    has_ended: bool,
 }
 
 impl<'a> Attempt<'a> {
@@ -84,6 +86,7 @@ impl<'a> Attempt<'a> {
             started: admission.now(),
             concurrency: endpoint.next_position(),
             outcome: Some(Outcome::Abandoned),
+            has_ended: false,
         }
     }
 
@@ -99,6 +102,7 @@ impl<'a> Attempt<'a> {
             concurrency: request.concurrency,
             backend: Backend::Peer(request),
             outcome: Some(Outcome::Abandoned),
+            has_ended: false,
         }
     }
 
@@ -126,6 +130,7 @@ impl<'a> Attempt<'a> {
     /// Ends the attempt. `None` if no instance is responsible, as for a request that was shed.
     pub(super) fn end(mut self, outcome: Option<Outcome>) {
         self.outcome = outcome;
+        self.has_ended = true;
     }
 }
 
@@ -136,8 +141,11 @@ impl Drop for Attempt<'_> {
         let outcome = self.outcome.filter(counts);
         if let Backend::Instance { permit, origin, .. } = self.backend {
             let endpoint = permit.endpoint();
-            if let Some(outcome) = outcome.filter(|_| origin != Origin::Call) {
-                endpoint.meter.record_outcome(outcome);
+            match outcome {
+                _ if origin == Origin::Call => {}
+                Some(outcome) if self.has_ended => endpoint.meter.record_outcome(outcome),
+                Some(_) => endpoint.meter.record_hang_up(),
+                None => {}
             }
             if origin == Origin::Client {
                 endpoint.meter.end_pending();
