@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
-use maelstrom_model::component::{Kind, Workload};
+use maelstrom_model::component::{Kind, ONE_OFF_LABEL, Workload};
 use serde::{Deserialize, Serialize};
 
 mod effects;
@@ -25,7 +25,7 @@ mod order;
 #[cfg(test)]
 mod tests;
 
-use effects::{handovers, stale_callers};
+use effects::{dependencies, handovers, stale_callers};
 use order::{Graph, sequence};
 
 /// What a dependent waits for. A job that the release runs is always awaited to its end.
@@ -72,6 +72,10 @@ pub struct Facts {
     pub running: BTreeSet<ComponentName>,
     /// The services that a halted release has left broken.
     pub failed: BTreeSet<ComponentName>,
+    /// The services that an operator has stopped.
+    pub stopped: BTreeSet<ComponentName>,
+    /// Those among them that a halted release had yet to start.
+    pub unstarted: BTreeSet<ComponentName>,
     /// Why a requested or deployed service cannot start.
     pub obstacles: BTreeMap<ComponentName, String>,
     /// The jobs outside `deployed` that a requested service names in `before`.
@@ -152,6 +156,9 @@ pub struct Plan {
     pub rollback: Sequence,
     /// The services that restart although their definition does not require it, and why.
     pub restarts: BTreeMap<ComponentName, Restart>,
+    /// The stopped services that the release starts, and that its rollback stops again.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub starts: BTreeSet<ComponentName>,
     /// The services that cannot be reverted once they have changed. If the release fails after that,
     /// it halts in place.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -208,6 +215,8 @@ pub enum Refusal {
         to: ComponentName,
         resource: String,
     },
+    #[error("the release needs {0}, which is stopped")]
+    Stopped(ComponentName),
     #[error("`depends_on` and `before` form a dependency cycle between {0} and {1}")]
     Cycle(ComponentName, ComponentName),
     #[error("invalid `before` field of {user}: component {job} does not exist, or is not a job")]
@@ -268,8 +277,14 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
     let migrations = migrations(facts, request, &new)?;
     let mut jobs = jobs(facts, request);
     jobs.extend(migrations.values());
+    let starts = starts(facts, request);
+    let mut launched = jobs.clone();
+    launched.extend(restarts.keys().chain(&starts));
+    if request.scope == Scope::Project {
+        refuse_stopped(facts, &new, &launched, &starts)?;
+    }
     if !request.is_dry_run {
-        refuse_impossible(facts, request, &restarts, &jobs)?;
+        refuse_impossible(facts, request, &launched)?;
     }
 
     let mut graph = Graph::of(&new, written.iter().copied())?;
@@ -293,8 +308,60 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
         forward,
         rollback,
         restarts,
+        starts,
         halts: halts(old, &new),
     })
+}
+
+/// The stopped services that start: all of a wholly stopped project, and otherwise those that change.
+/// Any other may be under maintenance.
+fn starts(facts: &Facts, request: &Request) -> BTreeSet<ComponentName> {
+    let is_one_off = |service: &Service| service.component.labels.contains_key(ONE_OFF_LABEL);
+    // `maelctl run` defines its job by a release.
+    let is_run = !request.is_rollback && request.services.values().any(is_one_off);
+    if request.scope == Scope::Component || is_run {
+        return BTreeSet::new();
+    }
+    let is_wholly_stopped = facts.deployed.iter().all(|(name, old)| {
+        facts.stopped.contains(name) || old.runs || old.component.is_completed() || is_one_off(old)
+    });
+    let mut starts = facts.stopped.clone();
+    starts.retain(|name| {
+        request.services.get(name).is_some_and(|new| {
+            is_wholly_stopped
+                || facts.unstarted.contains(name)
+                || new.differs_beyond_peers(&facts.deployed[name])
+        })
+    });
+    starts
+}
+
+/// Refuses to start or run what depends on a service that stays stopped. `launched` are those that
+/// do so even if they are unchanged.
+fn refuse_stopped(
+    facts: &Facts,
+    new: &Services,
+    launched: &BTreeSet<&ComponentName>,
+    starts: &BTreeSet<ComponentName>,
+) -> Result<(), Refusal> {
+    let stays_stopped =
+        |name: &&ComponentName| facts.stopped.contains(*name) && !starts.contains(*name);
+    for (name, service) in new {
+        let is_replaced = service.component.kind != Kind::Job
+            && facts
+                .deployed
+                .get(name)
+                .is_none_or(|old| service.replaces(old));
+        if (is_replaced || launched.contains(name))
+            && let Some(stopped) = dependencies(new, name)
+                .into_iter()
+                .chain([name])
+                .find(stays_stopped)
+        {
+            return Err(Refusal::Stopped(stopped.clone()));
+        }
+    }
+    Ok(())
 }
 
 /// Finds the services whose change cannot be reverted.
@@ -339,8 +406,7 @@ fn refuse_orphans(facts: &Facts, request: &Request) -> Result<(), Refusal> {
 fn refuse_impossible(
     facts: &Facts,
     request: &Request,
-    restarts: &BTreeMap<ComponentName, Restart>,
-    jobs: &BTreeSet<&ComponentName>,
+    launched: &BTreeSet<&ComponentName>,
 ) -> Result<(), Refusal> {
     for (name, reason) in &facts.obstacles {
         let starts = request.services.get(name).is_some_and(|new| {
@@ -355,7 +421,7 @@ fn refuse_impossible(
             let is_awaited = request.scope == Scope::Project && is_verified;
             needs_instances && (is_awaited || facts.running.contains(name))
         });
-        if starts || restarts.contains_key(name) || jobs.contains(name) {
+        if starts || launched.contains(name) {
             return Err(Refusal::Impossible {
                 component: name.clone(),
                 reason: reason.clone(),

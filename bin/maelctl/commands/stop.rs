@@ -17,8 +17,9 @@ use crate::wait::WaitOptions;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl stop hello\n  maelctl stop nightly-4t2kx0pm\n",
-    after_help = "A stopped component stays stopped across deployments and node restarts until you \
-                  run `maelctl start`. While a component is stopped, its routes return status 503 \
+    after_help = "A stopped component stays stopped across node restarts until you run `maelctl \
+                  start`. `maelctl deploy` starts it only if it changes it, or if the whole project \
+                  is stopped. While a component is stopped, its routes return status 503 \
                   and its schedules and queues are paused. When you stop a component, its \
                   in-flight requests have one minute to finish. Running jobs receive the stop \
                   signal immediately and are not retried. If you stop a single instance, Maelstrom \

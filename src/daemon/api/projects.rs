@@ -439,7 +439,11 @@ impl ApiContext {
         let target = target.filter(|_| release.stage == Stage::Rolling);
         let wanted = target.and_then(|target| target.components.get(name));
         let is_undo = release.undo_to.is_some();
-        if wanted.is_some_and(|it| definitions.differs(name, it, &project.members, is_undo)) {
+        let awaits_start =
+            target.is_some_and(|it| it.plan.starts.contains(name)) && !release.put.contains(name);
+        if awaits_start
+            || wanted.is_some_and(|it| definitions.differs(name, it, &project.members, is_undo))
+        {
             return "waiting".to_owned();
         }
         if target.is_some_and(|it| it.prune && wanted.is_none()) {

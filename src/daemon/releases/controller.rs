@@ -261,6 +261,13 @@ impl ReleaseProgress {
                     Some(wanted) => definitions.differs(name, wanted, members, pass.is_undo()),
                     None => current.is_some(),
                 };
+                if plan.starts.contains(name) {
+                    seen.differs |= if pass.is_going_back {
+                        !definitions.overrides.of(name).is_stopped
+                    } else {
+                        !release.put.contains(name)
+                    };
+                }
             }
             let mut stops = (plan.forward.components(Operation::Stop))
                 .chain(plan.rollback.components(Operation::Stop));
@@ -507,7 +514,13 @@ impl Pass<'_> {
                         .await?;
                 }
             }
-            self.observed.put(name, wanted.clone(), put.into())
+            let is_stopped = if self.target.plan.starts.contains(&name) {
+                Some(self.is_going_back)
+            } else {
+                release.stopped.contains(&name).then_some(false)
+            };
+            self.observed
+                .put(name, wanted.clone(), put.into(), is_stopped)
         } else {
             self.observed.remove(name)
         };

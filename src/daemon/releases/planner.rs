@@ -136,7 +136,7 @@ impl<'a> ReleasePlanner<'a> {
             is_dry_run: options.is_dry_run,
             ..self.request(owner, &before, target)?
         };
-        let facts = self.facts(history.as_deref(), &before, target, &request);
+        let facts = self.facts(owner, history.as_deref(), &before, target, &request);
         for name in facts.obstacles.keys() {
             if let Some(new) = request.services.get(name) {
                 self.check_engine_support(&new.component)?;
@@ -205,11 +205,10 @@ impl<'a> ReleasePlanner<'a> {
             plan.warnings
                 .extend(obstacle.map(|reason| format!("{name} cannot start: {reason}")));
             let old = facts.deployed.get(name);
-            if request.scope == Scope::Project
-                && old.is_some_and(|old| old.component.overrides.is_stopped)
-            {
+            let is_started = steps.starts.contains(name);
+            if request.scope == Scope::Project && facts.stopped.contains(name) && !is_started {
                 plan.warnings.push(format!(
-                    "{name} is stopped, and its dependents do not wait for it; start it with `maelctl start {name}`"
+                    "{name} is stopped, and stays so; start it with `maelctl start {name}`"
                 ));
             }
             if new.component.has_peers() && target.preview.is_none() {
@@ -237,6 +236,11 @@ impl<'a> ReleasePlanner<'a> {
                         .push(self.describe_change(comparison, old, new, runs));
                 }
                 Some(_) if runs => plan.changes.push(run(name)),
+                Some(_) if is_started => {
+                    let effect = format!("is no longer stopped; {}", starts(&new.component, runs));
+                    plan.changes
+                        .push(planned(PlannedAction::Change, "component", name, &effect));
+                }
                 Some(_) if steps.restarts.contains_key(name) => {}
                 Some(old) => plan
                     .warnings
@@ -415,7 +419,8 @@ impl<'a> ReleasePlanner<'a> {
             .count();
         let mut effect = match count {
             _ if new.kind == Kind::Job => starts(new, runs),
-            _ if old.overrides.is_stopped => "remains stopped".to_owned(),
+            _ if comparison.target.plan.starts.contains(&new.name) => starts(new, runs),
+            _ if comparison.facts.stopped.contains(&new.name) => "remains stopped".to_owned(),
             _ if !is_replaced => "no restart needed".to_owned(),
             0 => starts(new, runs),
             1 if new.update_order == UpdateOrder::StopFirst => {
@@ -466,6 +471,8 @@ fn refused(refusal: Refusal) -> ApiError {
         Refusal::Orphan { from, .. } => ApiError::new(ErrorCode::Conflict, message).hint(format!(
             "add `--prune`, which stops {from} first and removes it; its volumes are kept"
         )),
+        Refusal::Stopped(name) => ApiError::new(ErrorCode::Conflict, message)
+            .hint(format!("start it with `maelctl start {name}`, and try again")),
         Refusal::Cycle(..) => ApiError::invalid(message),
         Refusal::NoJob { job, .. } => ApiError::invalid(message).hint(format!(
             "set `before` to an existing job, or define the job with `maelctl comp put {job} --kind job ...`"

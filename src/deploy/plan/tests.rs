@@ -608,3 +608,43 @@ fn what_cannot_start_is_refused_if_it_runs_or_is_awaited() {
         );
     }
 }
+
+#[test]
+fn a_deploy_starts_a_stopped_project_and_changed_services_but_no_other() {
+    let project = |edited: &str| -> Services {
+        let services = ["db", "web"].map(|name| {
+            let doc = serde_json::json!({"image": if name == edited { "app:2" } else { "app:1" }});
+            let mut service = service(&doc).pop_first().unwrap().1;
+            if name == "web" {
+                let db = std::mem::replace(&mut service.component.name, name.parse().unwrap());
+                service.depends_on.insert(db, Dependency::default());
+            }
+            (service.component.name.clone(), service)
+        });
+        services.into()
+    };
+    let names = |text: &str| {
+        text.split_whitespace()
+            .map(|it| it.parse().unwrap())
+            .collect()
+    };
+    for (stopped, edited, started) in [
+        ("db web", "", Some("db web")),
+        ("db", "", Some("")),
+        ("db", "db", Some("db")),
+        ("web", "db", Some("")),
+        ("db", "web", None),
+    ] {
+        let facts = Facts {
+            deployed: project(""),
+            stopped: names(stopped),
+            ..Facts::default()
+        };
+        let request = Request {
+            services: project(edited),
+            ..Request::default()
+        };
+        let starts = plan(&facts, &request).map(|plan| plan.starts);
+        assert_eq!(starts.ok(), started.map(names), "{stopped}, {edited}");
+    }
+}

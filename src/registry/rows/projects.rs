@@ -597,18 +597,24 @@ impl ObservedRelease {
         })
     }
 
-    /// Writes a component and the project's settings for it in one step, and starts it again if the
-    /// release has stopped it. `put` writes the definition.
-    pub fn put(&self, component: ComponentName, wanted: DesiredComponent, put: Edit) -> Edit {
+    /// Writes a component and the project's settings for it in one step, and stops or starts it if
+    /// `is_stopped` is given. `put` writes the definition.
+    pub fn put(
+        &self,
+        component: ComponentName,
+        wanted: DesiredComponent,
+        put: Edit,
+        is_stopped: Option<bool>,
+    ) -> Edit {
         let name = component.clone();
-        let is_stopped = self.project.release.stopped.contains(&name);
         let members = self.project.members.clone();
         let both = Edit::new(move |definitions, now| {
             let mut edit_outcome = put.check(definitions, now)?;
-            if is_stopped {
-                let start = overrides::write(&name, definitions.overrides.of(&name).stop(false))?;
-                edit_outcome.writes.retain(|other| other.key != start.key);
-                edit_outcome.writes.push(start);
+            if let Some(is_stopped) = is_stopped {
+                let write =
+                    overrides::write(&name, definitions.overrides.of(&name).stop(is_stopped))?;
+                edit_outcome.writes.retain(|other| other.key != write.key);
+                edit_outcome.writes.push(write);
             }
             let present = definitions.member_settings(&name, &members);
             if present != wanted.settings
@@ -774,7 +780,7 @@ mod tests {
             project: Arc::new(project),
         };
         let unchanged = Edit::new(|_, _| Ok(EditOutcome::default()));
-        let edit = observed.put(name.clone(), wanted, unchanged);
+        let edit = observed.put(name.clone(), wanted, unchanged, None);
         let writes = edit.check(&before, Wall(2_000)).unwrap().writes;
         registry.write(writes, Wall(2_000)).unwrap();
 

@@ -130,7 +130,10 @@ fn everyday_commands_take_a_project_and_follow_its_dependencies() {
         &["shop-web\nshop-migrate\nshop-zone\n"],
     );
     assert_eq!(node.get("shop.example"), 503);
-    assert_has(&laptop.expect(0, node, "deploy"), &["shop-zone is stopped"]);
+    assert_has(
+        &laptop.expect(3, node, "deploy --dry-run"),
+        &["is no longer stopped"],
+    );
     for line in ["start shop --wait", "restart shop --wait"] {
         let text = run(line);
         let positions = ["shop-zone", "shop-web"].map(|name| text.find(name).expect(name));

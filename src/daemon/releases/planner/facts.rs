@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::ComponentName;
 use maelstrom_deploy::plan::{Facts, Request, Service, Services};
-use maelstrom_deploy::release::{Project, Stage};
+use maelstrom_deploy::release::Project;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, NodeBinding};
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot};
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
 use maelstrom_registry::rows::revisions;
 
 use super::{ReleasePlanner, json_hash};
@@ -89,6 +89,7 @@ impl ReleasePlanner<'_> {
 
     pub(super) fn facts(
         &self,
+        owner: &ReleaseOwner,
         history: Option<&Project>,
         before: &ProjectSnapshot,
         target: &ProjectSnapshot,
@@ -101,10 +102,20 @@ impl ReleasePlanner<'_> {
                 .component(name)
                 .map(|entry| Component::clone(&entry.value));
             let deployed = component.map(|component| (name.clone(), service(component, described)));
+            if deployed.is_some() && definitions.overrides.of(name).is_stopped {
+                facts.stopped.insert(name.clone());
+            }
             facts.deployed.extend(deployed);
         }
-        let in_place = history.and_then(Project::in_place);
-        if let Some(Stage::Halted(failure)) = in_place.map(|release| &release.stage) {
+        if let Some(halted) = history.and_then(Project::halted)
+            && let Some(failure) = halted.stage.failure()
+        {
+            if let Some(content) = definitions
+                .releases
+                .get(owner, halted.id, SnapshotKind::Target)
+            {
+                facts.unstarted = &content.plan.starts - &halted.put;
+            }
             let has_failed = |name: &&ComponentName| {
                 revisions::current_revision(&definitions, name).is_some_and(|it| it.has_failed())
             };
