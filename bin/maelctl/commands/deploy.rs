@@ -172,7 +172,19 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         no_snapshot: args.no_snapshot,
         ..ReleaseQuery::default()
     };
-    let plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
+    // A deployment from a script needs no --yes, because it can be rolled back.
+    let yes = args.confirm.yes || !context.is_interactive();
+    let mut plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
+    if plan.release.is_some() && !args.dry_run {
+        context.require_confirmation("A release is in progress. Replace it?", yes)?;
+        // Each plan checks anew that the release can be interrupted.
+        loop {
+            plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
+            let Some(open) = &plan.release else { break };
+            context.print_status("replacing the release that is still in progress");
+            release::abort(&files.name, open, args.time, context).await?;
+        }
+    }
     let outside = consent::outside(&plan);
     if args.dry_run {
         artifacts.permissions.extend(outside);
@@ -186,8 +198,6 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     }
 
     artifacts.spec.notes = notes.seen;
-    // A deployment from a script needs no --yes, because it can be rolled back.
-    let yes = args.confirm.yes || !context.is_interactive();
     let is_changed = release::confirm_plan(&plan, yes, context)?;
     // Upload even if nothing changed: the nodes that stored an image may be gone.
     artifacts.send(context).await?;

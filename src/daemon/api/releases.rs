@@ -18,7 +18,7 @@ use super::{ApiContext, change};
 use crate::context::event_log::AUTHOR;
 use crate::releases::controller::put_component;
 use crate::releases::host_checks::host_conflicts;
-use crate::releases::locks::check_unlocked;
+use crate::releases::locks::{check_unlocked, replaceable};
 use crate::releases::planner::{PlanOptions, Planned, ReleasePlanner};
 use crate::releases::seeds;
 use crate::releases::volume_checks::{
@@ -52,8 +52,14 @@ impl ApiContext {
         undo_to: Option<u32>,
         query: &ReleaseQuery,
     ) -> Result<ProjectPlan, ApiError> {
-        check_unlocked(&self.catalog.read(), &owner, &target)?;
+        // The client aborts a release in progress only once it knows that its own is valid.
+        let may_replace = query.dry_run && undo_to.is_none();
+        let open = may_replace.then(|| replaceable(self, &owner)).flatten();
+        if open.is_none() {
+            check_unlocked(&self.catalog.read(), &owner, &target)?;
+        }
         let mut planned = self.plan_release(owner, target, undo_to, query).await?;
+        planned.plan.release = open.map(|id| format!("{id:016x}"));
         if query.dry_run || planned.plan.changes.is_empty() {
             // This lets a migration be previewed while Docker Compose still runs the project.
             planned.plan.warnings.extend(planned.conflicts);

@@ -1,9 +1,49 @@
 //! Rejects changes to the components that a release in progress has locked.
 
 use maelstrom_admin::api::{ApiError, ErrorCode, rfc3339};
+use maelstrom_base::id::ComponentName;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+
+use crate::context::Context;
+
+/// The ID of the release in progress, if a newer deploy may abort it. It must not interrupt what may
+/// be migrating data: a job, or the start of a new image on a volume.
+pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<u64> {
+    let definitions = context.catalog.read();
+    let project = definitions.projects.of(owner)?.clone();
+    let release = &project.release;
+    let target = definitions
+        .releases
+        .get(owner, release.id, SnapshotKind::Target)?;
+    let before = definitions
+        .releases
+        .get(owner, release.id, SnapshotKind::Before)?;
+    let is_running = |job| release.started.contains(job) && !release.ran.contains(job);
+    if !release.is_open() || target.is_removal() || target.plan.jobs().any(is_running) {
+        return None;
+    }
+    let may_migrate = |name: &&ComponentName| {
+        let old = before
+            .components
+            .get(*name)
+            .and_then(|old| definitions.wanted(name, old).ok());
+        definitions.component(name).is_some_and(|new| match &old {
+            Some(old) => new.value.may_have_upgraded_data(old),
+            None => !new.value.written_data().is_empty(),
+        })
+    };
+    let migrating: Vec<_> = release.put.iter().filter(may_migrate).collect();
+    drop(definitions);
+    let status = context.view.status();
+    let mut instances = migrating
+        .into_iter()
+        .flat_map(|name| status.instance_reports(name));
+    instances
+        .all(|instance| instance.serves())
+        .then_some(release.id)
+}
 
 /// Fails with [`ErrorCode::Busy`] if a release locks a component that a release of `target` needs.
 pub(crate) fn check_unlocked(
