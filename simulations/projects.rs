@@ -409,7 +409,7 @@ impl Simulation {
                 ReleaseAction::Started(component) => _ = release.started.insert(component),
                 ReleaseAction::Route => driver.is_routed = true,
                 ReleaseAction::Enter(stage) => release.stage = stage,
-                ReleaseAction::Pull(_) | ReleaseAction::Stop(_) => {
+                ReleaseAction::Pull(_) | ReleaseAction::Probe(_) | ReleaseAction::Stop(_) => {
                     unreachable!("the project has neither images nor volumes")
                 }
             }

@@ -9,6 +9,7 @@ mod instance_worker;
 pub(crate) mod labels;
 pub(crate) mod memory;
 pub(crate) mod parking;
+pub(crate) mod route_probe;
 pub(crate) mod rpc;
 mod runtime_events;
 pub(crate) mod seeds;

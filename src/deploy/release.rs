@@ -103,6 +103,10 @@ pub struct Release {
     /// Services and jobs whose new version has been started, and so may have changed data.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub started: BTreeSet<ComponentName>,
+    /// The HTTP status with which each routed service last answered its probe: before the release, and
+    /// then at its end.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub answers: BTreeMap<ComponentName, u16>,
     /// Jobs that completed successfully for this release.
     pub ran: BTreeSet<ComponentName>,
     /// Components that the release's rollback did not revert, with the reason.
@@ -192,6 +196,7 @@ impl Release {
             put: BTreeSet::new(),
             stopped: BTreeSet::new(),
             started: BTreeSet::new(),
+            answers: BTreeMap::new(),
             ran: BTreeSet::new(),
             kept: BTreeMap::new(),
         }
@@ -204,6 +209,14 @@ impl Release {
     /// Whether the release has ended without being rolled back.
     pub fn was_applied(&self) -> bool {
         matches!(self.stage, Stage::Done | Stage::Halted(_))
+    }
+
+    /// The recorded answer of a service, unless it is a server error.
+    pub fn good_answer(&self, name: &ComponentName) -> Option<u16> {
+        self.answers
+            .get(name)
+            .copied()
+            .filter(|status| *status < 500)
     }
 
     /// The services of [`Plan::halts`] that the release has changed so far.

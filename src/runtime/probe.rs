@@ -178,7 +178,9 @@ pub async fn waits_for_event(address: SocketAddr, secret: &str) -> bool {
 
 /// Whether the server at this address speaks HTTP, i.e. responds to `GET /` with any status.
 pub async fn speaks_http(address: SocketAddr) -> bool {
-    root_status(address, LOCALHOST).await.is_some()
+    status(address, LOCALHOST, "/", HTTP_TIMEOUT)
+        .await
+        .is_some()
 }
 
 /// Waits while `GET /` answers 502 or 503, as a proxy does until the application behind it has
@@ -186,18 +188,18 @@ pub async fn speaks_http(address: SocketAddr) -> bool {
 pub async fn wait_for_upstream(target: &ProbeTarget, limit: Duration) {
     let host = target.health.host_or(target.host.as_deref());
     let wait = async {
-        while let Some(502 | 503) = root_status(target.address, host).await {
+        while let Some(502 | 503) = status(target.address, host, "/", HTTP_TIMEOUT).await {
             sleep(UPSTREAM_POLL_INTERVAL).await;
         }
     };
     let _ = timeout(limit, wait).await;
 }
 
-/// The status of `GET /`, or `None` without a prompt HTTP response.
-async fn root_status(address: SocketAddr, host: &str) -> Option<u16> {
+/// The status of a `GET`, or `None` without an HTTP response within `limit`.
+pub async fn status(address: SocketAddr, host: &str, path: &str, limit: Duration) -> Option<u16> {
     let exchanged = async {
         let stream = TcpStream::connect(address).await.ok()?;
-        let request = http::Request::get("/")
+        let request = http::Request::get(path)
             .header(http::header::HOST, host)
             .header(http::header::USER_AGENT, USER_AGENT)
             .header(http::header::CONNECTION, "close")
@@ -205,7 +207,7 @@ async fn root_status(address: SocketAddr, host: &str) -> Option<u16> {
             .ok()?;
         exchange(stream, request).await.ok()
     };
-    let response = timeout(HTTP_TIMEOUT, exchanged).await.ok()??;
+    let response = timeout(limit, exchanged).await.ok()??;
     Some(response.status.as_u16())
 }
 

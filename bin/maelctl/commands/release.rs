@@ -301,6 +301,12 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
     print_expiry(view, context);
     if view.state == ReleaseState::Done {
         print_restore_advice(view, context);
+        let errors = view.answers.iter().filter(|(_, status)| **status >= 500);
+        context.warn_all(errors.map(|(service, status)| {
+            format!(
+                "{service} answers a GET on its route with {status}; see `maelctl logs {service}`"
+            )
+        }));
         warn_about_queues(view, context).await;
         await_certificates(view, context).await;
         return context.show(

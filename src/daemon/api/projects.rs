@@ -414,6 +414,11 @@ impl ApiContext {
                 .map(|content| content.inputs.clone())
                 .unwrap_or_default(),
             kept,
+            answers: release
+                .answers
+                .iter()
+                .map(|(name, status)| (name.to_string(), *status))
+                .collect(),
             waiting,
             snapshots: snapshot_outcomes(release),
             operation: None,

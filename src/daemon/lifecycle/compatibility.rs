@@ -51,6 +51,7 @@ fn released_rpcs_are_compatible() {
     check::<restarts::AnnounceRestart>();
     check::<event_log::GetPastEvents>();
     check::<blobs::FindBlobs>();
+    check::<agent::route_probe::RouteProbe>();
     check::<agent::rpc::FindJob>();
     check::<agent::rpc::GetCounters>();
     check::<agent::rpc::ListInstances>();

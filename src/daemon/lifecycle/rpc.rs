@@ -51,6 +51,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<volumes::rpc::RemoveVolume>(context)
         .route::<releases::rpc::GetInventory>(context)
         .route::<releases::rpc::GetLockHolder>(&context.catalog)
+        .route::<agent::route_probe::RouteProbe>(context)
         .route::<releases::rpc::HasStopped>(agent)
         .route::<releases::rpc::PullImage>(context)
         .route::<monitor::doctor::Diagnose>(&node)

@@ -251,6 +251,7 @@ impl ReleaseProgress {
             let mut seen = Observation {
                 pull: self.tasks.pull_result(name),
                 job: self.tasks.job_result(name),
+                probe: Some(self.tasks.probe_result(name)),
                 ..Observation::default()
             };
             let wanted = pass.content.components.get(name);
@@ -322,6 +323,10 @@ impl ReleaseProgress {
                 return Ok(());
             }
             ReleaseAction::Ran(name) => record(observed, |it| _ = it.ran.insert(name)),
+            ReleaseAction::Probe(name) => {
+                self.tasks.probe(agent, observed, target, name);
+                return Ok(());
+            }
             ReleaseAction::Route => {
                 pass.put_sources().await?;
                 self.driver.is_routed = true;

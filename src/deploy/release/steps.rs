@@ -26,6 +26,8 @@ pub struct Observation {
     pub pull: Health,
     /// The result of [`ReleaseAction::Run`].
     pub job: Health,
+    /// The result of [`ReleaseAction::Probe`]. `None` if the caller probes nothing.
+    pub probe: Option<Health>,
     /// Whether the current definition has done nothing but exit at each start.
     pub only_exits: bool,
 }
@@ -81,6 +83,8 @@ pub enum ReleaseAction {
     Run(ComponentName),
     /// Add the job to [`Release::ran`].
     Ran(ComponentName),
+    /// Check that the service answers no worse than [`Release::answers`], unless that is in progress.
+    Probe(ComponentName),
     /// Write the event sources of the components that exist.
     Route,
     Enter(Stage),
@@ -188,7 +192,9 @@ impl Pass<'_> {
                 return;
             }
             let is_steady = now.since(*driver.ready_since.get_or_insert(now)) >= MIN_READY_TIME;
-            if written.any(|(_, observed)| !is_steady || observed.health == Health::Baking) {
+            if written.any(|(_, observed)| !is_steady || observed.health == Health::Baking)
+                || !self.probe()
+            {
                 return;
             }
         }
@@ -198,6 +204,19 @@ impl Pass<'_> {
         {
             self.actions.push(ReleaseAction::Enter(Stage::Done));
         }
+    }
+
+    /// Probes the routed services, and returns whether all have passed. This comes last, and includes
+    /// the unchanged ones, because the answer of a service depends on the others.
+    fn probe(&mut self) -> bool {
+        let mut have_passed = true;
+        for (name, observed) in self.observations {
+            if observed.probe == Some(Health::Pending) {
+                self.act(ReleaseAction::Probe(name.clone()));
+                have_passed = false;
+            }
+        }
+        have_passed
     }
 
     /// Rolls the whole release back. If that is impossible or unsafe, starts all that still can, and
@@ -266,12 +285,15 @@ impl Pass<'_> {
         is_done
     }
 
-    /// The first failure in the order of the plan. Unchanged components do not count, because this
-    /// release may be the fix for them.
+    /// The first failure in the order of the plan. The health of unchanged components does not count,
+    /// because this release may be the fix for them.
     fn failure(&self) -> Option<ReleaseFailure> {
         self.plan.forward.updates.iter().find_map(|step| {
             let name = &step.component;
             let observed = &self.observations[name];
+            if let Some(Health::Failed(text)) = &observed.probe {
+                return Some(ReleaseFailure::of(name, text));
+            }
             let health = match step.operation {
                 Operation::Put if self.release.put.contains(name) => &observed.health,
                 Operation::Run => &observed.job,

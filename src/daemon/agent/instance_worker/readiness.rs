@@ -8,6 +8,7 @@ use std::time::Duration;
 use maelstrom_activation::{ActivationInput, START_SLOT_DURATION};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Backoff, Mono};
+use maelstrom_deploy::release::Stage;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
@@ -15,6 +16,7 @@ use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, WAKE_TIMEOUT
 use maelstrom_model::failure::Phase;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::components;
+use maelstrom_registry::rows::releases::SnapshotKind;
 use maelstrom_runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
 use maelstrom_runtime::probe;
 use tokio::net::TcpStream;
@@ -22,6 +24,7 @@ use tokio::time::timeout;
 
 use super::health::HealthError;
 use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, STOP_RETRY};
+use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
 use crate::agent::task::Message;
 use crate::agent::{Agent, host_ports};
 
@@ -63,6 +66,20 @@ impl Agent {
     /// Whether an instance of a component is ready on any node.
     fn has_ready_instance(&self, name: &ComponentName) -> bool {
         !self.ready_nodes(name).is_empty()
+    }
+
+    /// The probe of a service that a release is changing, with the good answer that it had before.
+    fn expected_answer(&self, component: &Component) -> Option<(RouteProbe, u16)> {
+        let definitions = self.context.catalog.read();
+        let (project, row) = definitions.projects.containing(&component.name)?;
+        let release = &row.release;
+        if release.stage != Stage::Rolling || !release.put.contains(&component.name) {
+            return None;
+        }
+        let target = definitions
+            .releases
+            .get(project, release.id, SnapshotKind::Target)?;
+        RouteProbe::of(component, target).zip(release.good_answer(&component.name))
     }
 
     /// The kind of a component according to its current definition.
@@ -250,20 +267,46 @@ impl InstanceTask {
         }
         self.until_passing(component, left(), || self.last_checks(component, address))
             .await?;
+        if is_server && !component.health.has_command() {
+            self.until_upstream_answers(component, address, &left).await;
+        }
+        Ok(())
+    }
+
+    /// Waits while a routed service answers 502 or 503. If its previous version did not, the wait has
+    /// no end, but fails the release at the start timeout.
+    async fn until_upstream_answers(
+        &self,
+        component: &Component,
+        address: SocketAddr,
+        left: &impl Fn() -> Duration,
+    ) {
         let agent = &self.agent;
-        if is_server
-            && !component.health.has_command()
-            && agent
-                .context
-                .catalog
-                .read()
-                .sources
-                .is_routed(&component.name)
+        if let Some((probe, before)) = agent.expected_answer(component) {
+            // It must not replace a version that works, even after the release has failed.
+            while (agent.expected_answer(component).is_some()
+                || agent.has_ready_instance(&component.name))
+                && let Some(status @ (502 | 503)) = probe.send_to(address).await
+            {
+                let mut pause = PROBE_INTERVAL;
+                if left().is_zero() {
+                    let problem = probe.regression(status, before);
+                    self.report(ActivationInput::Unhealthy(self.id.clone(), problem))
+                        .await;
+                    pause = component.health.interval;
+                }
+                tokio::time::sleep(pause).await;
+            }
+        } else if agent
+            .context
+            .catalog
+            .read()
+            .sources
+            .is_routed(&component.name)
         {
             let target = agent.subject(component, address);
             probe::wait_for_upstream(&target, left().min(UPSTREAM_TIMEOUT)).await;
         }
-        Ok(())
     }
 
     /// Repeats a check for up to `limit`, and meanwhile reports why it fails.

@@ -1,4 +1,4 @@
-//! The steps of a release that run in the background: image pulls and jobs.
+//! The steps of a release that run in the background: image pulls, jobs and probes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,13 +12,15 @@ use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::projects::ObservedRelease;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
 use maelstrom_runtime::delivery::TerminationSignal;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{ROW_TIMEOUT, put_component};
+use super::{ROW_TIMEOUT, put_component, record};
 use crate::agent::Agent;
+use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
 use crate::agent::rpc::FindJob;
 use crate::cluster::rpc::RpcError;
 use crate::context::Context;
@@ -54,6 +56,7 @@ fn result(task: Option<&Task>) -> Health {
 pub(super) struct Tasks {
     pulls: BTreeMap<ComponentName, Task>,
     jobs: BTreeMap<ComponentName, Task>,
+    probes: BTreeMap<ComponentName, Task>,
     /// When the rollback began to terminate the jobs.
     terminating_since: Option<Mono>,
 }
@@ -65,6 +68,35 @@ impl Tasks {
 
     pub(super) fn job_result(&self, name: &ComponentName) -> Health {
         result(self.jobs.get(name))
+    }
+
+    pub(super) fn probe_result(&self, name: &ComponentName) -> Health {
+        result(self.probes.get(name))
+    }
+
+    pub(super) fn probe(
+        &mut self,
+        agent: &Agent,
+        observed: &ObservedRelease,
+        target: &ProjectSnapshot,
+        name: ComponentName,
+    ) {
+        self.probes.entry(name).or_insert_with_key(|name| {
+            let context = Arc::clone(&agent.context);
+            let observed = observed.clone();
+            let entry = context.catalog.read().component(name).cloned();
+            let probe = entry
+                .as_ref()
+                .and_then(|it| RouteProbe::of(&it.value, target));
+            spawn(async move {
+                match entry.zip(probe) {
+                    Some((entry, probe)) => {
+                        check_route(&context, &observed, &entry.value, &probe).await
+                    }
+                    None => Ok(()),
+                }
+            })
+        });
     }
 
     pub(super) fn pull(
@@ -130,6 +162,40 @@ impl Tasks {
         let waited = now.since(*self.terminating_since.get_or_insert(now));
         !is_running || waited >= TERMINATION_TIMEOUT
     }
+}
+
+/// Probes a service until it answers well, and records its last answer. Fails if it keeps answering
+/// with an error that it did not have before. No answer at all is left to the other checks.
+async fn check_route(
+    context: &Context,
+    observed: &ObservedRelease,
+    component: &Component,
+    probe: &RouteProbe,
+) -> Result<(), String> {
+    let name = component.name.clone();
+    let before = observed.project.release.good_answer(&name);
+    let began = context.clock.mono();
+    let Some(mut status) = probe.send(context).await else {
+        return Ok(());
+    };
+    while status >= 500 {
+        let limit = match (status, before) {
+            (502 | 503, Some(_)) => component.start_timeout,
+            _ => component.rollout.bake_time,
+        };
+        if context.clock.mono().since(began) >= limit {
+            match before {
+                Some(before) => return Err(probe.regression(status, before)),
+                None => break,
+            }
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        status = probe.send(context).await.unwrap_or(status);
+    }
+    // A lost record only makes a later release warn instead of fail.
+    let edit = record(observed, move |it| _ = it.answers.insert(name, status));
+    _ = context.audited_edit(edit).await;
+    Ok(())
 }
 
 /// The nodes on which a definition will start: the one that it is bound to, or else those that run
