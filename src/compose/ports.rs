@@ -219,12 +219,15 @@ impl Service<'_> {
             let given = number(section.and_then(|section| section.get("port")));
             let port = given.or(main).or_else(|| self.only_port(&source));
             routed.extend(port.filter(|_| section.is_some()));
-            let Some(port) = port.filter(|port| declared.contains(port)) else {
+            let Some(port) = port else { continue };
+            if declared.contains(&port) {
+                // Docker's published ports have no limit on the size of a request body.
+                self.set("max_body", &source, "unlimited");
+            } else if !declared.is_empty() || self.doc.get("image").is_none() || self.is_detached()
+            {
                 continue;
-            };
+            }
             self.set("port", &source, *main.get_or_insert(port));
-            // Docker's published ports have no limit on the size of a request body.
-            self.set("max_body", &source, "unlimited");
         }
         routed
     }

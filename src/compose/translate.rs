@@ -532,6 +532,13 @@ impl Service<'_> {
             {
                 doc["sqs"]["endpoint"] = format!("http://{}{tail}", service.component).into();
             }
+            // Each instance has its own main port, so the route stays valid while that changes.
+            for kind in ["http", "tcp"] {
+                let port = node.get_text(&format!("{kind}.port"));
+                if port == Some(&self.doc["port"].to_string()) {
+                    merge(&mut doc, &json!({kind: {"port": null}}));
+                }
+            }
             merge(&mut doc, &json!({"component": self.component}));
             match name.parse().map(|name| Source::parse(&name, &doc)) {
                 Ok(Ok(_)) => {}

@@ -19,6 +19,7 @@ use maelstrom_deploy::release::{
     Stage,
 };
 use maelstrom_model::component::{Kind, WAKE_TIMEOUT};
+use maelstrom_model::source::{Http, Tcp, Trigger};
 use maelstrom_model::{Component, Source};
 use maelstrom_node::sleep::SleepPhase;
 use maelstrom_placement::controller::Scope;
@@ -28,6 +29,7 @@ use maelstrom_registry::rows::components::PutComponent;
 use maelstrom_registry::rows::projects::{self, ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
 use maelstrom_registry::rows::{project_nodes, revisions, snapshot_policies, sources};
+use serde_json::json;
 use tokio::sync::watch;
 
 use self::health::HealthTracker;
@@ -512,13 +514,7 @@ impl Pass<'_> {
         }
         let edit = if let Some(wanted) = self.content.components.get(&name) {
             let put = put_component(context, self.content, &name, self.is_undo())?;
-            if put.component.kind == Kind::Worker {
-                let sources = self.member_sources().into_iter();
-                for source in sources.filter(|source| source.component == name) {
-                    self.edit(sources::remove(source.name, WritePrecondition::Any))
-                        .await?;
-                }
-            }
+            self.prepare_sources(&put.component).await?;
             let is_stopped = if self.target.plan.starts.contains(&name) {
                 Some(self.is_going_back)
             } else {
@@ -534,6 +530,42 @@ impl Pass<'_> {
             Some(author) => AUTHOR.scope(author, edit).await.map(drop),
             None => edit.await.map(drop),
         }
+    }
+
+    /// Adapts the sources that would be wrong for a new definition until the release writes them.
+    async fn prepare_sources(&self, new: &Component) -> Result<(), EditError> {
+        let old = self
+            .agent
+            .context
+            .catalog
+            .read()
+            .component(&new.name)
+            .cloned();
+        let old_port = old.and_then(|old| old.value.port);
+        let sources = self.member_sources().into_iter();
+        for mut source in sources.filter(|source| source.component == new.name) {
+            if new.kind == Kind::Worker {
+                self.edit(sources::remove(source.name, WritePrecondition::Any))
+                    .await?;
+            } else if let Trigger::Http(Http {
+                port: port @ None, ..
+            })
+            | Trigger::Tcp(Tcp {
+                port: port @ None, ..
+            }) = &mut source.trigger
+                && new.port != old_port
+                && self.content.sources.values().any(|doc| {
+                    let port = doc["http"].get("port").or_else(|| doc["tcp"].get("port"));
+                    doc["component"] == new.name.as_str() && port == Some(&json!(old_port))
+                })
+            {
+                // The new main port belongs to another route, which may be less public.
+                *port = old_port;
+                self.edit(sources::put(source, WritePrecondition::Any))
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     fn member_sources(&self) -> Vec<Source> {
