@@ -12,7 +12,7 @@ use maelstrom_registry::rows::components::ComponentRows;
 use maelstrom_registry::rows::projects::ProjectRows;
 use maelstrom_registry::rows::releases::{ReleaseRows, SnapshotKind};
 use maelstrom_registry::rows::snapshots::SnapshotRows;
-use maelstrom_registry::rows::{Rows as _, json_row};
+use maelstrom_registry::rows::{Definitions, Rows as _, json_row};
 use maelstrom_registry::secrets::ClusterKey;
 use maelstrom_transport::token::Secret;
 
