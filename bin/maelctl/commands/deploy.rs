@@ -103,7 +103,7 @@ pub(crate) struct DeployArgs {
     /// Time from this deployment until the preview is deleted with its volumes
     #[arg(long, value_name = "DURATION", requires = "preview", default_value = "48h", value_parser = cli::duration)]
     ttl: Duration,
-    /// Remove components that are no longer in the Compose file, but keep their volumes
+    /// Remove the services and hostnames that are no longer in the project, but keep their volumes
     #[arg(long)]
     prune: bool,
     /// Deploy without a variable or env file that an earlier release had

@@ -86,7 +86,8 @@ pub struct ReleaseQuery {
     /// Return the plan without applying it.
     #[serde(deserialize_with = "flag")]
     pub dry_run: bool,
-    /// Remove components that the project created but no longer defines. Their volumes are kept.
+    /// Remove components that the project created but no longer defines, and allow hostnames to be
+    /// dropped. Volumes are kept.
     #[serde(deserialize_with = "flag")]
     pub prune: bool,
     /// The `base` of a previously fetched plan. The request fails with 409 if the plan has changed.

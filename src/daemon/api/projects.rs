@@ -18,7 +18,7 @@ use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rollout_view;
 use maelstrom_registry::rows::previews;
 use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::SnapshotKind;
+use maelstrom_registry::rows::releases::{SnapshotKind, set_field};
 
 use super::{ApiContext, ApiResult, ApiState};
 use crate::releases::planner::{ReleasePlanner, is_affected, listens_to};
@@ -102,7 +102,17 @@ pub(super) async fn get_spec(
             .map(|content| &**content)
             .into_iter()
             .collect();
-        definitions.snapshot(&project.members, &known)
+        let mut now = definitions.snapshot(&project.members, &known);
+        // A release of this spec must not take manual fields for part of the file.
+        let owner = ReleaseOwner::Project(name);
+        for (name, doc) in &mut now.sources {
+            for (field, in_file) in
+                definitions.manual_fields(&owner, &definitions.sources[name].value)
+            {
+                set_field(doc, field, in_file);
+            }
+        }
+        now
     };
     let components = now.components.into_iter().map(|(name, mut wanted)| {
         if let Some(password) = wanted.doc.pointer_mut("/credentials/password") {

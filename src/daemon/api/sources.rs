@@ -14,6 +14,7 @@ use maelstrom_model::Source;
 use maelstrom_model::component::Kind;
 use maelstrom_model::source::Trigger;
 use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::releases::{PAUSE_FIELDS, set_field};
 use maelstrom_registry::rows::{Definitions, Entry, sources};
 
 use super::{ApiContext, ApiResult, ApiState, change, schedules};
@@ -66,7 +67,7 @@ pub(super) async fn get_source(
     Ok((etag(&view.version), Json(view)))
 }
 
-/// Creates or replaces an event source.
+/// Creates or replaces an event source. If `enabled` or `http.hold` is omitted, it keeps its value.
 #[utoipa::path(
     put,
     path = "/v1/sources/{name}",
@@ -79,8 +80,16 @@ pub(super) async fn put_source(
     Name(name): Name<SourceName>,
     Query(PutQuery { dry_run, .. }): Query<PutQuery>,
     precondition: VersionPrecondition,
-    JsonBody(doc): JsonBody,
+    JsonBody(mut doc): JsonBody,
 ) -> Result<PutResponse, ApiError> {
+    if let Some(old) = context.catalog.read().sources.get(&name) {
+        let old = old.value.to_doc();
+        for field in PAUSE_FIELDS {
+            if doc.pointer(field).is_none() {
+                set_field(&mut doc, field, old.pointer(field));
+            }
+        }
+    }
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
     context.preflight(|change| _ = change.sources.insert(name.clone(), Some(new.clone())))?;

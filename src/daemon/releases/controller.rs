@@ -581,11 +581,12 @@ impl Pass<'_> {
         let dropped: Vec<_> = dropped_sources(members.iter(), self.content)
             .map(|source| source.name.clone())
             .collect();
-        let wanted = self.content.sources.iter();
-        let wanted: Result<Vec<_>, _> =
-            wanted.map(|(name, doc)| Source::parse(name, doc)).collect();
-        let mut wanted = wanted.map_err(EditError::Invalid)?;
         let catalog = &self.agent.context.catalog;
+        let reverted = self.is_going_back.then_some(self.target);
+        let mut wanted = catalog
+            .read()
+            .wanted_sources(&self.observed.name, self.content, reverted)
+            .map_err(EditError::Invalid)?;
         wanted.retain(|source| catalog.read().component(&source.component).is_some());
         // A release that halts may not have reached every service. The old routes still work then.
         if wanted.len() < self.content.sources.len() && !members.is_empty() && !self.is_going_back {

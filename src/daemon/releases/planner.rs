@@ -150,12 +150,14 @@ impl<'a> ReleasePlanner<'a> {
             events_of,
         });
         plan.name = owner.as_str().to_owned();
-        plan.changes.extend(sources::source_changes(
+        sources::plan(
+            &mut plan,
             &self.catalog.read(),
+            owner,
             &before,
             target,
-            options.https_port,
-        )?);
+            options,
+        )?;
         // Hash only definitions and changes, because a new secret's ciphertext differs between plans.
         let docs: Vec<_> = target
             .components
@@ -608,18 +610,21 @@ fn starts(component: &Component, runs: bool) -> String {
     }
 }
 
+/// Formats the value of a field.
+fn shown(value: &Value) -> String {
+    match value.as_str() {
+        Some(text) => text.to_owned(),
+        None if value.is_null() => "none".to_owned(),
+        None => value.to_string(),
+    }
+}
+
 /// Lists the differences between two definitions.
 fn fields(old: &Component, new: &Component) -> Vec<String> {
     let (gone, changed) = old.differences(new);
     let before = old.redacted();
     let after = new.redacted();
-    let value = |doc: &Value, path: &str| match doc.pointer(&format!("/{}", path.replace('.', "/")))
-    {
-        None | Some(Value::Null) => "none".to_owned(),
-        Some(value) => value
-            .as_str()
-            .map_or_else(|| value.to_string(), str::to_owned),
-    };
+    let value = |doc: &Value, path: &str| shown(path.split('.').fold(doc, |doc, key| &doc[key]));
     let mut all = Vec::new();
     let is_new_image = before["pinned"] != after["pinned"];
     if is_new_image && before["image"] == after["image"] {

@@ -246,7 +246,10 @@ pub(crate) fn undo_target(
                 .releases()
                 .find(|release| Some(release.number) == origin.parent);
             let parent = parent.and_then(|release| content(release, SnapshotKind::Target));
-            before.seeds = parent.map(|parent| parent.seeds).unwrap_or_default();
+            let parent = parent.unwrap_or_default();
+            before.seeds = parent.seeds;
+            // The state of that time includes pauses and protections, which are not the file's.
+            before.sources.extend(parent.sources);
             Some((origin.parent?, before))
         });
         return found.ok_or_else(|| {

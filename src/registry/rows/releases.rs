@@ -24,7 +24,10 @@ use super::previews::Preview;
 use super::projects::ReleaseOwner;
 use super::{Definitions, Rows};
 
+mod manual;
 mod volumes;
+
+pub use manual::{PAUSE_FIELDS, is_same_trigger, set_field};
 
 /// Release snapshots, keyed by [`SnapshotKind::row_name`].
 #[derive(Debug, Default)]

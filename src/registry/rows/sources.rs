@@ -190,7 +190,7 @@ fn put_audit(definitions: &Definitions, source: &Source) -> AuditEntry {
 }
 
 /// Flattens a source's trigger section into dotted fields such as `http.host`.
-fn flat(source: &Source) -> serde_json::Value {
+pub fn flat(source: &Source) -> serde_json::Value {
     let mut doc = source.to_doc();
     let kind = source.trigger.name();
     let section = doc[kind].take();

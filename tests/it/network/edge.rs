@@ -120,6 +120,7 @@ fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
             &node,
             "es put app -c app --http-host app.test --allow 10.0.0.0/8",
         );
+        expect(0, &node, "es resume app");
         assert_eq!(
             request.join().expect("a thread"),
             403,

@@ -34,7 +34,8 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
             PlannedAction::Run => "> run   ",
         };
         let start = format!("  {action} {:width$}", label(change));
-        if detail == Detail::Summary && !change.fields.is_empty() {
+        // Any field of a source can decide who reaches a service.
+        if detail == Detail::Summary && !change.fields.is_empty() && change.kind != "source" {
             let fields = summarized(&change.fields);
             lines.push(format!("{start}  {fields}; {}", change.effect));
         } else {

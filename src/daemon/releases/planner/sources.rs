@@ -1,28 +1,42 @@
 //! Plans the changes to a project's event sources.
 
-use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange};
+use std::collections::BTreeSet;
+
+use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange, ProjectPlan};
+use maelstrom_deploy::plan::Operation;
 use maelstrom_model::Source;
 use maelstrom_model::source::Trigger;
 use maelstrom_registry::rows::Definitions;
-use maelstrom_registry::rows::releases::{ProjectSnapshot, dropped_sources};
+use maelstrom_registry::rows::projects::ReleaseOwner;
+use maelstrom_registry::rows::releases::{
+    PAUSE_FIELDS, ProjectSnapshot, dropped_sources, is_same_trigger,
+};
+use maelstrom_registry::rows::sources::flat;
+use maelstrom_router::pattern::is_localhost;
 use maelstrom_router::table::conflict;
+use serde_json::Value;
 
-use super::planned;
+use super::{PlanOptions, planned, shown};
 
-/// Plans the source changes. Rejects a source whose route or port conflicts with another.
-pub(super) fn source_changes(
+/// Plans the source changes. Rejects a source whose route or port conflicts with another, and the loss
+/// of a hostname or a protection that nobody has asked for.
+pub(super) fn plan(
+    plan: &mut ProjectPlan,
     definitions: &Definitions,
+    owner: &ReleaseOwner,
     before: &ProjectSnapshot,
     target: &ProjectSnapshot,
-    https_port: Option<u16>,
-) -> Result<Vec<PlannedChange>, ApiError> {
+    options: PlanOptions,
+) -> Result<(), ApiError> {
+    let https_port = options.https_port;
     let all = || definitions.sources.values().map(|entry| &*entry.value);
     let own = all().filter(|source| before.sources.contains_key(&source.name));
-    let dropped: Vec<_> = dropped_sources(own, target).collect();
-    let new = target.sources.iter();
-    let new: Vec<_> = new
-        .filter_map(|(name, doc)| Source::parse(name, doc).ok())
-        .collect();
+    let dropped: Vec<_> = dropped_sources(own.clone(), target).collect();
+    let new = definitions
+        .wanted_sources(owner, target, None)
+        .map_err(|errors| {
+            ApiError::fields("an event source, with what `maelctl es put` added", errors)
+        })?;
     let staying = all()
         .filter(|source| !dropped.contains(source) && !target.sources.contains_key(&source.name));
     let future: Vec<_> = staying.chain(&new).collect();
@@ -30,10 +44,11 @@ pub(super) fn source_changes(
         let trigger = listens_to(source, definitions, https_port);
         planned(action, "source", &source.name, &trigger)
     };
-    let mut changes: Vec<_> = dropped
-        .iter()
-        .map(|source| change(PlannedAction::Remove, source))
-        .collect();
+    plan.changes.extend(
+        dropped
+            .iter()
+            .map(|source| change(PlannedAction::Remove, source)),
+    );
     for source in &new {
         let has_port =
             |other: &&&Source| other.name != source.name && other.tcp_port() == source.tcp_port();
@@ -51,15 +66,96 @@ pub(super) fn source_changes(
             };
             return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }
-        match before.sources.get(&source.name) {
-            None => changes.push(change(PlannedAction::Create, source)),
-            Some(doc) if *doc != source.to_doc() => {
-                changes.push(change(PlannedAction::Change, source))
-            }
+        match own.clone().find(|old| old.name == source.name) {
+            None => plan.changes.push(change(PlannedAction::Create, source)),
+            Some(old) if old != source => plan.changes.push(PlannedChange {
+                fields: changed_fields(old, source),
+                ..change(PlannedAction::Change, source)
+            }),
             Some(_) => {}
         }
+        if let Ok(in_file) = Source::parse(&source.name, &target.sources[&source.name])
+            && in_file != *source
+        {
+            plan.notes.push(format!(
+                "source {} keeps what `maelctl es` has set: {}",
+                source.name,
+                changed_fields(&in_file, source).join(", ")
+            ));
+        }
     }
-    Ok(changes)
+    let is_removed = |source: &Source| {
+        let mut removed = target.plan.forward.components(Operation::Remove);
+        let path = |doc: &Value| doc["http"]["path"].clone();
+        let successor = target.sources.get(&source.name);
+        successor.is_some_and(|doc| path(doc) != path(&source.to_doc()))
+            || dropped.contains(&source)
+            || removed.any(|name| *name == source.component)
+    };
+    // The requests of a route that ends may go to another, which lacks its protection.
+    for old in all().filter(|old| !new.is_empty() && is_removed(old)) {
+        let manual = definitions.manual_fields(owner, old);
+        if manual
+            .iter()
+            .any(|(field, _)| !PAUSE_FIELDS.contains(field))
+            && !new.iter().any(|source| is_same_trigger(old, source))
+        {
+            let name = &old.name;
+            let message = format!(
+                "nothing was changed: the release would remove the route of source {name}, with the protection that `maelctl es put` gave it"
+            );
+            let hint = format!(
+                "protect its successor in the Compose file, and run `maelctl es rm {name}`"
+            );
+            return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+        }
+    }
+    let served: BTreeSet<_> = future.iter().copied().filter_map(public_host).collect();
+    if !target.prune
+        && let Some(host) = own.filter_map(public_host).find(|it| !served.contains(it))
+    {
+        let problem =
+            format!("{host} would no longer be served; if that is intended, add `--prune`");
+        if !options.is_dry_run {
+            return Err(ApiError::new(
+                ErrorCode::Conflict,
+                format!("nothing was changed: {problem}"),
+            ));
+        }
+        plan.warnings.push(problem);
+    }
+    Ok(())
+}
+
+fn public_host(source: &Source) -> Option<&str> {
+    let Trigger::Http(http) = &source.trigger else {
+        return None;
+    };
+    http.host.as_deref().filter(|host| !is_localhost(host))
+}
+
+/// Lists the differences between two definitions, without the values that may be secret.
+fn changed_fields(old: &Source, new: &Source) -> Vec<String> {
+    let docs = [old, new].map(|source| {
+        let mut doc = flat(source);
+        doc["enabled"] = source.enabled.into();
+        doc
+    });
+    let fields: BTreeSet<_> = docs
+        .iter()
+        .filter_map(Value::as_object)
+        .flat_map(|it| it.keys())
+        .collect();
+    let [old, new] = &docs;
+    let changed = fields.into_iter().filter(|field| old[field] != new[field]);
+    changed
+        .map(|field| {
+            if field.ends_with(".body") || field.ends_with(".headers") {
+                return field.clone();
+            }
+            format!("{field}: {} -> {}", shown(&old[field]), shown(&new[field]))
+        })
+        .collect()
 }
 
 /// A short description of a source's trigger.
