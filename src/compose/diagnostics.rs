@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
-use super::inputs::Input;
+use super::inputs::{Input, Selection};
 use super::yaml::Node;
 
 /// Maximum size in bytes of a project after expanding aliases, `extends`, env files and variables.
@@ -56,6 +56,7 @@ pub struct Diagnostics {
     harmless: RefCell<BTreeSet<String>>,
     expanded: Cell<usize>,
     pub(super) inputs: RefCell<BTreeMap<String, Input>>,
+    pub(super) selections: RefCell<Vec<Selection>>,
 }
 
 impl Diagnostics {

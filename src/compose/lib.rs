@@ -44,7 +44,7 @@ pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
 pub use filter::Filter;
-pub use inputs::check_inputs;
+pub use inputs::{check_inputs, unset_name};
 pub use mounts::LOCAL_SUFFIX;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
 pub use ports::OWN_PROXY_RECIPE;
@@ -52,6 +52,7 @@ pub use preview::Preview;
 pub use tree::{Listing, LocalTree};
 pub use variables::read_env_file;
 
+use inputs::Selection;
 use permissions::escapes;
 use variables::Variables;
 use yaml::Node;
@@ -196,6 +197,14 @@ impl ComposeFiles {
         }
         let dir = mounts::normal(&dir);
         let variables = Variables::read(options, &dir, diagnostics);
+        // `maelctl run` has no such flag.
+        if options.one_off.is_none() {
+            let selection = Selection::new("--file=", &paths, &dir, !options.files.is_empty());
+            diagnostics.selections.borrow_mut().push(selection);
+        }
+        for profile in &options.profiles {
+            diagnostics.input(&format!("--profile={profile}"), Some(profile), None);
+        }
         let mut documents = Vec::new();
         if let Some(text) = &options.generated {
             documents.push(Node::parse(text, "<generated>", diagnostics)?);

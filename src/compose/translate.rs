@@ -217,8 +217,13 @@ impl ComposeFiles {
                 }
             } else if !(has_none
                 || self.profiles.contains("*")
-                || profiles.any(|profile| self.profiles.contains(profile)))
+                || profiles
+                    .clone()
+                    .any(|profile| self.profiles.contains(profile)))
             {
+                for profile in profiles.chain(["*"]) {
+                    diagnostics.input(&format!("--profile={profile}"), None, None);
+                }
                 diagnostics.note(
                     node,
                     format!("service {name} is skipped because its profile is not active; enable the profile with `--profile`, or use `maelctl run {name}`"),

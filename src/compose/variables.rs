@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use super::Options;
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
+use super::inputs::Selection;
 use super::permissions::escapes;
 use super::preview::SHELL_VARIABLES;
 use super::service::is_secret;
@@ -64,6 +65,12 @@ impl Variables {
                 base = dir;
                 names.push(".env".into());
             }
+        }
+        if options.generated.is_none() {
+            let paths: Vec<_> = names.iter().map(|name| base.join(name)).collect();
+            let selection =
+                Selection::new("--env-file=", &paths, dir, !options.env_files.is_empty());
+            diagnostics.selections.borrow_mut().push(selection);
         }
         let mut all = BTreeMap::new();
         for name in names {

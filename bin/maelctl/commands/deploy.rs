@@ -9,7 +9,9 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use maelstrom_admin::ErrorCode;
 use maelstrom_admin::api::{ProjectPlan, ProjectSpec, ReleaseQuery};
 use maelstrom_admin::client::ClientError;
-use maelstrom_compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Project, check_inputs};
+use maelstrom_compose::{
+    AllowRule, ComposeFiles, Consent, Diagnostics, Project, check_inputs, unset_name,
+};
 use maelstrom_model::seed::OnConflict;
 use strum::VariantNames as _;
 
@@ -106,7 +108,7 @@ pub(crate) struct DeployArgs {
     /// Remove the services and hostnames that are no longer in the project, but keep their volumes
     #[arg(long)]
     prune: bool,
-    /// Deploy without a variable or env file that an earlier release had
+    /// Deploy without a variable, env file, Compose file or profile that an earlier release had
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     unset: Vec<String>,
     /// Update these services, or all, to the images that their tags have now. Otherwise a service
@@ -282,7 +284,7 @@ impl DeployArgs {
         // Report a failed project lookup only after printing the compose diagnostics, which are
         // useful even if no node is reachable.
         let mut required = before?.map(|view| view.inputs).unwrap_or_default();
-        required.retain(|name| !self.unset.contains(name));
+        required.retain(|name| self.unset.iter().all(|it| it != unset_name(name)));
         if files.is_generated && self.env_files.is_empty() && !required.is_empty() {
             return Err(source::missing_env_file(&required));
         }

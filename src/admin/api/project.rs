@@ -33,7 +33,7 @@ pub struct ProjectSpec {
     /// fields of the components are what takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
-    /// The names of the variables and env files that `maelctl deploy` requires for the next release.
+    /// The variables, env files and flags that `maelctl deploy` requires for the next release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,
     /// Hashes of the notes that the client has shown, and omits for the next release.
@@ -219,7 +219,7 @@ pub struct ProjectView {
     /// Whether the project is asleep or going to sleep. Its next use wakes it.
     #[serde(default)]
     pub asleep: bool,
-    /// The names of the variables and env files that `maelctl deploy` requires for the next release.
+    /// The variables, env files and flags that `maelctl deploy` requires for the next release.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,
     /// The components that the latest release could not roll back, each with the reason.

@@ -48,7 +48,9 @@ fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
         &["is isolated"],
     );
     assert_has(
-        &laptop.run(node, "deploy -p shop--pr-1").1,
+        &laptop
+            .run(node, "deploy -p shop--pr-1 --unset preview.env")
+            .1,
         &["is a preview"],
     );
     laptop.expect(0, node, "project show shop --wait");
