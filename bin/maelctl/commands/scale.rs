@@ -47,6 +47,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     let changes = &args.changes;
     let query = PutQuery {
         end_instances: *changes == scale_to_zero_patch(),
+        single_writer: true,
         ..PutQuery::default()
     };
     comp::change(

@@ -35,6 +35,9 @@ pub struct PutQuery {
     /// Terminate the running instances. Later events start new ones. Components only.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub end_instances: bool,
+    /// Refuse to add instances to the only writer of a volume. That always holds in a project.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
+    pub single_writer: bool,
     /// Skip the volume snapshots that precede a migration or an image change.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub no_snapshot: bool,

@@ -236,6 +236,14 @@ async fn put(
         unresolved,
         old,
     } = context.check(&name, &change, query.dry_run).await?;
+    if let Some(old) = &old {
+        check_single_writer(
+            &context.catalog.read(),
+            &old.value,
+            &new,
+            query.single_writer,
+        )?;
+    }
     let wanted = DesiredComponent {
         doc,
         ..DesiredComponent::default()
@@ -293,6 +301,39 @@ async fn put(
         warnings: plan.warnings,
         ..change::put_response(name.as_str(), edited)
     })
+}
+
+/// Refuses to multiply the only writer of a volume, because two database servers on the same files
+/// lose committed data. In a project, only the file can allow that.
+fn check_single_writer(
+    definitions: &Definitions,
+    old: &Component,
+    new: &Component,
+    is_requested: bool,
+) -> Result<(), ApiError> {
+    let is_single = |component: &Component| component.max_instances.get() == 1;
+    let Some(volume) = old.written_data().pop_first() else {
+        return Ok(());
+    };
+    let name = &new.name;
+    let in_file = definitions
+        .projects
+        .containing(name)
+        .and_then(|(project, _)| {
+            let wanted = definitions.current_content(project)?.components.get(name)?;
+            definitions.wanted(name, wanted).ok()
+        });
+    if !is_single(old) || is_single(new) || !in_file.as_ref().map_or(is_requested, is_single) {
+        return Ok(());
+    }
+    let remedy = match in_file {
+        Some(_) => "set `deploy.replicas` in the Compose file".to_owned(),
+        None => format!("run `maelctl comp set {name} --min N --max N`"),
+    };
+    let message = format!("nothing was changed: {name} is the single writer of volume {volume}");
+    Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
+        "replicas are only for programs that can share their files, which a database cannot; if this one can, {remedy}"
+    )))
 }
 
 /// What a project's plan would show, apart from the change itself.
