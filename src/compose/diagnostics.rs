@@ -25,7 +25,7 @@ pub(super) struct SourceLocation {
 pub enum Severity {
     /// Reports an inferred choice.
     Note,
-    /// Behavior differs from Docker Compose.
+    /// The user must act to get what the file asks for.
     Warning,
     /// Prevents the project from being applied.
     Error,

@@ -45,7 +45,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("deploy.resources deploy.resources.limits deploy.resources.limits.cpus deploy.resources.limits.memory deploy.resources.limits.pids deploy.resources.reservations deploy.resources.reservations.memory mem_limit mem_reservation cpus", Supported("Sets the component fields `memory`, `cpu` and `pids_limit`")),
     ("deploy.placement deploy.placement.constraints", Supported("Sets the component field `constraints`")),
     ("deploy.update_config.failure_action", Supported("`pause` halts a failed release once this service has changed, and `rollback` lets it roll back even after a new image has run on the service's volume")),
-    ("deploy.update_config deploy.update_config.order", Supported("Sets the update strategy. `start-first` puts the service in the mesh")),
+    ("deploy.update_config deploy.update_config.order", Supported("Sets the update strategy. With `start-first`, the service has no published ports or static address")),
     ("stop_signal stop_grace_period", Supported("Sets the component field `stop`")),
     ("logging logging.driver logging.options", Supported("Sets the component field `log`")),
     ("profiles extends label_file", Supported("Works as in Docker Compose")),

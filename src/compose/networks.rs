@@ -43,7 +43,7 @@ impl Service<'_> {
                     let text = format!(
                         "external network {key} connects only the Maelstrom projects that name it, over TCP; it need not exist, so check its spelling"
                     );
-                    self.diagnostics.warn(network, text);
+                    self.diagnostics.note(network, text);
                 }
             } else if key != "default" {
                 self.diagnostics.error(
@@ -64,9 +64,13 @@ impl Service<'_> {
             let mut options = network.map_or_else(Map::new, |it| self.network_options(it));
             for key in ["ipv4_address", "ipv6_address"] {
                 match entry.get(key) {
-                    Some(at) if kind == Kind::Job || network.is_some_and(is_external) => {
+                    Some(at)
+                        if kind == Kind::Job
+                            || self.starts_first()
+                            || network.is_some_and(is_external) =>
+                    {
                         let text = format!(
-                            "{key} is ignored for a job, and on an external network; connect to the service by name"
+                            "{key} is ignored for a job, with `start-first`, and on an external network; connect to the service by name"
                         );
                         self.diagnostics.warn(at, text);
                     }

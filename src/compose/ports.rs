@@ -181,6 +181,13 @@ impl Service<'_> {
             .collect()
     }
 
+    /// Whether `ports` or `expose` has a UDP port.
+    pub(super) fn declares_udp(&self) -> bool {
+        let mut exposed = self.node.list("expose").iter().filter_map(Node::text);
+        let mut published = self.node.list("ports").iter().filter_map(parse).flatten();
+        exposed.any(|text| text.ends_with("/udp")) || published.any(|port| port.is_udp)
+    }
+
     /// The entries of `ports` that could serve HTTP, one for each container port.
     fn http_candidates(&self) -> Vec<PublishedPort> {
         let mut ports = self.ports();
@@ -308,6 +315,8 @@ impl Service<'_> {
                 "Docker cannot wake a project that sleeps"
             } else if !is_direct {
                 "the service is in the service mesh"
+            } else if self.starts_first() {
+                "with `start-first`, two containers would need it at once"
             } else if self.has_own_source("http")
                 && port.bound_address().is_none()
                 && HTTPS_PORTS.contains(&port.target)
@@ -350,7 +359,7 @@ impl Service<'_> {
                     "; to open the port, add `x-maelstrom: {{tcp: {{listen: {listen}, port: {target}}}}}`"
                 );
             }
-        } else if self.doc.get("image").is_some() {
+        } else if self.doc.get("image").is_some() && !self.starts_first() {
             text +=
                 &format!("; to publish the port, add `x-maelstrom: {{publish: ['{mapping}']}}`");
         }

@@ -462,7 +462,7 @@ fn a_service_is_direct_unless_it_asks_for_the_mesh() {
         ("deploy: {update_config: {order: stop-first}}", true),
         ("deploy: {replicas: 2}", false),
         ("deploy: {mode: global}", false),
-        ("deploy: {update_config: {order: start-first}}", false),
+        ("deploy: {update_config: {order: start-first}}", true),
         (
             "deploy: {placement: {constraints: [node.labels.a==b]}}",
             false,

@@ -103,18 +103,21 @@ impl Service<'_> {
             || freezes.is_some_and(|after| after != "never")
     }
 
-    /// Whether the service needs the proxy of the service mesh in front of it, wherever it runs.
-    fn needs_mesh(&self, kind: Kind) -> bool {
+    /// Whether the file asks for old and new containers to overlap.
+    pub(super) fn starts_first(&self) -> bool {
         let orders = [
             self.extension("update_order"),
             self.node.get("deploy.update_config.order"),
         ];
-        let order = orders.into_iter().flatten().next().and_then(Node::text);
+        orders.into_iter().flatten().next().and_then(Node::text) == Some("start-first")
+    }
+
+    /// Whether the service needs the proxy of the service mesh in front of it, wherever it runs.
+    fn needs_mesh(&self, kind: Kind) -> bool {
         self.doc.get("image").is_none()
             || kind == Kind::Function
             || self.scale() != (Some("1"), Some("1"))
             || self.runs_on_demand()
-            || order == Some("start-first")
     }
 
     pub(super) fn constraints(&self) -> BTreeSet<String> {

@@ -617,11 +617,13 @@ impl Service<'_> {
             }
         }
         let pull = self.pull();
+        let udp = self.declares_udp();
         let secrets = self.secrets.into_iter();
         let spec = ComponentSpec {
             service: self.name.to_owned(),
             definition: self.doc,
             pull,
+            udp,
             secrets: secrets
                 .map(|(name, value)| (name, value.map(|bytes| BASE64_STANDARD.encode(bytes))))
                 .collect(),

@@ -25,7 +25,8 @@ mod order;
 #[cfg(test)]
 mod tests;
 
-use effects::{dependencies, handovers, stale_callers};
+pub use effects::dependencies;
+use effects::{handovers, stale_callers};
 use order::{Graph, sequence};
 
 /// What a dependent waits for. A job that the release runs is always awaited to its end.

@@ -67,6 +67,9 @@ pub struct ComponentSpec {
     /// unless a service with that tag keeps data in a volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pull: Option<bool>,
+    /// Whether the service declares a UDP port, which the service mesh cannot carry.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub udp: bool,
     /// Component-scoped secrets, in base64. `null` keeps the stored value. Always `null` in
     /// responses.
     pub secrets: BTreeMap<String, Option<String>>,

@@ -128,6 +128,7 @@ pub(super) async fn get_spec(
                 .collect(),
             runs: wanted.runs,
             pull: None,
+            udp: wanted.udp,
             secrets: wanted
                 .settings
                 .into_keys()

@@ -8,6 +8,7 @@
 //! Never shows potentially secret values.
 
 mod addresses;
+mod differences;
 mod facts;
 mod networking;
 mod notes;
@@ -34,7 +35,6 @@ use maelstrom_model::component::{
     Kind, ONE_OFF_LABEL, RESTART_LABEL, UpdateOrder, VolumeKind, merge,
 };
 use maelstrom_model::event_kind::EventKind;
-use maelstrom_model::units::format_duration;
 use maelstrom_node::ClusterView;
 use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::projects::ReleaseOwner;
@@ -212,12 +212,6 @@ impl<'a> ReleasePlanner<'a> {
                     "{name} is stopped, and stays so; start it with `maelctl start {name}`"
                 ));
             }
-            if new.component.has_peers() && target.preview.is_none() {
-                let known = old.map(|old| compose_differences(&old.component));
-                let mut all = compose_differences(&new.component);
-                all.retain(|text| !known.iter().flatten().any(|known| known == text));
-                plan.warnings.extend(all);
-            }
             let runs = steps.jobs().any(|job| job == name);
             let is_same = |old: &Service| {
                 old.component.to_doc() == new.component.to_doc()
@@ -248,15 +242,7 @@ impl<'a> ReleasePlanner<'a> {
                     .extend(completed_server_warning(&old.component)),
             }
         }
-        let sleeps = |service: &Service| service.component.sleep_after;
-        if !facts.deployed.values().any(|old| sleeps(old).is_some())
-            && let Some(idle) = request.services.values().find_map(sleeps)
-        {
-            plan.warnings.push(format!(
-                "the project sleeps after {} without use: timers inside its containers do not run during sleep, background work gets only its stop grace period, and files outside volumes are lost",
-                format_duration(idle)
-            ));
-        }
+        differences::describe(&mut plan, comparison);
         plan.notes.extend(steps.halts.iter().map(|(name, reason)| {
             format!("once {name} runs, a failure halts this release instead of rolling it back, because {reason}")
         }));
@@ -495,38 +481,6 @@ fn label_restarts(before: &ProjectSnapshot, target: &mut ProjectSnapshot) {
         let wanted = wanted.or_insert_with(|| before.components[name].clone());
         merge(&mut wanted.doc, &json!({"labels": {RESTART_LABEL: time}}));
     }
-}
-
-/// How a service differs from one under Docker Compose, as far as that depends on its address and node.
-fn compose_differences(service: &Component) -> Vec<String> {
-    let name = &service.name;
-    let remedy = match service.direct_project() {
-        Some(_) if !service.stops_first() => {
-            "; `deploy: {update_config: {order: stop-first}}` avoids that, but adds downtime"
-        }
-        Some(_) | None => "",
-    };
-    let mut all = Vec::new();
-    if !service.accepts_connections() {
-        return all;
-    }
-    if service.fixed_host_number().is_none() && service.peers.iter().any(|it| it.component != *name)
-    {
-        all.push(format!(
-            "other services reach {name} through the service mesh, where UDP is lost and a wait for its port ends at once{remedy}"
-        ));
-    }
-    if service.container_name.is_some() && service.fixed_container_name().is_none() {
-        all.push(format!(
-            "the container_name of {name} is only a hostname, because its containers can overlap{remedy}"
-        ));
-    }
-    if service.max_instances.get() > 1 && service.is_stateful() {
-        all.push(format!(
-            "all replicas of {name} run on the node of their volume, and fail together with it"
-        ));
-    }
-    all
 }
 
 fn completed_server_warning(component: &Component) -> Option<String> {

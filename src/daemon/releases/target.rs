@@ -147,6 +147,7 @@ async fn check_component(
             .map(|(name, entry)| Ok((parsed("depends_on", &name)?, entry)))
             .collect::<Result<_, ApiError>>()?,
         runs: spec.runs,
+        udp: spec.udp,
         settings: BTreeMap::new(),
     };
     for (setting, value) in spec.secrets {

@@ -148,7 +148,7 @@ fn addresses(caller: &Component, callee: Option<&Service>) -> BTreeSet<(ProjectN
 }
 
 /// All services that `name` depends on, directly or not.
-pub(super) fn dependencies<'a>(
+pub fn dependencies<'a>(
     services: &'a Services,
     name: &'a ComponentName,
 ) -> BTreeSet<&'a ComponentName> {

@@ -103,6 +103,9 @@ pub struct DesiredComponent {
     pub doc: Value,
     pub depends_on: BTreeMap<ComponentName, Dependency>,
     pub runs: bool,
+    /// Whether the service declares a UDP port.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub udp: bool,
     /// Component-scoped setting rows by name.
     pub settings: BTreeMap<String, SettingRow>,
 }

@@ -147,7 +147,7 @@ fn a_writable_host_path_pins_its_writers_and_readers() {
     });
     let mut project = json!({"name": "shop", "services": services, "volumes": {"data": {}}});
     // A direct service would move together with the volume.
-    project["services"]["proxy"]["deploy"] = json!({"update_config": {"order": "start-first"}});
+    project["services"]["proxy"]["x-maelstrom"]["max"] = 2.into();
     laptop.write("compose.yaml", &project.to_string());
     let plan = laptop.expect(0, node, "deploy");
     let is_first = plan.contains(&format!("host path {path} will be on node n0"));
