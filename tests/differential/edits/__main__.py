@@ -1,21 +1,29 @@
 """Applies random sequences of edits to small projects, under Maelstrom and under Docker Compose.
 
-After each edit, both must agree on whether it succeeded, what runs, what reaches what, what answers on the published
-ports, the containers' interfaces, and what is in the volumes. Docker's events must show that
-Maelstrom kept the rules in rules.py.
+There are two kinds of sequence. In both, Docker's events must show that Maelstrom kept the rules in rules.py.
+
+`topology` (projects.py) rearranges services, volumes, ports and networks. After each edit, both tools must agree on
+whether it succeeded, what runs, what reaches what, what answers on the published ports, the containers' interfaces,
+and what is in the volumes.
+
+`shop` (shop.py) upgrades the code and the database of a site under traffic, with operators' commands in between. The
+site must serve the same versions whenever it does under Compose, and no written row may be lost.
 
 The intended differences, which docs/guides/compose.md lists too:
 
-1. A failed release is rolled back to the previous file, but a failed first release stays.
+1. A failed release is rolled back to the previous file, unless it is the first or may have upgraded data.
 2. A service with replicas does not publish ports.
 3. Replicas are replaced start-first, so two versions overlap.
 4. The options of a network do not apply to replicas.
+5. A service that was stopped on its own stays stopped, unless the edit changes it.
+6. A moved tag is followed, unless a service with that tag has a writable volume.
 
 tests/it/releases/compose_parity.rs provides two hosts with the image of ../Dockerfile, and these variables:
 
   MAELCTL, MAEL_NODE                            the path of maelctl, and the node that it talks to
   MAELSTROM_DOCKER_HOST, COMPOSE_DOCKER_HOST    the sockets of the node's engine and of the one for docker-compose
   MAELSTROM_ADDRESS, COMPOSE_ADDRESS            the IP addresses on which these engines publish ports
+  INGRESS, REGISTRY                             the addresses of the node's ingress and of an empty image registry
 """
 
 import argparse
@@ -27,22 +35,28 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import rules
 from engine import Engine
-from trial import Trial
+from shop_trial import ShopTrial
+from trial import TopologyTrial
+
+TRIALS = {"topology": TopologyTrial, "shop": ShopTrial}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("kind", choices=TRIALS)
+    parser.add_argument("--edits", type=int, default=4, help="files after the first")
     parser.add_argument("--from", dest="first", type=int, required=True, metavar="SEED", help="the first seed")
     parser.add_argument("--sequences", type=int, default=1, help="how many consecutive seeds to run")
     parser.add_argument("--jobs", type=int, default=4, help="sequences at a time; above 8, Docker can lack subnets")
-    parser.add_argument("--timeout", type=int, default=120, help="seconds after which a release counts as endless")
+    parser.add_argument("--timeout", type=int, default=240, help="seconds after which a release counts as endless")
     options = parser.parse_args()
     recorder = rules.Recorder(Engine(os.environ["MAELSTROM_DOCKER_HOST"]))
 
     def run(seed):
         start = time.monotonic()
         with tempfile.TemporaryDirectory() as directory:
-            return seed, Trial(seed, directory, recorder, options.timeout).run(), time.monotonic() - start
+            trial = TRIALS[options.kind](seed, options.edits, directory, recorder, options.timeout)
+            return seed, trial.run(), time.monotonic() - start
 
     different = []
     pool = ThreadPoolExecutor(options.jobs)

@@ -15,7 +15,6 @@ SERVICES = ["ant", "bee", "cow", "dog", "eel", "fox"]
 VOLUMES = ["red", "green", "blue"]
 NETWORKS = ["default", "front", "back"]
 PORTS_PER_PROJECT = 4
-EDITED_FILES = 4
 
 # It takes a moment to stop, so that a successor which does not wait for it overlaps with it.
 SERVER = f"trap 'sleep 0.3; exit 0' INT; serve {PORT} & wait"
@@ -377,7 +376,7 @@ EDITS = [
 ]
 
 
-def sequence(seed):
+def sequence(seed, edits):
     """Yields the versions of a project. A broken one is a dead end, unless it is the first."""
     rng = random.Random(seed)
     # Below the ephemeral ports, and distinct for seeds that run at the same time.
@@ -393,7 +392,7 @@ def sequence(seed):
         editor.apply_one_of([Editor.break_first_release])
     yield base
 
-    for _ in range(EDITED_FILES):
+    for _ in range(edits):
         project = base.successor()
         editor = Editor(rng, project)
         if base.faults():

@@ -3,8 +3,10 @@
 1. Nothing stops before its replacement can start.
 2. The services that use a volume or a port are always a subset of the old file's, or of the new file's. Only
    start-first overlaps two versions of a service.
+3. A service keeps its container unless the plan lists its restart.
 """
 
+import re
 import threading
 import time
 from collections import Counter, defaultdict
@@ -109,3 +111,11 @@ def violations(history, first, old, new):
         containers = Counter(other.service for other in running.values())
         if containers[event.service] > 1 and event.service not in start_first:
             yield f"rule 2: two containers of {event.service} ran at once, although it is stop-first"
+
+
+def unplanned_restarts(events, project, output):
+    """Describes the services that lost a container, although the plan in `output` does not say that they would."""
+    changes = re.findall(rf"^  [-+~>] \w+ +{project.name}-(\S+)(.*)", output, re.MULTILINE)
+    listed = {service for service, effect in changes if "no restart needed" not in effect or "instances." in effect}
+    stopped = {event.service for event in events if event.action == "die"}
+    return [f"rule 3: {service} stopped, but the plan does not say so" for service in sorted(stopped - listed)]

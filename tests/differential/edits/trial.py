@@ -18,12 +18,11 @@ MAELCTL_TIMED_OUT = 7
 class Trial:
     """Takes one project through its sequence, up to the first difference."""
 
-    def __init__(self, seed, directory, recorder, timeout):
-        self.files = list(sequence(seed))
+    def __init__(self, files, directory, recorder, timeout):
+        self.files = list(files)
         self.recorder = recorder
         self.compose, self.maelstrom = Compose(directory, timeout), Maelstrom(directory, timeout)
-        self.deployed = Project(self.files[0].name, self.files[0].port_range)
-        self.names = set()  # Includes the names of earlier files, which must no longer resolve.
+        self.deployed = self.files[0]
         self.checked_events = 0
 
     def on_both(self, action):
@@ -49,6 +48,32 @@ class Trial:
             report += f"the removal did not finish\n{traceback.format_exc()}{self.transcripts()}"
         return report
 
+    def new_events(self):
+        """All events of the project under Maelstrom, and the index of the first since the last call."""
+        history = self.recorder.history(self.deployed)
+        first, self.checked_events = self.checked_events, len(history)
+        return history, first
+
+    def transcripts(self):
+        return "".join(f"---- {tool.NAME}\n{tool.transcript}" for tool in [self.compose, self.maelstrom])
+
+    def report(self, step, old, differences, events):
+        lines = [f"step {step}: {'; '.join(self.files[step].edits)}"]
+        lines += [f"  ! {difference}" for difference in differences]
+        lines += ["---- earlier steps", *("; ".join(file.edits) for file in self.files[:step])]
+        lines += ["---- the old file (-) and the new one (+)"]
+        texts = [file.text().splitlines() for file in [old, self.files[step]]]
+        lines += list(difflib.unified_diff(*texts, n=1000, lineterm=""))[3:] or texts[1]
+        lines += ["---- events under Maelstrom", *map(str, events), self.transcripts()]
+        return "\n".join(lines)
+
+
+class TopologyTrial(Trial):
+    def __init__(self, seed, edits, *arguments):
+        super().__init__(sequence(seed, edits), *arguments)
+        self.deployed = Project(self.files[0].name, self.files[0].port_range)
+        self.names = set()  # Includes the names of earlier files, which must no longer resolve.
+
     def take(self, step):
         old, new = self.deployed, self.files[step]
         self.names |= new.names()
@@ -73,8 +98,8 @@ class Trial:
         else:
             differences = self.differing_facts(step)
 
-        history = self.recorder.history(new)
-        first, self.checked_events = self.checked_events, len(history)
+        history, first = self.new_events()
+        differences += rules.unplanned_restarts(history[first:], new, self.maelstrom.transcript)
         differences += dict.fromkeys(rules.violations(history, first, old, new))
         return self.report(step, old, differences, history[first:]) if differences else ""
 
@@ -99,16 +124,3 @@ class Trial:
             if not differences or is_last_attempt:
                 return differences
             time.sleep(0.5)
-
-    def transcripts(self):
-        return "".join(f"---- {tool.NAME}\n{tool.transcript}" for tool in [self.compose, self.maelstrom])
-
-    def report(self, step, old, differences, events):
-        lines = [f"step {step}: {'; '.join(self.files[step].edits)}"]
-        lines += [f"  ! {difference}" for difference in differences]
-        lines += ["---- earlier steps", *("; ".join(file.edits) for file in self.files[:step])]
-        lines += ["---- the old file (-) and the new one (+)"]
-        texts = [file.text().splitlines() for file in [old, self.files[step]]]
-        lines += list(difflib.unified_diff(*texts, n=1000, lineterm=""))[3:] or texts[1]
-        lines += ["---- events under Maelstrom", *map(str, events), self.transcripts()]
-        return "\n".join(lines)

@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::UNIX_EPOCH;
 
+use crate::support::image_registry::ImageRegistry;
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl;
 use crate::support::netns::SWITCH;
@@ -34,25 +35,51 @@ fn real_programs_behave_as_under_docker_compose() {
 }
 
 #[test]
-#[ignore = "requires root, dockerd, docker-compose and Python 3"]
+#[ignore = "requires root, dockerd, docker-compose, docker-registry and Python 3"]
 fn random_edits_behave_as_under_docker_compose() {
+    compare_edits("edits", &format!("topology {}", random_sequences()));
+}
+
+#[test]
+#[ignore = "requires root, dockerd, docker-compose, docker-registry and Python 3"]
+fn random_upgrades_behave_as_under_docker_compose() {
+    compare_edits("upgrades", &format!("shop {}", random_sequences()));
+}
+
+#[test]
+#[ignore = "requires root, dockerd, docker-compose, docker-registry and Python 3"]
+fn a_short_series_of_upgrades_behaves_as_under_docker_compose() {
+    compare_edits("series", "shop --from 2903 --edits 2");
+}
+
+/// The flags for new sequences, or for those that the environment names.
+fn random_sequences() -> String {
     let setting =
         |name: &str, default: u64| std::env::var(name).unwrap_or_else(|_| default.to_string());
     let now = UNIX_EPOCH.elapsed().expect("a time after 1970");
     let seed = setting("SEED", now.as_secs());
     println!("SEED={seed}");
+    let sequences = setting("SEQUENCES", 4);
+    format!(
+        "--from {seed} --sequences {sequences} --jobs {}",
+        setting("JOBS", 4)
+    )
+}
 
+/// Runs `tests/differential/edits` with these arguments.
+fn compare_edits(test: &str, arguments: &str) {
     // The first host is the node, and the second runs Docker Compose.
-    let machines = DockerHosts::start("edits", 2);
+    let machines = DockerHosts::start(test, 2);
+    let registry = ImageRegistry::start(SWITCH, None);
     let cluster = machines.cluster_of(1);
     let laptop = Workstation::new();
     let mut command = Command::new("python3");
     command
         .arg("-B")
         .arg(sources().join("edits"))
-        .args(["--from", &seed])
-        .args(["--sequences", &setting("SEQUENCES", 4)])
-        .args(["--jobs", &setting("JOBS", 4)])
+        .args(arguments.split(' '))
+        .env("INGRESS", cluster.nodes[0].http.to_string())
+        .env("REGISTRY", registry.address.to_string())
         .stdin(Stdio::null())
         .env("MAELCTL", env!("CARGO_BIN_EXE_maelctl"))
         .env("MAEL_NODE", maelctl::address(&cluster.nodes[0]))
@@ -69,7 +96,7 @@ fn random_edits_behave_as_under_docker_compose() {
     }
     // The output is not captured, so that a long run shows its progress.
     let status = command.status().expect("python3 starts");
-    assert!(status.success(), "sequences from SEED={seed} differ");
+    assert!(status.success(), "sequences differ: {arguments}");
 }
 
 fn sources() -> PathBuf {
