@@ -3,6 +3,8 @@
 mod compose;
 mod compose_parity;
 mod deploys;
+mod examples;
+mod operators;
 mod previews;
 mod projects;
 mod rollout;

@@ -295,7 +295,9 @@ impl Setup {
     fn deploy_example(&self, name: &str, flags: &str) -> String {
         std::os::unix::fs::symlink(format!("{ROOT}/examples/{name}"), self.laptop.path(name))
             .expect("a link");
-        self.run(0, format!("deploy {name} {flags}").trim_end())
+        let text = self.run(0, format!("deploy {name} {flags}").trim_end());
+        assert!(!text.contains("warning:"), "{text}");
+        text
     }
 
     fn post(&self, project: &str, path: &str, body: &str) -> u16 {
