@@ -361,6 +361,7 @@ impl Simulation {
             };
             let mut observed = Observation {
                 differs,
+                probe: Health::Ready,
                 ..Observation::default()
             };
             if is_job {

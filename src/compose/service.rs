@@ -82,8 +82,8 @@ pub(super) struct Service<'a> {
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
     /// The route that the project's host name gives the service, as a source of `x-maelstrom`.
     pub(super) host_route: Option<Node>,
-    /// The path or the inline text of the Dockerfile from which the project builds the image.
-    pub(super) dockerfile: Option<String>,
+    /// The path or the inline text of the Dockerfile that builds the image, and the target in it.
+    pub(super) dockerfile: Option<(String, Option<String>)>,
     pub(super) consent: &'a Consent,
     /// The permissions requested on the caller's machine.
     pub(super) permissions: BTreeSet<Permission>,
@@ -504,7 +504,8 @@ impl Service<'_> {
             self.set("image", build, self.component.clone());
         }
         let inline = build.get_text("dockerfile_inline");
-        self.dockerfile = Some(inline.map_or_else(|| file.display().to_string(), str::to_owned));
+        let dockerfile = inline.map_or_else(|| file.display().to_string(), str::to_owned);
+        self.dockerfile = Some((dockerfile, build.get_text("target").map(str::to_owned)));
         let mut is_allowed = if is_remote {
             self.request_remote_context(context)
         } else {

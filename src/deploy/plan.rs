@@ -71,6 +71,8 @@ pub struct Facts {
     pub deployed: Services,
     /// The services that have a serving instance.
     pub running: BTreeSet<ComponentName>,
+    /// Whether the release in place has halted.
+    pub is_halted: bool,
     /// The services that a halted release has left broken.
     pub failed: BTreeSet<ComponentName>,
     /// The services that an operator has stopped.
@@ -481,7 +483,7 @@ fn jobs<'a>(facts: &Facts, request: &'a Request) -> BTreeSet<&'a ComponentName> 
     }
     let changed = request.services.iter().filter(|(name, new)| {
         // A halted release may have run none of them.
-        !facts.failed.is_empty()
+        facts.is_halted
             || (facts.deployed.get(*name)).is_none_or(|old| new.differs_beyond_peers(old))
     });
     changed

@@ -177,15 +177,13 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     // A deployment from a script needs no --yes, because it can be rolled back.
     let yes = args.confirm.yes || !context.is_interactive();
     let mut plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
-    if plan.release.is_some() && !args.dry_run {
+    if let Some(open) = &plan.release
+        && !args.dry_run
+    {
         context.require_confirmation("A release is in progress. Replace it?", yes)?;
-        // Each plan checks anew that the release can be interrupted.
-        loop {
-            plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
-            let Some(open) = &plan.release else { break };
-            context.print_status("replacing the release that is still in progress");
-            release::abort(&files.name, open, args.time, context).await?;
-        }
+        context.print_status("replacing the release that is still in progress");
+        release::abort(&files.name, open, true, args.time, context).await?;
+        plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
     }
     let outside = consent::outside(&plan);
     if args.dry_run {

@@ -223,7 +223,7 @@ pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<()
     if let Some(open) = &plan.release {
         let prompt = format!("A release of {name} is in progress. Cancel it and roll back?");
         context.require_confirmation(&prompt, yes)?;
-        let view = abort(name, open, time, context).await?;
+        let view = abort(name, open, false, time, context).await?;
         if !view.halted {
             print_restore_advice(&view, context);
             let text = format!("project {name}: release {} was rolled back", view.number);

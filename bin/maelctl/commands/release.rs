@@ -46,12 +46,14 @@ pub(super) fn print_advice(plan: &ProjectPlan, context: &Context) {
 pub(super) async fn abort(
     name: &str,
     open: &str,
+    is_replaced: bool,
     time: WaitOptions,
     context: &Context,
 ) -> Result<ProjectView, Failure> {
     let query = ReleaseQuery {
         // No plan has this base, so a release that has succeeded meanwhile is not reverted.
         base: Some(String::new()),
+        replace: is_replaced.then(|| open.to_owned()),
         ..ReleaseQuery::default()
     };
     context.client.release(name, None, &query).await?;

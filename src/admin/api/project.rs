@@ -97,6 +97,9 @@ pub struct ReleaseQuery {
     pub base: Option<String>,
     /// For an undo, the number of the release to restore.
     pub to: Option<u32>,
+    /// For an undo, the ID of a release in progress that a deploy replaces. The request fails with
+    /// 409 if that release may be migrating data, or another one is in progress.
+    pub replace: Option<String>,
     /// The git commit to record in the history.
     pub commit: Option<String>,
     /// The client's project directory, which is compared with that of Docker Compose on the nodes.
@@ -170,7 +173,7 @@ pub struct PlannedVolume {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedChange {
     pub action: PlannedAction,
-    /// The kind of the changed resource: `component`, `source` or `volume`.
+    /// The kind of the changed resource: `component`, `source`, `volume` or `project`.
     pub kind: String,
     pub name: String,
     /// The changed fields. Potentially secret values are omitted.

@@ -25,7 +25,7 @@ use crate::releases::planner::{ReleasePlanner, is_affected, listens_to};
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
 use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
-use crate::releases::{held_tags, waiting};
+use crate::releases::{held_tags, locks, waiting};
 use crate::volumes::snapshots::rpc::GetOperation;
 
 /// The state of a component whose project sleeps.
@@ -211,6 +211,9 @@ pub(super) async fn undo_project(
             release: Some(format!("{:016x}", project.release.id)),
             ..ProjectPlan::default()
         };
+        if query.replace.is_some() && query.replace != locks::replaceable(&context, &owner) {
+            return Err(EditError::Conflict.into());
+        }
         if !query.dry_run && project.release.stage == Stage::Rolling {
             let observed = ObservedRelease {
                 name: owner,

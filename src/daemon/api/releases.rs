@@ -60,8 +60,12 @@ impl ApiContext {
         if open.is_none() {
             check_unlocked(&self.catalog.read(), &owner, &target)?;
         }
-        let mut planned = self.plan_release(owner, target, undo_to, query).await?;
-        planned.plan.release = open.map(|id| format!("{id:016x}"));
+        let strict = ReleaseQuery {
+            dry_run: query.dry_run && open.is_none(),
+            ..query.clone()
+        };
+        let mut planned = self.plan_release(owner, target, undo_to, &strict).await?;
+        planned.plan.release = open;
         if query.dry_run || planned.plan.changes.is_empty() {
             // This lets a migration be previewed while Docker Compose still runs the project.
             planned.plan.warnings.extend(planned.conflicts);

@@ -27,7 +27,9 @@ use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rollout_view;
 use maelstrom_registry::rows::components::PutComponent;
 use maelstrom_registry::rows::projects::{self, ObservedRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
+use maelstrom_registry::rows::releases::{
+    ProjectSnapshot, SnapshotKind, dropped_sources, is_same_trigger,
+};
 use maelstrom_registry::rows::{project_nodes, revisions, snapshot_policies, sources};
 use serde_json::json;
 use tokio::sync::watch;
@@ -253,7 +255,7 @@ impl ReleaseProgress {
             let mut seen = Observation {
                 pull: self.tasks.pull_result(name),
                 job: self.tasks.job_result(name),
-                probe: Some(self.tasks.probe_result(name)),
+                probe: self.tasks.probe_result(name),
                 ..Observation::default()
             };
             let wanted = pass.content.components.get(name);
@@ -330,7 +332,7 @@ impl ReleaseProgress {
                 return Ok(());
             }
             ReleaseAction::Route => {
-                pass.put_sources().await?;
+                pass.edit(pass.source_edit()?).await?;
                 self.driver.is_routed = true;
                 return Ok(());
             }
@@ -575,23 +577,41 @@ impl Pass<'_> {
         found.map(|entry| Source::clone(&entry.value)).collect()
     }
 
-    /// Reconciles the project's event sources to `content`.
-    async fn put_sources(&self) -> Result<(), EditError> {
-        let members = self.member_sources();
-        let dropped: Vec<_> = dropped_sources(members.iter(), self.content)
-            .map(|source| source.name.clone())
-            .collect();
-        let catalog = &self.agent.context.catalog;
+    /// The edit that reconciles the project's event sources to `content`.
+    fn source_edit(&self) -> Result<Edit, EditError> {
+        let stored = self.member_sources();
+        let Project {
+            release, members, ..
+        } = &*self.observed.project;
+        let definitions = self.agent.context.catalog.read();
+        // A release that halts may not have reached every service. Those keep their routes, and so
+        // does one that is to be removed, unless all its possible successors work.
+        let is_behind = |name: &ComponentName| {
+            let wanted = self.content.components.get(name);
+            wanted.is_some_and(|it| definitions.differs(name, it, members, self.is_undo()))
+        };
+        let is_incomplete = self.content.components.keys().any(|name| {
+            let revision = revisions::current_revision(&definitions, name);
+            is_behind(name)
+                || (release.put.contains(name) && revision.is_some_and(|it| it.has_failed()))
+        });
+        let stays = |old: &&Source| match self.content.components.get(&old.component) {
+            _ if self.is_going_back => false,
+            Some(_) => is_behind(&old.component),
+            None => is_incomplete && !release.stopped.contains(&old.component),
+        };
+        let (staying, others): (Vec<_>, Vec<_>) = stored.iter().partition(stays);
         let reverted = self.is_going_back.then_some(self.target);
-        let mut wanted = catalog
-            .read()
+        let mut wanted = definitions
             .wanted_sources(&self.observed.name, self.content, reverted)
             .map_err(EditError::Invalid)?;
-        wanted.retain(|source| catalog.read().component(&source.component).is_some());
-        // A release that halts may not have reached every service. The old routes still work then.
-        if wanted.len() < self.content.sources.len() && !members.is_empty() && !self.is_going_back {
-            return Ok(());
-        }
-        self.edit(sources::apply(wanted, dropped)).await.map(drop)
+        wanted.retain(|new| {
+            !is_behind(&new.component) && !staying.iter().any(|old| is_same_trigger(old, new))
+        });
+        let dropped = dropped_sources(others.into_iter(), self.content);
+        Ok(sources::apply(
+            wanted,
+            dropped.map(|it| it.name.clone()).collect(),
+        ))
     }
 }

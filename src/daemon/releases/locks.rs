@@ -2,15 +2,15 @@
 
 use maelstrom_admin::api::{ApiError, ErrorCode, rfc3339};
 use maelstrom_base::id::ComponentName;
-use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+use maelstrom_registry::rows::{Definitions, revisions};
 
 use crate::context::Context;
 
 /// The ID of the release in progress, if a newer deploy may abort it. It must not interrupt what may
 /// be migrating data: a job, or the start of a new image on a volume.
-pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<u64> {
+pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<String> {
     let definitions = context.catalog.read();
     let project = definitions.projects.of(owner)?.clone();
     let release = &project.release;
@@ -31,18 +31,23 @@ pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<u64
             .and_then(|old| definitions.wanted(name, old).ok());
         definitions.component(name).is_some_and(|new| match &old {
             Some(old) => new.value.may_have_upgraded_data(old),
-            None => !new.value.written_data().is_empty(),
+            None => new.value.remaining_min() > 0 && !new.value.written_data().is_empty(),
         })
     };
-    let migrating: Vec<_> = release.put.iter().filter(may_migrate).collect();
+    let undecided = release.put.iter().filter(may_migrate).filter_map(|name| {
+        let revision = revisions::current_revision(&definitions, name)?;
+        revision
+            .outcome
+            .is_none()
+            .then_some((name, revision.fingerprint))
+    });
+    let undecided: Vec<_> = undecided.collect();
     drop(definitions);
     let status = context.view.status();
-    let mut instances = migrating
-        .into_iter()
-        .flat_map(|name| status.instance_reports(name));
-    instances
-        .all(|instance| instance.serves())
-        .then_some(release.id)
+    let have_started = undecided
+        .iter()
+        .all(|(name, version)| status.serves(name, version));
+    have_started.then(|| format!("{:016x}", release.id))
 }
 
 /// Fails with [`ErrorCode::Busy`] if a release locks a component that a release of `target` needs.

@@ -158,6 +158,15 @@ impl<'a> ReleasePlanner<'a> {
             target,
             options,
         )?;
+        if facts.is_halted && plan.changes.is_empty() {
+            let effect = "completes the release that has halted";
+            plan.changes.push(planned(
+                PlannedAction::Change,
+                "project",
+                &plan.name,
+                effect,
+            ));
+        }
         // Hash only definitions and changes, because a new secret's ciphertext differs between plans.
         let docs: Vec<_> = target
             .components

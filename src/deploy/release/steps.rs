@@ -26,8 +26,8 @@ pub struct Observation {
     pub pull: Health,
     /// The result of [`ReleaseAction::Run`].
     pub job: Health,
-    /// The result of [`ReleaseAction::Probe`]. `None` if the caller probes nothing.
-    pub probe: Option<Health>,
+    /// The result of [`ReleaseAction::Probe`].
+    pub probe: Health,
     /// Whether the current definition has done nothing but exit at each start.
     pub only_exits: bool,
 }
@@ -211,7 +211,7 @@ impl Pass<'_> {
     fn probe(&mut self) -> bool {
         let mut have_passed = true;
         for (name, observed) in self.observations {
-            if observed.probe == Some(Health::Pending) {
+            if observed.probe == Health::Pending {
                 self.act(ReleaseAction::Probe(name.clone()));
                 have_passed = false;
             }
@@ -222,12 +222,15 @@ impl Pass<'_> {
     /// Rolls the whole release back. If that is impossible or unsafe, starts all that still can, and
     /// halts.
     fn fail(&mut self, failure: ReleaseFailure, driver: &DriverState) {
-        let mut must_halt = self.release.parent.is_none() && self.plan.scope == Scope::Project;
+        let is_project = self.plan.scope == Scope::Project;
+        let mut must_halt = is_project && self.release.parent.is_none();
         for (name, reason) in self.release.irreversible(self.plan) {
             let observed = &self.observations[name];
             let has_started = observed.has_started || self.release.started.contains(name);
             must_halt |= match reason {
                 HaltReason::Pause => true,
+                // Nobody watches its health, so there is nothing to wait for.
+                HaltReason::Upgrade if observed.differs || !is_project => !observed.only_exits,
                 // It may be upgrading its files, or be about to refuse them.
                 HaltReason::Upgrade if observed.health == Health::Pending => return,
                 HaltReason::Upgrade => has_started && !observed.only_exits,
@@ -247,22 +250,27 @@ impl Pass<'_> {
         let forward = &self.plan.forward;
         let mut stopped = release.stopped.clone();
         stopped.retain(|name| !release.kept.contains_key(name));
-        if stopped.is_empty() {
-            if self.route(driver) {
-                self.act(ReleaseAction::Enter(Stage::Halted(failure)));
-            }
+        let restarted: Vec<_> = forward
+            .components(Operation::Put)
+            .filter(|name| stopped.contains(*name))
+            .cloned()
+            .collect();
+        // A stopped service that starts again may take what another has yet to give up.
+        let mut stops = forward.updates.iter().filter(|step| {
+            step.operation == Operation::Stop
+                && (!restarted.is_empty() || stopped.contains(&step.component))
+        });
+        if !stops.all(|step| self.step(step).0 == Progress::Done) {
             return;
         }
-        // A stopped service that starts again may take what another has yet to give up.
-        let restarts = forward
-            .components(Operation::Put)
-            .any(|name| stopped.contains(name));
-        let mut stops = forward.updates.iter().filter(|step| {
-            step.operation == Operation::Stop && (restarts || stopped.contains(&step.component))
-        });
-        if stops.all(|step| self.step(step).0 == Progress::Done) {
+        if !restarted.is_empty() {
+            self.actions
+                .extend(restarted.into_iter().map(ReleaseAction::Put));
+        } else if self.route(driver) {
+            // The others are removed only now, because their successors inherit from their routes.
             self.actions
                 .extend(stopped.into_iter().map(ReleaseAction::Put));
+            self.act(ReleaseAction::Enter(Stage::Halted(failure)));
         }
     }
 
@@ -291,7 +299,7 @@ impl Pass<'_> {
         self.plan.forward.updates.iter().find_map(|step| {
             let name = &step.component;
             let observed = &self.observations[name];
-            if let Some(Health::Failed(text)) = &observed.probe {
+            if let Health::Failed(text) = &observed.probe {
                 return Some(ReleaseFailure::of(name, text));
             }
             let health = match step.operation {

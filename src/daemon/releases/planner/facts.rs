@@ -116,6 +116,7 @@ impl ReleasePlanner<'_> {
             {
                 facts.unstarted = &content.plan.starts - &halted.put;
             }
+            facts.is_halted = true;
             let has_failed = |name: &&ComponentName| {
                 revisions::current_revision(&definitions, name).is_some_and(|it| it.has_failed())
             };

@@ -246,7 +246,7 @@ impl Host {
             has_started: self.has_started(name),
             health,
             pull: Health::Pending,
-            probe: None,
+            probe: Health::Ready,
             job: self.jobs.get(name).cloned().unwrap_or_default(),
             only_exits: current.is_some_and(|it| self.failed.contains(&it.fingerprint)),
         }
