@@ -383,6 +383,17 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_undo_still_points_to_the_release_that_changed_the_data() {
+        let failure = ReleaseFailure::of(&"db".parse().unwrap(), "");
+        for upgrade in [Stage::Done, Stage::Halted(failure.clone())] {
+            let upgraded = after(Some(&after(None, Stage::Done)), upgrade);
+            let mut project = after(Some(&upgraded), Stage::Failed(failure.clone()));
+            project.release.undo_to = Some(1);
+            assert_eq!(project.reverted(), [&upgraded.release]);
+        }
+    }
+
+    #[test]
     fn the_history_is_bounded_and_keeps_the_running_release() {
         let failed = Stage::Failed(ReleaseFailure {
             component: None,

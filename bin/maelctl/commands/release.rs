@@ -334,34 +334,40 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
             format!("for more output, run `maelctl logs {component}`")
         };
     }
-    let (outcome, hint) = if view.halted {
-        ("failed and was left in place", hint + &halt_advice(view))
+    let outcome = if view.halted {
+        "failed and was left in place"
     } else {
-        (
-            "failed and was rolled back",
-            with_restore_advice(hint, &view.restore_commands),
-        )
+        "failed and was rolled back"
     };
     let text = format!(
         "release {number} of project {name} {outcome}: {}",
         problem(view)
     );
-    Err(Failure::other(text).hint(hint))
+    Err(Failure::other(text).hint(with_next_steps(hint, view)))
 }
 
-/// The ways out of a halted release, each on a new line.
-fn halt_advice(view: &ProjectView) -> String {
+/// Appends the ways out of a failed release to a hint, each on a new line.
+fn with_next_steps(mut text: String, view: &ProjectView) -> String {
     let name = &view.name;
-    let mut text = "\nto go on, fix the cause and run `maelctl deploy`".to_owned();
-    if !view.kept.is_empty() {
+    if view.halted {
+        text += "\nto go on, fix the cause and repeat your `maelctl deploy`";
+        if !view.kept.is_empty() {
+            text += &format!(
+                "\nto roll back and keep the data as it is now, run `maelctl rollback {name}`"
+            );
+        }
+    } else if view.components.values().any(|state| state == "stopped") {
         text += &format!(
-            "\nto roll back and keep the data as it is now, run `maelctl rollback {name}`"
+            "\nwhat was stopped before the release is still stopped; start it with `maelctl start {name}`"
         );
+    }
+    if !view.halted && !view.undo {
+        return with_restore_advice(text, &view.restore_commands);
     }
     if !view.restore_commands.is_empty() {
         // A new image that is still running would upgrade the restored files again.
         text += &format!(
-            "\nto restore the data too, which discards all writes since the release began, run `maelctl stop {name} && {} && maelctl rollback {name}`",
+            "\nto restore the data too, which discards all writes since the snapshot, run `maelctl stop {name} && {} && maelctl rollback {name}`",
             view.restore_commands.join(" && ")
         );
     }

@@ -257,7 +257,7 @@ pub struct ProjectView {
 pub struct ReleaseView {
     pub number: u32,
     pub state: ReleaseState,
-    /// Whether this is the latest successful release.
+    /// Whether this release is in place: it is the latest that has succeeded or halted.
     pub current: bool,
     pub began_at: String,
     pub author: Option<String>,

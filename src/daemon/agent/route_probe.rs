@@ -89,7 +89,7 @@ impl RouteProbe {
     /// Describes an answer that is worse than that of the previous version.
     pub(crate) fn regression(&self, status: u16, before: u16) -> String {
         format!(
-            "GET {} keeps answering {status}, but answered {before} before the release; if that is intended, set `x-maelstrom: {{rollout: {{bake_time: 0s}}}}`",
+            "GET {} keeps answering {status}, but answered {before} before the release",
             self.path
         )
     }

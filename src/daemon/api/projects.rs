@@ -77,7 +77,7 @@ pub(super) async fn list_releases(
     let views = project.releases().map(|release| ReleaseView {
         number: release.number,
         state: state(release),
-        current: project.current() == Some(release),
+        current: project.in_place() == Some(release),
         began_at: rfc3339(release.began),
         author: release.author.clone(),
         commit: release.commit.clone(),

@@ -14,7 +14,7 @@ use maelstrom_model::Source;
 use maelstrom_model::component::Kind;
 use maelstrom_model::source::Trigger;
 use maelstrom_registry::catalog::Catalog;
-use maelstrom_registry::rows::releases::{PAUSE_FIELDS, set_field};
+use maelstrom_registry::rows::releases::{PAUSE_FIELDS, PROTECTION_FIELDS, set_field};
 use maelstrom_registry::rows::{Definitions, Entry, sources};
 
 use super::{ApiContext, ApiResult, ApiState, change, schedules};
@@ -82,8 +82,17 @@ pub(super) async fn put_source(
     precondition: VersionPrecondition,
     JsonBody(mut doc): JsonBody,
 ) -> Result<PutResponse, ApiError> {
+    let mut dropped = Vec::new();
     if let Some(old) = context.catalog.read().sources.get(&name) {
         let old = old.value.to_doc();
+        for field in PROTECTION_FIELDS {
+            if old.pointer(field).is_some() && doc.pointer(field).is_none() {
+                dropped.push(format!(
+                    "{name} loses its {}, because this replaces the whole definition; to keep that protection, repeat it",
+                    field[1..].replace('/', ".")
+                ));
+            }
+        }
         for field in PAUSE_FIELDS {
             if doc.pointer(field).is_none() {
                 set_field(&mut doc, field, old.pointer(field));
@@ -110,6 +119,7 @@ pub(super) async fn put_source(
         let edit = sources::put(new.clone(), change::expected(precondition)?);
         context.put(new.name.as_str(), edit).await?
     };
+    response.warnings.extend(dropped);
     response.notes = schedules::notes(&new);
     let (warnings, notes) = queue_advice(&context.queues, &new).await;
     response.warnings.extend(warnings);

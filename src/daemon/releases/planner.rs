@@ -253,7 +253,7 @@ impl<'a> ReleasePlanner<'a> {
         }
         differences::describe(&mut plan, comparison);
         plan.notes.extend(steps.halts.iter().map(|(name, reason)| {
-            format!("once {name} runs, a failure halts this release instead of rolling it back, because {reason}")
+            format!("once {name} is up, a failure halts this release instead of rolling it back, because {reason}")
         }));
         for (name, reason) in &steps.restarts {
             let effect = format!("restarts, because {reason}");

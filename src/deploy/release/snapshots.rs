@@ -9,7 +9,7 @@ use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
-use super::{Project, Release, Stage};
+use super::{Project, Release};
 
 /// The pre-release snapshot of one volume. Concurrent values merge to their minimum, so the earliest
 /// result wins: a later one, from the other side of a partition, may hold migrated data.
@@ -67,18 +67,20 @@ impl Release {
 }
 
 impl Project {
-    /// The releases that the latest failure or undo reverted, whose changes to data remain.
+    /// The releases since the one to which the latest failure or undo leads back, whose changes to
+    /// data remain. After several attempts, only the first has a snapshot of that older data.
     pub fn reverted(&self) -> Vec<&Release> {
-        match (&self.release.stage, self.release.undo_to) {
-            (Stage::Failed(_) | Stage::Halted(_), _) if self.release.is_locked => {
-                vec![&self.release]
-            }
-            (Stage::Done, Some(to)) => {
-                let earlier = self.history.iter().filter(|release| release.was_applied());
-                earlier.filter(|release| release.number > to).collect()
-            }
-            _ => Vec::new(),
+        let latest = &self.release;
+        let has_failed = latest.stage.failure().is_some();
+        if latest.is_open() || !(has_failed || latest.undo_to.is_some()) {
+            return Vec::new();
         }
+        let goal = latest.undo_to.or(latest.parent);
+        self.history
+            .iter()
+            .filter(|release| release.was_applied() && Some(release.number) > goal)
+            .chain((has_failed && latest.is_locked).then_some(latest))
+            .collect()
     }
 }
 
@@ -103,7 +105,7 @@ mod tests {
 
     use super::*;
     use crate::plan::{Plan, Scope};
-    use crate::release::{DriverState, ProjectResources, ReleaseAction, ReleaseFailure};
+    use crate::release::{DriverState, ProjectResources, ReleaseAction, ReleaseFailure, Stage};
 
     fn taken(at: u64, id: &str) -> SnapshotState {
         SnapshotState::Finished {

@@ -27,7 +27,7 @@ use super::{Definitions, Rows};
 mod manual;
 mod volumes;
 
-pub use manual::{PAUSE_FIELDS, is_same_trigger, set_field};
+pub use manual::{PAUSE_FIELDS, PROTECTION_FIELDS, is_same_trigger, set_field};
 
 /// Release snapshots, keyed by [`SnapshotKind::row_name`].
 #[derive(Debug, Default)]

@@ -148,7 +148,7 @@ fn a_pause_and_a_protection_outlast_renames_and_rollbacks() {
         &laptop.expect(6, node, "deploy --prune"),
         &["es rm shop-web"],
     );
-    laptop.expect(0, node, route);
+    assert_has(&laptop.expect(0, node, route), &["loses its http.allow"]);
     assert_answers(node, 200);
 }
 

@@ -78,7 +78,7 @@ pub(super) fn plan(
             && in_file != *source
         {
             plan.notes.push(format!(
-                "source {} keeps what `maelctl es` has set: {}",
+                "source {} keeps the pause or protection from `maelctl es` (file -> cluster): {}",
                 source.name,
                 changed_fields(&in_file, source).join(", ")
             ));

@@ -14,7 +14,8 @@ use crate::rows::projects::ReleaseOwner;
 /// The fields that `maelctl es pause` sets, as JSON pointers.
 pub const PAUSE_FIELDS: [&str; 2] = ["/enabled", "/http/hold"];
 
-const PROTECTION_FIELDS: [&str; 8] = [
+/// The fields that restrict who reaches a service.
+pub const PROTECTION_FIELDS: [&str; 8] = [
     "/http/allow",
     "/http/basic_auth",
     "/http/bearer_auth",

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_deploy::plan::{Operation, Scope};
-use maelstrom_deploy::release::{Project, Release, restore_points};
+use maelstrom_deploy::release::{Project, Release, Stage, restore_points};
 use maelstrom_model::Component;
 
 use super::{ProjectSnapshot, SnapshotKind};
@@ -41,13 +41,16 @@ impl Definitions {
     }
 
     /// The commands that restore the volumes which the reverted releases of `project` may have changed,
-    /// except for snapshots that have expired.
+    /// except for snapshots that have expired, and for volumes that were restored before a successful undo.
     pub fn restore_commands(&self, owner: &ReleaseOwner, project: &Project) -> Vec<String> {
         let reverted = project.reverted();
         let mut by_id = BTreeMap::<&str, Vec<&str>>::new();
         for (volume, id) in restore_points(reverted.iter().copied()) {
             let snapshots = self.snapshots.get(volume);
-            if snapshots.is_some_and(|all| all.find(id).is_some())
+            let epoch = self.volume_moves.get(volume).map_or(0, |last| last.epoch);
+            let is_done = project.release.stage == Stage::Done;
+            if let Some(snapshot) = snapshots.and_then(|all| all.find(id))
+                && !(is_done && snapshot.epoch < epoch)
                 && (reverted.iter()).any(|release| self.has_run_with(owner, release, volume))
             {
                 by_id.entry(id).or_default().push(volume);
