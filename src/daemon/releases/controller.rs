@@ -320,7 +320,10 @@ impl ReleaseProgress {
             }
             ReleaseAction::Lock => return lock(context, observed, waited).await,
             ReleaseAction::Stop(name) => observed.stop(name),
-            ReleaseAction::Put(name) => return pass.put(name).await,
+            ReleaseAction::Put(name) => {
+                self.tasks.forget_probes();
+                return pass.put(name).await;
+            }
             ReleaseAction::Started(name) => record(observed, |it| _ = it.started.insert(name)),
             ReleaseAction::Run(name) => {
                 self.tasks.run_job(agent, &observed.project.release, name);

@@ -26,7 +26,7 @@ pub struct Observation {
     pub pull: Health,
     /// The result of [`ReleaseAction::Run`].
     pub job: Health,
-    /// The result of [`ReleaseAction::Probe`].
+    /// The result of [`ReleaseAction::Probe`] since the last [`ReleaseAction::Put`].
     pub probe: Health,
     /// Whether the current definition has done nothing but exit at each start.
     pub only_exits: bool,
@@ -192,15 +192,19 @@ impl Pass<'_> {
                 return;
             }
             let is_steady = now.since(*driver.ready_since.get_or_insert(now)) >= MIN_READY_TIME;
-            if written.any(|(_, observed)| !is_steady || observed.health == Health::Baking)
-                || !self.probe()
-            {
+            if written.any(|(_, observed)| !is_steady || observed.health == Health::Baking) {
+                return;
+            }
+            // Probe before the removals, which a rollback undoes only in part, and again after them.
+            let mut removed = forward.components(Operation::Remove);
+            if !removed.any(|name| release.put.contains(name)) && !self.probe() {
                 return;
             }
         }
         if progress >= Progress::Applied
             && self.route(driver)
             && self.advance(&forward.removals) == Progress::Done
+            && (!is_project || self.probe())
         {
             self.actions.push(ReleaseAction::Enter(Stage::Done));
         }

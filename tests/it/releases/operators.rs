@@ -51,6 +51,36 @@ fn a_route_that_answers_500_warns_at_first_and_fails_once_it_has_worked() {
 }
 
 #[test]
+fn pruning_a_service_that_an_unchanged_site_needs_is_rolled_back() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let fault = laptop.path("fault");
+    let write_web = || {
+        write_site(&laptop, "web", &json!({"FAULT_FILE": fault}));
+        laptop.edit("compose.yaml", "/release", "/probe");
+    };
+    // The site answers 500 while this does not run.
+    let script = "rm -f $$0; trap 'printf error >$$0; exit' TERM; sleep 600 & wait";
+    let cache = json!({"command": ["sh", "-c", script, fault]});
+    write_web();
+    laptop.edit(
+        "compose.yaml",
+        r#""web":"#,
+        &format!(r#""cache":{cache},"web":"#),
+    );
+    laptop.expect(0, node, "deploy");
+
+    write_web();
+    assert_has(
+        &laptop.expect(1, node, "deploy --prune"),
+        &["keeps answering 500"],
+    );
+    node.until("the site works", || {
+        node.ask("shop.test", "/probe").0 == 200
+    });
+}
+
+#[test]
 fn a_version_that_answers_503_gets_no_traffic_and_fails_at_its_start_timeout() {
     let (node, laptop) = &deployed_site();
     write_site(laptop, "web", &json!({"STATUS": "503"}));

@@ -74,6 +74,10 @@ impl Tasks {
         result(self.probes.get(name))
     }
 
+    pub(super) fn forget_probes(&mut self) {
+        self.probes.clear();
+    }
+
     pub(super) fn probe(
         &mut self,
         agent: &Agent,
