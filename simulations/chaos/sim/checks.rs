@@ -292,9 +292,15 @@ impl Simulation {
         self.check_sleep_and_wake();
         self.probe();
         // Give the probe requests time to complete: a component whose starts failed during the
-        // faults may still be in backoff.
+        // faults may still be in backoff. And the outcome of a rollout may have been written since
+        // the cluster converged, and have yet to replicate.
+        let is_pending = |sim: &Self| {
+            let mut processes = sim.machines.iter().filter_map(|it| it.process.as_ref());
+            !sim.oracle.open.is_empty()
+                || processes.any(|it| sim.model.check(it.writer.replica().registry()).is_err())
+        };
         let end = self.net.now().after(PROBE_TIMEOUT);
-        while self.failure.is_none() && !self.oracle.open.is_empty() && self.net.now() < end {
+        while self.failure.is_none() && is_pending(self) && self.net.now() < end {
             let next = self.net.now().after(Duration::from_millis(200));
             self.run_until(next);
         }
@@ -480,8 +486,14 @@ impl Simulation {
         self.check_visits()?;
         self.check_instances()?;
         self.check_assignments()?;
+        // A project cannot leave the node of its volume, so its messages wait if that is too small.
+        let first = self.machines[0].process.as_ref();
+        let consumer = first.and_then(|process| process.components.component(&component(0)));
+        let lacks_memory = consumer
+            .is_some_and(|(it, _)| it.sleeps_with_project() && self.lacks_memory_to_serve(&it));
         for (index, queue) in self.queues.iter().enumerate().filter(|_| self.has_queues) {
-            if queue.left() > 0 && !self.has_lost_source(&format!("queue-{index}")) {
+            if queue.left() > 0 && !lacks_memory && !self.has_lost_source(&format!("queue-{index}"))
+            {
                 return Err(format!(
                     "{} messages are left in queue {index}",
                     queue.left()
