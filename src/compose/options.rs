@@ -80,7 +80,7 @@ impl Service<'_> {
                  are not published)",
                 self.name
             );
-            self.diagnostics.warn(at, text);
+            self.diagnostics.note(at, text);
         }
         if self.is_detached() {
             self.node.take("expose");
