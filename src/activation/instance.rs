@@ -61,6 +61,8 @@ pub(super) struct Instance {
     pub(super) started_at: Wall,
     pub(super) address: Option<SocketAddr>,
     pub(super) handle: String,
+    /// Whether the start has got past the checks that precede its container, such as those of volumes.
+    pub(super) has_container: bool,
     /// The instance's data plane endpoint. `None` until the instance is ready.
     pub(super) endpoint: Option<Arc<Endpoint>>,
     /// The instance is running but unreachable.
@@ -115,6 +117,7 @@ impl Instance {
             started_at: now.wall,
             address: None,
             handle: String::new(),
+            has_container: false,
             endpoint: None,
             is_unreachable: false,
             failures: 0,

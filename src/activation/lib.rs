@@ -14,6 +14,7 @@
 
 mod affinity;
 mod bake;
+mod container;
 mod instance;
 mod lifecycle;
 mod memory;
@@ -47,6 +48,7 @@ use maelstrom_model::volume_move::VolumeAccess;
 use crate::endpoints::EndpointSet;
 
 use bake::BakeState;
+use container::KeptContainer;
 use instance::{Instance, State};
 use memory::MemoryAccounting;
 pub use messages::{
@@ -105,6 +107,7 @@ pub struct Activation {
     next_start: Option<Mono>,
     /// See [`ActivationInput::ReserveId`].
     reserved_id: Option<(InstanceId, String)>,
+    container: Option<KeptContainer>,
     removed: bool,
     draining: bool,
     /// Time of the last log entry about an oversized request.
@@ -162,6 +165,7 @@ impl Activation {
             starts: StartBackoff::default(),
             next_start: None,
             reserved_id: None,
+            container: None,
             removed: false,
             draining: false,
             too_large_at: None,
@@ -449,6 +453,9 @@ impl Activation {
                 reason,
                 log,
             } => {
+                if self.instances.get(&id).is_some_and(|it| it.has_container) {
+                    self.blame_container(&id);
+                }
                 let problem = StartFailureDetails::new(phase, reason, log, now);
                 self.start_failed(id, problem, now, rng, out);
             }
@@ -521,6 +528,9 @@ impl Activation {
             ActivationInput::RejectHeld(failure) => self.reject_held(failure, out),
             ActivationInput::LeaseExtended(until) => self.singleton_lease = Some(until),
             ActivationInput::ReserveId(next) => self.reserved_id = next,
+            ActivationInput::Retained(id, fingerprint, handle) => {
+                self.offer_container(id, fingerprint, handle)
+            }
             ActivationInput::TooLarge => self.too_large(now.mono, out),
             ActivationInput::PeerCapacity(free) => self.forward_waiting(free, out),
             ActivationInput::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),

@@ -48,6 +48,7 @@ impl Activation {
             return;
         };
         instance.state = State::Starting(phase);
+        instance.has_container = phase != Phase::Pull;
         match phase {
             // Record the end of the pull only if there was one, so a cached image has a pull time
             // of zero.
@@ -220,6 +221,7 @@ impl Activation {
         match instance.state {
             State::Starting(phase) => {
                 out.push(Effect::Abandon(id.clone()));
+                self.blame_container(&id);
                 let mut reason = format!("the instance {exit_status} before it was ready");
                 // A worker may exit with code 0 when it has no work, so do not treat it as a
                 // one-shot command.
@@ -248,6 +250,7 @@ impl Activation {
                 // Clean up the exited instance's container or directory.
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
+                    self.blame_container(&id);
                     let reason = format!("the instance {exit_status} shortly after starting");
                     let problem = StartFailureDetails::new(Phase::Handler, reason, log, now);
                     if instance.is_unhealthy() {
@@ -303,6 +306,13 @@ impl Activation {
         let worked = instance.endpoint.is_some() && reached_min_uptime;
         if worked && instance.fingerprint == self.fingerprint {
             self.starts.reset_failures();
+        }
+        // A project may always fall asleep before the minimum uptime.
+        let was_stopped = instance.endpoint.is_some() && instance.is_terminating();
+        if let Some(kept) = &mut self.container
+            && (worked || was_stopped)
+        {
+            kept.failures = 0;
         }
     }
 

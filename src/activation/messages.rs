@@ -110,6 +110,8 @@ pub enum ActivationInput {
         /// Time until which requests from the previous daemon process may still use the instance.
         used_until: Mono,
     },
+    /// A container that an earlier daemon kept, with its fingerprint and container ID.
+    Retained(InstanceId, String, String),
     /// Sets this node's target from the placement plan.
     SetTarget(NodeTarget),
     /// Sets what the gate of the component's project asks of it.

@@ -30,6 +30,7 @@ impl Activation {
         out: &mut Vec<Effect>,
     ) {
         self.target = self.gated_target();
+        self.track_container(out);
         self.release_held(now, out);
         self.expire(now.mono, out);
         self.memory.forget_missing();

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_base::id::InstanceId;
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::component::{Affinity, Kind};
@@ -119,9 +118,8 @@ impl Activation {
                 self.next_start = Some(now.mono.after(START_SLOT_DURATION));
                 return;
             }
-            let id = match self.reserved_id.take() {
-                Some((id, fingerprint)) if fingerprint == self.fingerprint => id,
-                Some(_) | None => InstanceId::new(&self.component.name, rng.next_u64()),
+            let Some(id) = self.next_id(rng) else {
+                return;
             };
             if self.instances.contains_key(&id) {
                 continue;

@@ -23,6 +23,7 @@ pub(crate) mod warm_up;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
+use maelstrom_activation::ActivationInput;
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::rng::Rng;
 use maelstrom_io::clock::Clock;
@@ -172,9 +173,25 @@ impl Agent {
         response.await.ok()
     }
 
+    /// Reads the node's state on the node task. `None` once that has exited.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> Option<T> {
+        self.ask(|reply| Message::Inspect(Box::new(|node| _ = reply.send(read(node)))))
+            .await
+    }
+
     /// The status of one component, or of all. `None` once the node task has exited.
     pub(crate) async fn statuses(&self, of: Option<ComponentName>) -> Option<Vec<ComponentStatus>> {
-        self.ask(|reply| Message::GetStatus(of, reply)).await
+        self.inspect(move |node| {
+            let instances = node.instances();
+            match &of {
+                Some(name) => Vec::from_iter(instances.get(name).map(ComponentStatus::of)),
+                None => instances.iter().map(ComponentStatus::of).collect(),
+            }
+        })
+        .await
     }
 }
 
@@ -218,7 +235,13 @@ pub(crate) fn new_node(
     let kept: Vec<ComponentName> = catalog.read().kept().cloned().collect();
     node.handle_changed(kept, clock.now());
     let shared_until = clock.mono().after(opened.shared_for);
-    let adopted = runtime_events::adopted(std::mem::take(&mut opened.found), shared_until);
+    let mut adopted = runtime_events::adopted(std::mem::take(&mut opened.found), shared_until);
+    adopted.extend(runtime.retained().into_iter().map(|it| {
+        (
+            it.id.clone(),
+            ActivationInput::Retained(it.id, it.version, it.handle),
+        )
+    }));
     node.adopt(adopted, clock.now());
     node
 }

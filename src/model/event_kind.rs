@@ -78,6 +78,8 @@ pub enum EventKind {
     Asleep,
     /// A project has woken.
     Awake,
+    /// A service got a new container, although its definition has not changed.
+    Recreated,
     /// A kind introduced by a newer version.
     #[serde(other)]
     Unknown,

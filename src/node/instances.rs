@@ -157,6 +157,7 @@ impl InstanceManager {
                 self.totals.replace(before, ResourceTotals::of(activation));
                 self.collect(&name);
             }
+            None if matches!(input, ActivationInput::Retained(..)) => {}
             // The instance's component was removed while the daemon was down.
             None => self.effects.push_back((name, Effect::Discard(id))),
         }

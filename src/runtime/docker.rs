@@ -25,8 +25,8 @@ use super::freezer::Freezer;
 use super::supervisor::SupervisorKey;
 use super::{
     AdoptedInstance, BlobFetcher, BoxFuture, ComposeMount, ImageDigest, InstanceOwner,
-    InstanceSpec, LogStore, ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent,
-    VolumeState, VolumeWriter, listening,
+    InstanceSpec, LogStore, ProgressCallback, RetainedContainer, RunningInstance, Runtime,
+    RuntimeError, RuntimeEvent, VolumeState, VolumeWriter, listening,
 };
 use crate::{CheckError, ExecError};
 
@@ -52,6 +52,7 @@ mod parking;
 mod project_networks;
 mod pull;
 mod quiesce;
+mod retention;
 mod retry;
 mod signals;
 mod start;
@@ -88,6 +89,7 @@ struct Shared {
     logs: Arc<LogStore>,
     events: mpsc::Sender<RuntimeEvent>,
     table: ContainerTable,
+    retained: retention::Retained,
     pool: parking::Pool,
     pulls: ImagePuller,
     images: ImageCache,
@@ -159,6 +161,7 @@ impl DockerRuntime {
             logs,
             events,
             table: ContainerTable::default(),
+            retained: retention::Retained::default(),
             pool: parking::Pool::default(),
             pulls: ImagePuller::default(),
             images: ImageCache::default(),
@@ -339,6 +342,7 @@ impl Runtime for DockerRuntime {
 
     fn remove_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(async move {
+            retention::unmount(&self.0, name).await?;
             let removed = volumes::remove(&self.0.client, name).await;
             removed.map_err(|error| error.at(Phase::Start))
         })
@@ -553,6 +557,19 @@ impl Runtime for DockerRuntime {
         })
     }
 
+    fn retained(&self) -> Vec<RetainedContainer> {
+        self.0.retained.all()
+    }
+
+    fn collect(&self, container: RetainedContainer) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        let shared = Arc::clone(&self.0);
+        // Spawned so that the instance's ID is freed even if the caller is canceled.
+        let task = maelstrom_io::telemetry::spawn("docker-remove", async move {
+            Ok(retention::collect(&shared, &container).await?)
+        });
+        Box::pin(async move { task.await.unwrap_or_else(|_| Err(panicked())) })
+    }
+
     fn exited_before_adoption(&self) -> &[InstanceId] {
         self.0
             .exited_before_adoption
@@ -586,7 +603,7 @@ impl Runtime for DockerRuntime {
                 )
                 .await;
                 for container in left.map_err(|error| error.at(Phase::Start))? {
-                    events::remove_stray(&self.0, &container);
+                    events::end_stray(&self.0, &container);
                 }
             }
             Ok(())

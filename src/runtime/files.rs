@@ -136,7 +136,7 @@ impl InstanceFiles {
                 TMPFS_MOUNTS.join(" or ")
             )));
         };
-        if !has_files && names.is_none() {
+        if !has_files && names.is_none() && !spec.keeps_container() {
             return Ok(SettingsFiles::default());
         }
         let placed = self.write(root, spec, reader).and_then(|mut placed| {
@@ -254,6 +254,14 @@ impl InstanceFiles {
                 Some((MeshNames::read(&dir)?, dir))
             }),
         }
+    }
+
+    /// Whether an instance has a directory. A retained container has one from its start until a
+    /// daemon has seen its exit, or the host reboots.
+    pub(super) fn contains(&self, id: &InstanceId) -> bool {
+        self.root
+            .as_ref()
+            .is_some_and(|root| root.join(id.as_str()).exists())
     }
 
     /// Removes the files of an instance. It is not an error if there are none.

@@ -94,6 +94,10 @@ impl InstanceSpec {
         }
     }
 
+    pub(crate) fn keeps_container(&self) -> bool {
+        self.component.keeps_container() && !self.is_temporary()
+    }
+
     /// The environment that the user defined: that of the definition, overridden by the settings.
     pub(crate) fn variables(&self) -> BTreeMap<&str, &str> {
         let env = self
@@ -178,6 +182,16 @@ pub struct AdoptedInstance {
     pub frozen: bool,
 }
 
+/// A container that stays when its instance stops; see [`Component::keeps_container`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RetainedContainer {
+    pub id: InstanceId,
+    /// Version of the definition that the container was created with.
+    pub version: String,
+    /// The container ID.
+    pub handle: String,
+}
+
 /// State of a named volume on a node. Later variants are stronger evidence that the volume belongs
 /// to Maelstrom.
 #[derive(
@@ -239,7 +253,7 @@ pub struct InstanceExit {
     pub out_of_memory: bool,
     /// Whether a host-wide or daemon-cgroup OOM kill occurred around the same time.
     pub is_host_oom: bool,
-    /// Whether a container exited with code 0 after it was asked to stop.
+    /// Whether this runtime stopped a container, or it exited with code 0 after a signal.
     pub is_graceful_stop: bool,
     /// Image and host CPU architectures, if they differ.
     pub architectures: Option<(String, String)>,
@@ -498,7 +512,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Fetches the image if it is missing, creates the instance and starts it. Returns once it
-    /// runs; the caller checks its readiness.
+    /// runs; the caller checks its readiness. If the instance has a [`RetainedContainer`] that still
+    /// fits its networks and mounts, starts that instead.
     fn start<'a>(
         &'a self,
         spec: &'a InstanceSpec,
@@ -519,7 +534,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Sends `signal` to the instance, kills it after `grace`, and removes everything that is left
-    /// of it, child processes included. An instance that is already gone is not an error.
+    /// of it except a [`RetainedContainer`], child processes included. An instance that is already
+    /// gone is not an error.
     fn stop<'a>(
         &'a self,
         id: &'a InstanceId,
@@ -617,6 +633,17 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// Adopts this node's running instances, including their exit events and logs, and cleans up
     /// after exited ones. Called at startup and after [`RuntimeEvent::Reconnected`].
     fn adopt(&self) -> BoxFuture<'_, Result<Vec<AdoptedInstance>, RuntimeError>>;
+
+    /// Lists the retained containers, including those that run. Complete after [`Runtime::adopt`].
+    fn retained(&self) -> Vec<RetainedContainer> {
+        Vec::new()
+    }
+
+    /// Removes a retained container, unless its instance is starting or running.
+    fn collect(&self, container: RetainedContainer) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        let _ = container;
+        Box::pin(async { Ok(()) })
+    }
 
     /// Returns the instances that the first [`Runtime::adopt`] found to have exited.
     fn exited_before_adoption(&self) -> &[InstanceId] {

@@ -1,5 +1,8 @@
 //! Executes the node task's commands for one instance, in order, and reports the results. Each
 //! instance has its own task, because a start can take minutes and must not delay others.
+//!
+//! A service that keeps its container runs under the same ID again. So that one run cannot end the
+//! next, its task waits for the previous one, and the node task hears of each end only once.
 
 mod health;
 mod readiness;
@@ -22,6 +25,7 @@ use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::volume_move::{VolumeAccess, VolumeMove};
+use maelstrom_placement::lease::VOTE_DURATION;
 use maelstrom_registry::rows::image_volumes;
 use maelstrom_runtime::{Progress, ProgressCallback, Runtime, RuntimeError, probe};
 use tokio::sync::{mpsc, oneshot};
@@ -151,7 +155,12 @@ pub(super) struct InstanceWorker {
 }
 
 impl InstanceWorker {
-    pub(super) fn start(id: InstanceId, agent: Arc<Agent>) -> Self {
+    /// `previous` is the task of the instance's previous run.
+    pub(super) fn start(
+        id: InstanceId,
+        agent: Arc<Agent>,
+        previous: Option<JoinHandle<()>>,
+    ) -> Self {
         let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let abandoned = CancellationToken::new();
         let work = InstanceTask {
@@ -159,8 +168,14 @@ impl InstanceWorker {
             agent,
             abandoned: abandoned.clone(),
             is_adopted: false,
+            is_end_reported: AtomicBool::new(true),
         };
-        let task = telemetry::spawn_supervised("instance worker", work.run(receiver));
+        let task = telemetry::spawn_supervised("instance worker", async {
+            if let Some(previous) = previous {
+                _ = previous.await;
+            }
+            work.run(receiver).await;
+        });
         Self {
             commands,
             abandoned,
@@ -179,9 +194,14 @@ impl InstanceWorker {
         self.abandoned.cancel();
     }
 
+    /// Lets the task finish its queued commands and exit.
+    pub(super) fn close(self) -> JoinHandle<()> {
+        self.task
+    }
+
     /// Signals `done` once all given workers have finished their commands.
     pub(super) fn finish(workers: Vec<Self>, done: oneshot::Sender<()>) {
-        let tasks: Vec<_> = workers.into_iter().map(|worker| worker.task).collect();
+        let tasks: Vec<_> = workers.into_iter().map(Self::close).collect();
         telemetry::spawn("stop all", async move {
             for task in tasks {
                 // The panic of a worker has already been logged by `telemetry::spawn`.
@@ -198,11 +218,17 @@ struct InstanceTask {
     abandoned: CancellationToken,
     /// Whether an earlier daemon process started the instance.
     is_adopted: bool,
+    /// Whether this task has reported the end of the run, or the runtime reports it as an exit.
+    is_end_reported: AtomicBool,
 }
 
 impl InstanceTask {
     async fn run(mut self, mut commands: mpsc::Receiver<WorkerCommand>) {
+        let mut adopted = None;
         while let Some(command) = commands.recv().await {
+            if let WorkerCommand::Watch(component, _) = &command {
+                adopted = Some(Arc::clone(component));
+            }
             match command {
                 WorkerCommand::Start(component, fingerprint) => {
                     self.start(component, fingerprint).await;
@@ -241,18 +267,15 @@ impl InstanceTask {
                         .await;
                 }
                 WorkerCommand::Stop(component) => {
-                    let (signal, grace) = match &component {
-                        Some(component) => (&*component.stop.signal, component.stop_grace()),
-                        None => ("SIGTERM", SHORT_GRACE),
-                    };
                     // Keep no idle pooled connections during the stop, because many servers exit
                     // only once all their connections are closed.
                     let _no_idle_connections = self.agent.forwarder.pool().pause(&self.id);
-                    let is_worker = (component.as_ref())
-                        .is_some_and(|component| component.kind == Kind::Worker);
-                    self.stop_until_gone(signal, grace, is_worker).await;
+                    self.stop_until_gone(component.as_deref()).await;
                 }
             }
+        }
+        if let Some(component) = adopted {
+            outlast_watchdog(&component).await;
         }
     }
 
@@ -315,7 +338,8 @@ impl InstanceTask {
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
         let wake = self.wake_dependencies(&component.name);
         if self.abandoned.run_until_cancelled(wake).await.is_none() {
-            return self.clear(SHORT_GRACE, false).await;
+            // Nothing was started, so the stop that follows must report the end.
+            return self.is_end_reported.store(false, Ordering::Relaxed);
         }
         if !self.agent.may_mount(&component) {
             // Report the instance as stopped without starting it. The node task reconciles once it
@@ -359,7 +383,8 @@ impl InstanceTask {
                 // created.
                 starting.abort();
                 // Let the current start step finish; until then there is nothing to stop.
-                let _ = (&mut starting).await;
+                let has_started = matches!((&mut starting).await, Ok(Ok(_)));
+                self.is_end_reported.store(has_started, Ordering::Relaxed);
                 return self.clear(SHORT_GRACE, false).await;
             }
             started = &mut starting => started,
@@ -387,13 +412,9 @@ impl InstanceTask {
             }
             Ok(Err(error)) if error.unavailable => {
                 self.agent.watchdogs.leave(&self.id);
-                return self
-                    .report(ActivationInput::NoRuntime(
-                        self.id.clone(),
-                        error.phase,
-                        error.reason,
-                    ))
-                    .await;
+                let input = ActivationInput::NoRuntime(self.id.clone(), error.phase, error.reason);
+                self.report(input).await;
+                return outlast_watchdog(&component).await;
             }
             Ok(Err(error)) => return self.start_failed(error.phase, error.reason).await,
             Err(_) => {
@@ -418,7 +439,7 @@ impl InstanceTask {
         self.watch(&component, started.address).await;
     }
 
-    /// Removes the instance, even if it is still being created. A later stop command finds nothing,
+    /// Stops the instance, even if it is still being created. A later stop command finds nothing,
     /// which is fine.
     async fn clear(&self, grace: Duration, may_work: bool) {
         for _ in 0..CLEAR_TRIES {
@@ -435,11 +456,21 @@ impl InstanceTask {
 
     /// Retries the stop until it succeeds: Docker may be unresponsive, and the instance holds
     /// memory, ports and possibly a singleton lease. Tries only once during daemon shutdown.
-    async fn stop_until_gone(&self, signal: &str, grace: Duration, is_worker: bool) {
+    async fn stop_until_gone(&self, component: Option<&Component>) {
+        let (signal, grace) = match component {
+            Some(component) => (&*component.stop.signal, component.stop_grace()),
+            None => ("SIGTERM", SHORT_GRACE),
+        };
+        let is_worker = component.is_some_and(|it| it.kind == Kind::Worker);
+        let is_silent = component.is_some_and(Component::keeps_container)
+            && self.is_end_reported.load(Ordering::Relaxed);
         for failures in 1.. {
             let result = self.stop(signal, grace, is_worker).await;
             let result = result.map_err(|error| EffectError(error.reason));
             let is_gone = result.is_ok();
+            if is_gone && is_silent {
+                return;
+            }
             let delay = STOP_RETRY.pause(failures, fastrand::u64(..));
             self.report(ActivationInput::Stopped(self.id.clone(), result))
                 .await;
@@ -507,5 +538,12 @@ impl InstanceTask {
                 .messages
                 .try_send(Message::Input(id.component(), input));
         })
+    }
+}
+
+/// Waits until a fencing watchdog that no daemon controls has fired. It would kill the next run.
+async fn outlast_watchdog(component: &Component) {
+    if component.singleton == Singleton::Strict && component.keeps_container() {
+        tokio::time::sleep(VOTE_DURATION).await;
     }
 }

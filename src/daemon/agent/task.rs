@@ -86,8 +86,8 @@ pub(crate) enum Message {
     Synced(BTreeSet<NodeId>),
     /// Opens the boot gate without a majority.
     Unfence(oneshot::Sender<()>),
-    /// Queries the status of one or all components.
-    GetStatus(Option<ComponentName>, oneshot::Sender<Vec<ComponentStatus>>),
+    /// Reads the node's state.
+    Inspect(Box<dyn FnOnce(&Node) + Send>),
     /// Queries the node's resource totals.
     Total(oneshot::Sender<ResourceTotals>),
     /// Queries a component's placement explanation.
@@ -122,7 +122,7 @@ pub(crate) struct ComponentStatus {
 }
 
 impl ComponentStatus {
-    fn of(activation: &Activation) -> Self {
+    pub(super) fn of(activation: &Activation) -> Self {
         Self {
             component: activation.component().name.clone(),
             instances: activation.instances().collect(),
@@ -192,6 +192,8 @@ struct NodeTask {
     /// Signals a fatal error that requires shutdown.
     fatal: watch::Sender<Option<String>>,
     workers: BTreeMap<InstanceId, InstanceWorker>,
+    /// The tasks of forgotten instances, until they have finished their commands.
+    finishing: BTreeMap<InstanceId, JoinHandle<()>>,
     replies: BTreeMap<WaiterId, oneshot::Sender<WaitResult>>,
     /// Handshake info of each peer.
     peers: BTreeMap<NodeId, PeerInfo>,
@@ -245,6 +247,7 @@ impl Agent {
             peer_metadata: peer_metadata.start(Arc::clone(self), inbox.data_dir.clone()),
             inbox,
             workers: BTreeMap::new(),
+            finishing: BTreeMap::new(),
             replies: BTreeMap::new(),
             peers: BTreeMap::new(),
             registry_changes: VecDeque::new(),
@@ -405,19 +408,9 @@ impl NodeTask {
             Message::KnownSaved(known) => self.node.handle_known_saved(known),
             Message::Adopt(found) => self.node.adopt(found, now),
             Message::UpdateInfo(change) => self.node.update_info(change),
+            Message::Inspect(read) => read(&self.node),
             // Ignore send errors on query replies: they only mean that the caller is no longer
             // waiting.
-            Message::GetStatus(component, reply) => {
-                let instances = self.node.instances();
-                let _ = reply.send(match &component {
-                    Some(name) => instances
-                        .get(name)
-                        .into_iter()
-                        .map(ComponentStatus::of)
-                        .collect(),
-                    None => instances.iter().map(ComponentStatus::of).collect(),
-                });
-            }
             Message::Total(reply) => {
                 let _ = reply.send(self.node.instances().totals());
             }

@@ -43,6 +43,7 @@ pub(super) fn start(
     runner.spawn(rotation::RotationController(Arc::clone(context)));
     runner.spawn(EventQueueController::new(&features.sources));
     runner.spawn(labels::LabelController::new(agent));
+    runner.spawn(gc::containers::ContainerController(Arc::clone(agent)));
     runner.spawn(binding::BindingController(Arc::clone(context)));
     runner.spawn(fencing::BootGateController(Arc::clone(agent)));
     runner.spawn(moves::MoveController(Arc::clone(agent)));

@@ -31,7 +31,7 @@ impl NetworkController {
         })
     }
 
-    /// A network outlives its containers, so that its services keep their addresses.
+    /// A network stays while its services are stopped, because their containers refer to its ID.
     fn is_needed(&self, owner: &NetworkOwner) -> bool {
         let me = self.context.me.node;
         let catalog = &self.context.catalog;
@@ -42,7 +42,6 @@ impl NetworkController {
         let members = catalog.read().direct_services(&owner.project);
         members.iter().any(|member| {
             member.home.as_ref().is_none_or(|home| home.node == me)
-                && !member.overrides.is_stopped
                 && (member.endpoints().iter()).any(|endpoint| endpoint.network == owner.network)
         })
     }

@@ -162,16 +162,17 @@ impl MeshState {
         let Some(files) = self.agent.context.runtime.files() else {
             return;
         };
-        let mut known: BTreeMap<InstanceId, JoinHandle<()>> = BTreeMap::new();
+        let mut known: BTreeMap<u64, JoinHandle<()>> = BTreeMap::new();
         loop {
             known.retain(|_, thread| !thread.is_finished());
             for (id, dir) in files.callers() {
-                if !known.contains_key(&id)
+                if let Some(run) = caller::current_run(&dir)
+                    && !known.contains_key(&run)
                     && let Some(names) = MeshNames::read(&dir)
                 {
-                    let serve = caller::serve(Arc::clone(self), id.clone(), dir, names);
+                    let serve = caller::serve(Arc::clone(self), id.clone(), dir, run, names);
                     match spawn_thread(serve) {
-                        Ok(thread) => drop(known.insert(id, thread)),
+                        Ok(thread) => drop(known.insert(run, thread)),
                         Err(error) => self.note(
                             &id,
                             format!(

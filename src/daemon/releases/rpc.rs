@@ -100,6 +100,8 @@ impl Rpc for HasStopped {
             .statuses(Some(self.0))
             .await
             .ok_or(RpcError::Stopping)?;
+        // A removal is over only once its containers are gone. Their controller retries a failure.
+        _ = agent.collect_containers().await;
         Ok(statuses.iter().all(|status| status.instances.is_empty()))
     }
 }

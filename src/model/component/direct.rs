@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::ProjectName;
 
-use crate::component::{Component, Endpoint, Kind, UpdateOrder, volumes};
+use crate::component::{Component, Endpoint, Kind, UpdateOrder, Workload, volumes};
 use crate::validation::ValueError;
 
 /// The last byte of a fixed address. By default, a network is a /24 whose gateway is 1. Docker assigns
@@ -24,6 +24,14 @@ impl Component {
         let max = self.max_instances.get();
         let is_direct = is_static(self.kind, min, max, self.freeze_after);
         self.project.as_ref().filter(|_| is_direct)
+    }
+
+    /// Whether the container stays when its instance stops, and is started again under the same
+    /// instance ID. Each run of a job gets a new one.
+    pub fn keeps_container(&self) -> bool {
+        self.direct_project().is_some()
+            && self.kind != Kind::Job
+            && matches!(self.workload, Workload::Image(_))
     }
 
     /// The Docker networks that a direct service joins, each with the service's names on it.

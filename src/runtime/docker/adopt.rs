@@ -1,4 +1,4 @@
-//! Adopts this node's running containers and removes exited and parked ones.
+//! Adopts this node's running containers and releases exited and parked ones.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::client::{CallError, SHORT_TIMEOUT};
 use super::create::{LABEL_CLUSTER, LABEL_NODE, LABEL_PORT, LABEL_VERSION};
 use super::events::{instance_of, is_running, list};
 use super::instance::{FreezeState, Instance};
-use super::termination::{remove_with_retries, report};
+use super::termination::{release_with_retries, report};
 use super::volumes::name_of;
 use super::{Shared, capture, create, parking};
 use crate::{AdoptedInstance, RunningInstance};
@@ -38,9 +38,10 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             continue;
         };
         if !is_running(&listed) || parking::is_unclaimed(shared, &id) {
-            if !shared.table.contains(&id) {
-                exited.push(id.clone());
-                clear(shared, id, container);
+            let is_handled = shared.retained.contains(&container) && !shared.files.contains(&id);
+            if !is_handled && let Some(entry) = shared.table.insert(&id) {
+                exited.push(id);
+                clear(shared, entry, container);
             }
             continue;
         }
@@ -156,12 +157,7 @@ async fn take_over(
     let state = inspected.state.clone().unwrap_or_default();
     _ = instance.pid.set(state.pid.unwrap_or(0));
     let is_frozen = find_frozen(shared, &instance, container, state.paused == Some(true)).await;
-    let at = state
-        .started_at
-        .as_deref()
-        .and_then(Wall::parse)
-        .unwrap_or(Wall(0));
-    shared.capture(&instance, false, at);
+    shared.capture(&instance, inspected, false);
     let mut ended = instance.set_started();
     if state.running == Some(false) {
         // The container exited between the list and inspect calls.
@@ -188,14 +184,16 @@ async fn find_frozen(shared: &Shared, instance: &Instance, container: &str, paus
     *frozen != FreezeState::Thawed
 }
 
-/// Logs the final output of a container that exited while the daemon was down, then removes it.
-fn clear(shared: &Arc<Shared>, id: InstanceId, container: String) {
+/// Logs the final output of a container that exited while the daemon was down, then releases it. Its
+/// `entry` in the table keeps the next start from logging the same output.
+fn clear(shared: &Arc<Shared>, entry: Arc<Instance>, container: String) {
+    shared.files.remove(&entry.id);
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-clear", async move {
         // A log that cannot be read in time must not keep the container from being removed.
-        drop(
-            tokio::time::timeout(SHORT_TIMEOUT, capture::copy_rest(&shared, &id, &container)).await,
-        );
-        remove_with_retries(&shared, &container).await;
+        let copy = capture::copy_rest(&shared, &entry.id, &container);
+        drop(tokio::time::timeout(SHORT_TIMEOUT, copy).await);
+        shared.table.remove(&entry);
+        release_with_retries(&shared, &container).await;
     });
 }

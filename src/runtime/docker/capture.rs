@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::container::LogOutput;
+use bollard::models::ContainerState;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures_util::{StreamExt as _, TryFutureExt as _};
 use maelstrom_base::id::InstanceId;
@@ -147,17 +148,28 @@ impl DuplicateFilter {
     }
 }
 
-/// Copies a container's output to the log store until the container exits. `new` means that no
-/// output has been stored yet; `at` is the approximate timestamp for system log messages.
-pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: Wall) {
+/// Copies a container's output to the log store until the container exits. `is_new` means that no
+/// output has been stored yet.
+pub(super) async fn follow(
+    shared: &Shared,
+    instance: &Instance,
+    state: &ContainerState,
+    is_new: bool,
+) {
     let Some(container) = instance.container() else {
         return;
     };
-    let mut position = if new {
+    let [started, finished] = [&state.started_at, &state.finished_at]
+        .map(|time| time.as_deref().and_then(Wall::parse).unwrap_or_default());
+    let mut position = if is_new {
         LogCursors::default()
     } else {
         LogCursors::from_log_store(shared, &instance.id).await
     };
+    if position == LogCursors::default() && finished < started {
+        // The output of earlier runs has expired.
+        position.0.iter_mut().for_each(|it| it.advance(finished));
+    }
     let has_tty = instance.has_tty.get().copied();
     let mut retry = RetryBackoff::new(RETRY);
     loop {
@@ -176,7 +188,7 @@ pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: 
             ReadOutcome::Unsupported(reason) => {
                 shared
                     .logs
-                    .system(at, &instance.id, unreadable_log_message(&reason));
+                    .system(started, &instance.id, unreadable_log_message(&reason));
                 break;
             }
         }
@@ -200,7 +212,7 @@ async fn is_overdue(instance: &Instance) {
 /// Copies the remaining output of an exited container.
 pub(super) async fn copy_rest(shared: &Shared, id: &InstanceId, container: &str) {
     let mut position = LogCursors::from_log_store(shared, id).await;
-    // An error is ignored: the container is removed next, so there is no later attempt.
+    // An error is ignored: the container is released next.
     let _: ReadOutcome = read(shared, id, container, None, false, &mut position).await;
 }
 

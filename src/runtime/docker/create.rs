@@ -42,6 +42,9 @@ pub(crate) const LABEL_VERSION: &str = "maelstrom.version";
 pub(crate) const LABEL_PORT: &str = "maelstrom.port";
 /// The name that the container takes if it is free.
 pub(super) const LABEL_NAME: &str = "maelstrom.name";
+/// For a container that outlives its runs, the hash from [`super::retention::attachments`]. Empty for
+/// all others, which overrides a label of the image.
+pub(super) const LABEL_RETAINED: &str = "maelstrom.retained";
 /// The label of a container that was created parked. Labels are immutable, so it outlasts the claim.
 const LABEL_PARKED: &str = "maelstrom.parked";
 
@@ -558,6 +561,7 @@ fn labels<'a>(
         (LABEL_VERSION, spec.version.clone()),
         (LABEL_PORT, port.to_string()),
         (LABEL_NAME, name.to_owned()),
+        (LABEL_RETAINED, String::new()),
     ];
     let users = spec
         .component

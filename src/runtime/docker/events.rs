@@ -18,9 +18,9 @@ use super::create::{
 };
 use super::instance::{FreezeState, Instance};
 use super::retry::RetryBackoff;
-use super::termination::{remove_with_retries, report};
+use super::termination::{kill_unknown, release_with_retries, report};
 use super::volumes::name_of;
-use super::{Shared, parking};
+use super::{Shared, parking, retention};
 use crate::{InstanceOwner, RuntimeEvent};
 
 /// Reconciliation interval. Docker drops events for slow readers and between subscriptions. Listing
@@ -172,7 +172,7 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
     }
     match event.action.as_deref() {
         Some("oom") => oom_killed(shared, instance),
-        Some("die") => ended(
+        Some("die") => died(
             shared,
             instance,
             attribute("exitCode").and_then(|code| code.parse().ok()),
@@ -198,7 +198,7 @@ pub(super) async fn own_exit(shared: &Shared, id: &InstanceId) -> Option<(String
         ("label".to_owned(), labels),
         (
             "event".to_owned(),
-            vec!["die".to_owned(), "kill".to_owned()],
+            ["start", "die", "kill"].map(str::to_owned).to_vec(),
         ),
     ];
     let now = jiff::Timestamp::from(Clock::wall());
@@ -220,10 +220,27 @@ pub(super) async fn own_exit(shared: &Shared, id: &InstanceId) -> Option<(String
         let is_own = *name == container_name(id) || attributes.get(LABEL_NAME) == Some(name);
         is_own.then_some((event.action?, attributes))
     });
-    let [(action, mut attributes)] = <[_; 1]>::try_from(events.collect::<Vec<_>>()).ok()?;
+    let last_run = events.rev().take_while(|(action, _)| action != "start");
+    let [(action, mut attributes)] = <[_; 1]>::try_from(last_run.collect::<Vec<_>>()).ok()?;
     (action == "die").then_some(())?;
     let code = attributes.get("exitCode")?.parse().ok()?;
     Some((attributes.remove(LABEL_VERSION)?, code))
+}
+
+/// Handles a `die` event. That of a retained container may belong to its previous run.
+fn died(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
+    let container = instance.container().unwrap_or_default().to_owned();
+    if !shared.retained.contains(&container) || instance.is_stopping() {
+        return ended(shared, instance, code);
+    }
+    let shared = Arc::clone(shared);
+    maelstrom_io::telemetry::spawn("docker-died", async move {
+        drop(instance.frozen.lock().await);
+        let found = shared.client.inspect(&container).await.ok();
+        if found.and_then(|found| found.state?.running) != Some(true) {
+            ended(&shared, instance, code);
+        }
+    });
 }
 
 fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
@@ -294,12 +311,19 @@ fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
     });
 }
 
-/// Lists all containers that belong to the given node and cluster.
+/// Lists all containers that belong to the given node and cluster, and records which of this node's
+/// are retained.
 pub(super) async fn list(
     shared: &Shared,
     owner: &InstanceOwner,
 ) -> Result<Vec<ContainerSummary>, CallError> {
-    shared.client.list_labelled(owner_filter(owner)).await
+    let listed = shared.client.list_labelled(owner_filter(owner)).await?;
+    if *owner == shared.owner {
+        for container in listed.iter().filter_map(retention::read) {
+            shared.retained.insert(container);
+        }
+    }
+    Ok(listed)
 }
 
 /// The instance that a listed container belongs to. `None` if the container has our labels but
@@ -348,28 +372,34 @@ pub(super) async fn reconcile(shared: &Arc<Shared>) -> Result<(), CallError> {
     }
     if shared.adopted.load(Ordering::Acquire) {
         for stray in listed {
-            remove_stray(shared, &stray);
+            end_stray(shared, &stray);
         }
     }
     Ok(())
 }
 
-/// Removes a container with our labels that is not in the table. It is left from a start that
-/// failed while Docker was unreachable, or from a node that is gone.
-pub(super) fn remove_stray(shared: &Arc<Shared>, stray: &ContainerSummary) {
+/// Kills and releases a container with our labels that is not in the table. It is left from a start
+/// that failed while Docker was unreachable, or from a node that is gone.
+pub(super) fn end_stray(shared: &Arc<Shared>, stray: &ContainerSummary) {
     let (Some(id), Some(container)) = (instance_of(stray), stray.id.clone()) else {
         return;
     };
-    // Checking the table after listing is race-free: an entry is added before its container is
-    // created, and removed only after the container is gone.
-    if shared.table.contains(&id) || matches!(stray.state, Some(State::REMOVING)) {
+    let is_dormant = shared.retained.contains(&container) && !is_running(stray);
+    if is_dormant || matches!(stray.state, Some(State::REMOVING)) {
         return;
     }
-    tracing::info!(instance = %id, "removing an orphaned container");
+    // An instance has an entry from before its start until after its exit, so this one is not in use.
+    // The new entry keeps its next start waiting.
+    let Some(entry) = shared.table.insert(&id) else {
+        return;
+    };
+    tracing::info!(instance = %id, "stopping an orphaned container");
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-remove", async move {
-        shared.thaw_unknown(&container).await;
-        remove_with_retries(&shared, &container).await;
+        // The next reconciliation tries again.
+        _ = kill_unknown(&shared, &container).await;
+        shared.table.remove(&entry);
+        release_with_retries(&shared, &container).await;
     });
 }
 

@@ -64,10 +64,18 @@ impl ImageCache {
         client: &Client,
         image: &Image,
     ) -> Result<ImageMetadata, CallError> {
-        let name = image.resolved_reference();
+        self.metadata_of(client, image.resolved_reference()).await
+    }
+
+    /// Like [`Self::metadata`], for a reference or an image ID.
+    pub(super) async fn metadata_of(
+        &self,
+        client: &Client,
+        name: String,
+    ) -> Result<ImageMetadata, CallError> {
         let known = |cache: &BTreeMap<String, ImageMetadata>| cache.get(&name).cloned();
         // Tags are mutable, so images referenced by tag are inspected every time.
-        let is_fixed = name.contains('@');
+        let is_fixed = name.contains('@') || name.starts_with("sha256:");
         if is_fixed && let Some(metadata) = known(&self.0.lock()) {
             return Ok(metadata);
         }

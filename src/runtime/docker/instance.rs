@@ -52,7 +52,7 @@ pub(super) struct Instance {
     pub(super) ended: CancellationToken,
     /// Canceled once all output is in the log store.
     pub(super) captured: CancellationToken,
-    /// Locked during a freeze, thaw or stop.
+    /// Locked during a start, freeze, thaw or stop.
     pub(super) frozen: Arc<tokio::sync::Mutex<FreezeState>>,
     /// Incremented before and after a snapshot freezes the container, so it is odd meanwhile.
     pub(super) snapshot_sequence: watch::Sender<u64>,
@@ -67,7 +67,7 @@ struct LifecycleState {
     out_of_memory: bool,
     /// Whether a caller has already taken responsibility for reporting the container's exit.
     reported: bool,
-    /// `stop` is in progress and will remove the container.
+    /// `stop` is in progress and will release the container.
     stopping: bool,
     /// Whether Docker has sent the container a signal that may stop it.
     signaled: bool,
@@ -150,7 +150,7 @@ impl Instance {
         self.state.lock().out_of_memory = true;
     }
 
-    /// Marks the instance as stopping. The caller removes the container.
+    /// Marks the instance as stopping. The caller releases the container.
     pub(super) fn set_stopping(&self) {
         self.state.lock().stopping = true;
     }
@@ -172,7 +172,7 @@ impl Instance {
             code: state.code,
             out_of_memory: state.out_of_memory && killed && !state.stopping,
             is_host_oom: false,
-            is_graceful_stop: state.code == Some(0) && (state.stopping || state.signaled),
+            is_graceful_stop: state.stopping || (state.code == Some(0) && state.signaled),
             architectures: self.architectures.get().cloned(),
         }
     }

@@ -31,7 +31,7 @@ use tokio_util::task::TaskTracker;
 
 use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::instance::Instance;
-use super::termination::remove_with_retries;
+use super::termination::release_with_retries;
 use super::{Shared, create, local_image, start};
 use crate::mesh_names::SHARED_NETWORK;
 use crate::{InstanceSpec, ProgressCallback, RuntimeError};
@@ -271,7 +271,7 @@ async fn create_parked(
     }
     let progress: ProgressCallback = Arc::new(drop);
     let (mut reply, _never_canceled) = oneshot::channel();
-    let mut plan = start::prepare(shared, &spec, instance, &progress, &mut reply).await?;
+    let mut plan = start::prepare(shared, &spec, instance, None, &progress, &mut reply).await?;
     let dir = shared.files.create_gate_dir(&spec.id).map_err(failed)?;
     let listener = listen(&dir).map_err(failed)?;
     create::add_gate(
@@ -352,7 +352,7 @@ fn remove(shared: &Arc<Shared>, instance: Arc<Instance>) {
     telemetry::spawn("docker-remove", async move {
         // If Docker created a container without returning its ID, reconciliation removes it.
         if let Some(container) = instance.container() {
-            remove_with_retries(&shared, container).await;
+            release_with_retries(&shared, container).await;
         }
         // No exit event is emitted, because the instance never started.
         let _: bool = instance.set_ended(None);

@@ -167,6 +167,10 @@ impl Endpoints {
         Ok(endpoints)
     }
 
+    pub(super) fn network_ids(&self) -> impl Iterator<Item = &str> {
+        self.settings.iter().map(|(id, _)| id.as_str())
+    }
+
     /// Connects a created container to its other networks. Before Docker 25, a create request can
     /// name only one.
     pub(super) async fn connect(&self, shared: &Shared, container: &str) -> Result<(), CallError> {

@@ -1,14 +1,15 @@
 //! Creates and starts one container with as few calls as possible: create, start, and inspect for
-//! its address. The image is only pulled when Docker reports that it is missing.
+//! its address. The image is only pulled when Docker reports that it is missing. A retained
+//! container is only started.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse};
 use bollard::query_parameters::{CreateContainerOptionsBuilder, RenameContainerOptionsBuilder};
-use maelstrom_base::time::Wall;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::blob::{Artifact, Digest};
 use maelstrom_model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
@@ -19,11 +20,19 @@ use super::client::{CallError, LONG_TIMEOUT};
 use super::image::ImageMetadata;
 use super::instance::Instance;
 use super::project_networks::Endpoints;
-use super::termination::{find_own, remove, remove_with_retries, report};
-use super::{Shared, VolumeCopier, capture, create, events, local_image, parking, pull, volumes};
+use super::termination::{find_own, kill_unknown, release_with_retries, remove, report};
+use super::{
+    Shared, VolumeCopier, capture, create, events, local_image, parking, pull, retention, volumes,
+};
 use crate::files::{FileAccess, SettingsFiles};
 use crate::mesh_names::{CALL_PORT, MeshNames};
-use crate::{InstanceSpec, Progress, ProgressCallback, RunningInstance, RuntimeError, supervisor};
+use crate::{
+    InstanceSpec, Progress, ProgressCallback, RetainedContainer, RunningInstance, RuntimeError,
+    supervisor,
+};
+
+/// Poll interval for the cleanup after an instance's previous run, which takes milliseconds.
+const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Starts an instance and sends the result to `reply`. If nobody waits for the result any more, the
 /// instance is removed again.
@@ -40,16 +49,14 @@ pub(super) async fn start(
             (instance, Ok(address))
         }
         Ok(None) => {
-            let Some(instance) = shared.table.insert(&spec.id) else {
+            let Some(instance) = insert(&shared, &spec).await else {
                 let reason = format!("instance {} already exists", spec.id);
                 // Nothing to clean up if the receiver was dropped.
                 return drop(reply.send(Err(RuntimeError::new(Phase::Start, reason))));
             };
-            let launched = match prepare(&shared, &spec, &instance, &progress, &mut reply).await {
-                Ok(plan) => launch(&shared, &spec, &instance, plan, &progress, &mut reply).await,
-                Err(error) => Err(error),
-            };
-            (instance, launched.map(|(_, address)| address))
+            let launched =
+                restart_or_create(&shared, &spec, &instance, &progress, &mut reply).await;
+            (instance, launched)
         }
         Err(error) => return drop(reply.send(Err(error))),
     };
@@ -75,7 +82,11 @@ pub(super) async fn start(
         None => find_own(&shared, &spec.id).await.ok().flatten(),
     };
     let removed = match &container {
-        Some(container) => remove(&shared, container).await.is_ok(),
+        Some(container) => {
+            // If this fails, reconciliation finds the container.
+            _ = kill_unknown(&shared, container).await;
+            retention::release(&shared, container).await.is_ok()
+        }
         None => true,
     };
     if let Some((reply, error)) = undelivered {
@@ -85,10 +96,55 @@ pub(super) async fn start(
     if let Some(container) = container
         && !removed
     {
-        remove_with_retries(&shared, &container).await;
+        release_with_retries(&shared, &container).await;
     }
     shared.files.remove(&spec.id);
     shared.table.remove(&instance);
+}
+
+/// Adds an instance to the table, once its previous run has left it.
+async fn insert(shared: &Shared, spec: &InstanceSpec) -> Option<Arc<Instance>> {
+    let inserted = async {
+        loop {
+            let instance = shared.table.insert(&spec.id);
+            if instance.is_some() || !spec.keeps_container() {
+                return instance;
+            }
+            tokio::time::sleep(CLEANUP_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(LONG_TIMEOUT, inserted).await.ok()?
+}
+
+/// Starts the instance's retained container, or else a new one. Returns its listen address.
+async fn restart_or_create(
+    shared: &Arc<Shared>,
+    spec: &InstanceSpec,
+    instance: &Arc<Instance>,
+    progress: &ProgressCallback,
+    reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
+) -> Result<SocketAddr, RuntimeError> {
+    let failed = |error: CallError| error.at(Phase::Start);
+    let found = retention::find(shared, &spec.id).await.map_err(failed)?;
+    let found = found.unwrap_or_default();
+    let plan = prepare(shared, spec, instance, found.image, progress, reply).await?;
+    if let Some(container) = found.id {
+        if found.state.and_then(|state| state.running) == Some(true) {
+            kill_unknown(shared, &container).await.map_err(failed)?;
+        }
+        let attachments = found
+            .config
+            .and_then(|it| it.labels?.remove(create::LABEL_RETAINED));
+        if attachments == Some(retention::attachments(&plan.body, &plan.endpoints)) {
+            progress(Progress::Creating);
+            let inspected = start_container(shared, spec, instance, &container, reply).await?;
+            shared.capture(instance, &inspected, false);
+            return Ok(create::address(&inspected, plan.port));
+        }
+        remove(shared, &container).await.map_err(failed)?;
+    }
+    let (_, address) = launch(shared, spec, instance, plan, progress, reply).await?;
+    Ok(address)
 }
 
 /// Writes an instance's settings and service mesh files. `ports` are the ports that the instance
@@ -278,11 +334,13 @@ pub(super) struct ContainerPlan {
     port: u16,
 }
 
-/// Provides an instance's image, network and files, and builds its create request.
+/// Provides an instance's image, network and files, and builds its create request. `image_id` is
+/// the image of its retained container, which needs no registry.
 pub(super) async fn prepare(
     shared: &Arc<Shared>,
     spec: &InstanceSpec,
     instance: &Arc<Instance>,
+    image_id: Option<String>,
     progress: &ProgressCallback,
     reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) -> Result<ContainerPlan, RuntimeError> {
@@ -293,8 +351,14 @@ pub(super) async fn prepare(
         );
         return Err(RuntimeError::new(Phase::Start, reason));
     };
-    let (image, metadata, fetched) =
-        unless_cancelled(spec, reply, provide(shared, image, progress)).await?;
+    let (image, metadata, fetched) = if let Some(id) = image_id
+        && let Ok(metadata) = shared.images.metadata_of(&shared.client, id).await
+    {
+        (image.clone(), metadata, false)
+    } else {
+        unless_cancelled(spec, reply, provide(shared, image, progress)).await?
+    };
+    _ = instance.has_tty.set(image.container.tty);
     let undeclared = volumes::undeclared(shared.owner.cluster, &spec.component, &metadata.volumes);
     if !undeclared.is_empty() {
         let reason = format!(
@@ -308,28 +372,7 @@ pub(super) async fn prepare(
     }
     _ = instance.image.set(metadata.clone());
     let is_supervised = spec.component.kind.is_supervised() && !spec.is_temporary();
-    // Supervisors do not use the image's exposed port, which may be privileged and unavailable to
-    // the image's user.
-    let default_port = if is_supervised {
-        // Move the supervisor off the default port 8080 if the component has service mesh
-        // dependencies, which may need that port.
-        (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1)
-    } else if spec.component.port_variable {
-        metadata.port()
-    } else {
-        // Without `PORT`, expect the server on a port that the definition or the image exposes, and
-        // preferably on one that both do.
-        let declared: Vec<_> = spec.component.declared_ports().collect();
-        let all = declared.iter().chain(&metadata.ports).copied();
-        all.min_by_key(|port| {
-            (
-                !declared.contains(port),
-                !metadata.ports.contains(port),
-                *port,
-            )
-        })
-    };
-    let port = create::port(&spec.component, default_port);
+    let port = listen_port(spec, &metadata, is_supervised);
     if let Some(check) = metadata.check.clone().filter(|_| !is_supervised) {
         // This is the only writer, so `set` cannot fail.
         _ = instance.check.set(check);
@@ -408,6 +451,32 @@ pub(super) async fn prepare(
     })
 }
 
+/// The port on which an instance is expected to listen.
+fn listen_port(spec: &InstanceSpec, metadata: &ImageMetadata, is_supervised: bool) -> u16 {
+    // Supervisors do not use the image's exposed port, which may be privileged and unavailable to
+    // the image's user.
+    let default_port = if is_supervised {
+        // Move the supervisor off the default port 8080 if the component has service mesh
+        // dependencies, which may need that port.
+        (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1)
+    } else if spec.component.port_variable {
+        metadata.port()
+    } else {
+        // Without `PORT`, expect the server on a port that the definition or the image exposes, and
+        // preferably on one that both do.
+        let declared: Vec<_> = spec.component.declared_ports().collect();
+        let all = declared.iter().chain(&metadata.ports).copied();
+        all.min_by_key(|port| {
+            (
+                !declared.contains(port),
+                !metadata.ports.contains(port),
+                *port,
+            )
+        })
+    };
+    create::port(&spec.component, default_port)
+}
+
 /// Creates and starts a container, and returns it with its listen address.
 pub(super) async fn launch(
     shared: &Arc<Shared>,
@@ -425,6 +494,11 @@ pub(super) async fn launch(
         port,
         ..
     } = plan;
+    if spec.keeps_container() {
+        let attachments = retention::attachments(&body, &endpoints);
+        let labels = body.labels.get_or_insert_default();
+        labels.insert(create::LABEL_RETAINED.to_owned(), attachments);
+    }
     progress(Progress::Creating);
     let container = loop {
         match create_container(shared, spec, &body).await {
@@ -440,7 +514,6 @@ pub(super) async fn launch(
         }
     };
     _ = instance.container.set(container.clone());
-    _ = instance.has_tty.set(image.container.tty);
     // A renamed container is recognized by its mount of the supervisor.
     if let Some(name) = spec.component.fixed_container_name()
         && !spec.is_temporary()
@@ -451,12 +524,15 @@ pub(super) async fn launch(
     }
     let connected = endpoints.connect(shared, &container).await;
     connected.map_err(|error| error.at(Phase::Start))?;
-    let writable = spec.component.writable_volumes();
-    let _no_freeze = shared.freeze_locks.for_start(&writable).await;
-    if reply.is_closed() {
-        return Err(cancelled(spec));
+    let inspected = start_container(shared, spec, instance, &container, reply).await?;
+    shared.capture(instance, &inspected, true);
+    if spec.keeps_container() {
+        shared.retained.insert(RetainedContainer {
+            id: spec.id.clone(),
+            version: spec.version.clone(),
+            handle: container,
+        });
     }
-    let inspected = start_container(shared, instance, &container).await?;
     let address = create::address(&inspected, port);
     Ok((inspected, address))
 }
@@ -483,12 +559,22 @@ async fn rename(shared: &Shared, container: &str, name: &str) -> Result<(), Call
     call.await
 }
 
-/// Starts a container that exists, and begins to read its output.
+/// Starts a container that exists, once no snapshot is copying its volumes.
 async fn start_container(
     shared: &Arc<Shared>,
+    spec: &InstanceSpec,
     instance: &Arc<Instance>,
     container: &str,
+    reply: &oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) -> Result<ContainerInspectResponse, RuntimeError> {
+    let writable = spec.component.writable_volumes();
+    let _no_freeze = shared.freeze_locks.for_start(&writable).await;
+    if reply.is_closed() {
+        return Err(cancelled(spec));
+    }
+    // Until the start, Docker would confirm a late event about the end of the previous run.
+    let _starting = instance.frozen.lock().await;
+    _ = instance.container.set(container.to_owned());
     let call = shared.client.call("start", LONG_TIMEOUT, async |docker| {
         docker.start_container(container, None).await
     });
@@ -499,22 +585,24 @@ async fn start_container(
     if let Some(pid) = state.and_then(|state| state.pid) {
         _ = instance.pid.set(pid);
     }
-    let at = state
-        .and_then(|state| Wall::parse(state.started_at.as_deref()?))
-        .unwrap_or(Wall(0));
-    shared.capture(instance, true, at);
     Ok(inspected)
 }
 
 impl Shared {
     /// Spawns a task that copies an instance's output to the log store until daemon shutdown.
-    pub(super) fn capture(self: &Arc<Self>, instance: &Arc<Instance>, new: bool, at: Wall) {
+    pub(super) fn capture(
+        self: &Arc<Self>,
+        instance: &Arc<Instance>,
+        inspected: &ContainerInspectResponse,
+        is_new: bool,
+    ) {
+        let state = inspected.state.clone().unwrap_or_default();
         let shared = Arc::clone(self);
         let instance = Arc::clone(instance);
         maelstrom_io::telemetry::spawn("docker-logs", async move {
             tokio::select! {
                 () = shared.closed.cancelled() => {}
-                () = capture::follow(&shared, &instance, new, at) => {}
+                () = capture::follow(&shared, &instance, &state, is_new) => {}
             }
         });
     }

@@ -1,5 +1,5 @@
 //! Container termination. Every exit is reported exactly once, after the output is logged. The
-//! container is then removed, with retries.
+//! container is then released (see `retention`), with retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use super::client::{CallError, LONG_TIMEOUT};
 use super::create::container_name;
 use super::events::{instance_of, list};
 use super::instance::Instance;
+use super::retention::release;
 use super::retry::RetryBackoff;
 use super::signals::{self, SignalTargets};
 use super::volumes::name_of;
@@ -41,7 +42,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 const REMOVE_ATTEMPTS_MAX: usize = 64;
 
-/// Reports an instance's exit and removes it. Call only if [`Instance::set_ended`] or
+/// Reports an instance's exit and releases its container. Call only if [`Instance::set_ended`] or
 /// [`Instance::set_started`] returned true.
 pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
@@ -68,7 +69,7 @@ pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
         if !instance.is_stopping()
             && let Some(container) = instance.container()
         {
-            remove_with_retries(&shared, container).await;
+            release_with_retries(&shared, container).await;
         }
         shared.table.remove(&instance);
     });
@@ -88,7 +89,7 @@ async fn find_out_of_memory(shared: &Shared, instance: &Instance) {
     }
 }
 
-/// Stops and removes an instance, whether or not it is in the table.
+/// Stops an instance and releases its container, whether or not it is in the table.
 pub(super) async fn stop(
     shared: &Arc<Shared>,
     id: &InstanceId,
@@ -117,7 +118,7 @@ pub(super) async fn stop(
         end(shared, Some(&instance), container, signal, grace).await?;
     }
     drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
-    remove_or_retry(shared, container).await?;
+    release_or_retry(shared, container).await?;
     // The container has exited, whether or not Docker reported it.
     if instance.set_ended(None) {
         report(shared, instance.clone());
@@ -136,9 +137,15 @@ async fn stop_unknown(
     if let Some(container) = find_own(shared, id).await? {
         shared.thaw_unknown(&container).await;
         end(shared, None, &container, signal, grace).await?;
-        remove_or_retry(shared, &container).await?;
+        release_or_retry(shared, &container).await?;
     }
     Ok(())
+}
+
+/// Kills a container that belongs to no running instance, unless it has exited.
+pub(super) async fn kill_unknown(shared: &Arc<Shared>, container: &str) -> Result<(), CallError> {
+    shared.thaw_unknown(container).await;
+    end(shared, None, container, "SIGKILL", Duration::ZERO).await
 }
 
 /// Returns the ID of an instance's container. `None` if it does not exist or is not ours.
@@ -274,14 +281,13 @@ pub(super) async fn remove(shared: &Shared, container: &str) -> Result<(), CallE
         docker.remove_container(container, Some(options)).await
     });
     match call.await {
-        Ok(()) => Ok(()),
-        Err(error) if error.is_missing() => Ok(()),
-        Err(error) if error.is_conflict() => wait_removed(shared, container)
-            .await
-            .then_some(())
-            .ok_or(error),
-        Err(error) => Err(error),
+        Ok(()) => {}
+        Err(error) if error.is_missing() => {}
+        Err(error) if error.is_conflict() && wait_removed(shared, container).await => {}
+        Err(error) => return Err(error),
     }
+    shared.retained.forget(container);
+    Ok(())
 }
 
 /// Waits for a container that someone else is already removing (409).
@@ -302,13 +308,13 @@ async fn wait_removed(shared: &Shared, container: &str) -> bool {
     tokio::time::timeout(LONG_TIMEOUT, gone).await.is_ok()
 }
 
-/// Removes a container, retrying in the background on failure.
+/// Releases a container, retrying in the background on failure.
 ///
 /// # Errors
 /// Docker is unreachable. No retry is scheduled in that case, because `adopt` cleans up after
 /// reconnecting.
-async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), CallError> {
-    match remove(shared, container).await {
+async fn release_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), CallError> {
+    match release(shared, container).await {
         Ok(()) => Ok(()),
         Err(error) if error.unavailable => Err(error),
         Err(error) => {
@@ -316,18 +322,18 @@ async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), Ca
             let shared = Arc::clone(shared);
             let container = container.to_owned();
             maelstrom_io::telemetry::spawn("docker-remove", async move {
-                remove_with_retries(&shared, &container).await
+                release_with_retries(&shared, &container).await
             });
             Ok(())
         }
     }
 }
 
-/// Tries to remove a container until that succeeds, the daemon stops, or about an hour has passed.
-pub(super) async fn remove_with_retries(shared: &Shared, container: &str) {
+/// Tries to release a container until that succeeds, the daemon stops, or about an hour has passed.
+pub(super) async fn release_with_retries(shared: &Shared, container: &str) {
     let mut retry = RetryBackoff::new(RETRY);
     for _ in 0..REMOVE_ATTEMPTS_MAX {
-        match remove(shared, container).await {
+        match release(shared, container).await {
             Ok(()) => return,
             Err(error) => {
                 tracing::debug!(container, %error, "cannot remove the container; will retry")

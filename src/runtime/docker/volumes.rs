@@ -15,6 +15,7 @@ use super::client::{CallError, Client, LONG_TIMEOUT};
 use super::copier::HELPER_PREFIX;
 use super::create::LABEL_CLUSTER;
 use super::events::{instance_of, is_running};
+use super::retention::is_dormant;
 use crate::{ComposeMount, VolumeWriter};
 
 /// Length of an anonymous volume's name, in hex digits.
@@ -37,7 +38,8 @@ pub(super) async fn all(client: &Client) -> Result<Vec<Volume>, CallError> {
     Ok(call.await?.volumes.unwrap_or_default())
 }
 
-/// Lists all volumes and whether each is in use by a container other than an import helper.
+/// Lists all volumes and whether each is in use by a container, other than an import helper or a
+/// dormant one.
 pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, CallError> {
     let volumes = all(client).await?;
     let options = ListContainersOptionsBuilder::new().all(true).build();
@@ -47,7 +49,7 @@ pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, Call
     let containers = call.await?;
     let mounts = containers
         .iter()
-        .filter(|container| !is_import_helper(container))
+        .filter(|container| !is_import_helper(container) && !is_dormant(container))
         .flat_map(|container| container.mounts.iter().flatten());
     let used: BTreeSet<&str> = mounts.filter_map(|mount| mount.name.as_deref()).collect();
     let names = volumes.into_iter().map(|volume| volume.name);

@@ -73,8 +73,10 @@ impl NodeTask {
             }
             Effect::Forget(id) => {
                 agent.forget(&id);
-                // Dropping the handle lets the instance worker finish its queued commands and exit.
-                self.workers.remove(&id);
+                self.finishing.retain(|_, task| !task.is_finished());
+                if let Some(worker) = self.workers.remove(&id) {
+                    self.finishing.insert(id, worker.close());
+                }
             }
             // Lease requests are handled inside the node state machine and need no action here.
             Effect::RequestLease(_) => {}
@@ -104,10 +106,13 @@ impl NodeTask {
     }
 
     fn send_command(&mut self, id: &InstanceId, command: WorkerCommand) {
-        let worker = self
-            .workers
-            .entry(id.clone())
-            .or_insert_with(|| InstanceWorker::start(id.clone(), Arc::clone(&self.agent)));
+        let worker = self.workers.entry(id.clone()).or_insert_with(|| {
+            InstanceWorker::start(
+                id.clone(),
+                Arc::clone(&self.agent),
+                self.finishing.remove(id),
+            )
+        });
         worker.send(command);
     }
 

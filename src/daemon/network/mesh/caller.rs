@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,6 +52,7 @@ struct CallerSockets {
     shared: Arc<MeshState>,
     client: Arc<MeshClient>,
     dir: PathBuf,
+    run: u64,
     names: MeshNames,
     holder: Option<SocketHolderClient>,
     is_redirected: bool,
@@ -67,8 +69,20 @@ struct CallerSockets {
     logged: BTreeSet<String>,
 }
 
-/// Serves an instance until it exits or the mesh stops accepting.
-pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, names: MeshNames) {
+/// Identifies the run of an instance by the inode of its directory, which each start creates anew.
+/// tmpfs does not reuse these numbers.
+pub(super) fn current_run(dir: &Path) -> Option<u64> {
+    Some(dir.metadata().ok()?.ino())
+}
+
+/// Serves one run of an instance until it exits or the mesh stops accepting.
+pub(super) async fn serve(
+    shared: Arc<MeshState>,
+    id: InstanceId,
+    dir: PathBuf,
+    run: u64,
+    names: MeshNames,
+) {
     let stop = shared.stop.clone();
     let mut caller = CallerSockets {
         is_redirected: dir.join(REDIRECTED).exists(),
@@ -80,6 +94,7 @@ pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, 
             id,
         }),
         dir,
+        run,
         names,
         holder: None,
         network: None,
@@ -90,7 +105,7 @@ pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, 
         logged: BTreeSet::new(),
     };
     stop.run_until_cancelled(async {
-        while caller.dir.exists() {
+        while caller.is_running() {
             if let Err(error) = caller.run().await {
                 caller.log_once(format!(
                     "cannot set up the service mesh for this instance (will retry): {error}"
@@ -103,13 +118,17 @@ pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, 
 }
 
 impl CallerSockets {
+    fn is_running(&self) -> bool {
+        current_run(&self.dir) == Some(self.run)
+    }
+
     async fn run(&mut self) -> io::Result<()> {
         self.holder = None;
         let listener = socket_holder::listen(&self.dir)?;
         let agent = &self.shared.agent;
         let mut changes = agent.context.catalog.changes();
         let mut yielded = agent.host_ports.yielded.subscribe();
-        while self.dir.exists() {
+        while self.is_running() {
             self.update_names();
             let next_holder = async {
                 match &mut self.holder {
@@ -130,7 +149,7 @@ impl CallerSockets {
                         self.until_gone(HOLDER_EXIT_GRACE).await;
                         self.log_once(HOLDER_KILLED_MESSAGE.to_owned());
                         // The DNS responder died with the holder. Keep external names working.
-                        if let Some(network) = self.network.take().filter(|_| self.dir.exists()) {
+                        if let Some(network) = self.network.take().filter(|_| self.is_running()) {
                             network.remove_dns_rules().await?;
                         }
                     }
@@ -174,7 +193,7 @@ impl CallerSockets {
 
     async fn until_gone(&self, limit: Duration) {
         let gone = async {
-            while self.dir.exists() {
+            while self.is_running() {
                 tokio::time::sleep(POLL_INTERVAL / 10).await;
             }
         };
@@ -349,7 +368,7 @@ impl CallerSockets {
 
     /// Writes a message to the instance log, suppressing duplicates.
     fn log_once(&mut self, text: String) {
-        if self.dir.exists() && self.logged.insert(text.clone()) {
+        if self.is_running() && self.logged.insert(text.clone()) {
             self.shared.note(&self.client.id, text);
         }
     }

@@ -23,7 +23,7 @@ pub(super) fn describe(plan: &mut ProjectPlan, comparison: &Comparison<'_>) {
         && let Some(idle) = request.services.values().find_map(sleeps)
     {
         plan.notes.push(format!(
-            "the project sleeps after {} without use: timers inside its containers do not run during sleep, background work gets only its stop grace period, and files outside volumes are lost",
+            "the project sleeps after {} without use: timers inside its containers do not run during sleep, and background work gets only its stop grace period",
             format_duration(idle)
         ));
     }
