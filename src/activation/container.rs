@@ -76,9 +76,13 @@ impl Activation {
         );
     }
 
-    /// Counts a failed start of this instance against its container.
+    /// Counts a failed start of this instance against its container, unless the cause lies elsewhere.
     pub(super) fn blame_container(&mut self, id: &InstanceId) {
-        if let Some(kept) = self.container.as_mut().filter(|kept| kept.id == *id) {
+        if let Some(kept) = self.container.as_mut().filter(|kept| kept.id == *id)
+            && let Some(instance) = self.instances.get(id)
+            && instance.has_container
+            && instance.unready_dependency.is_none()
+        {
             kept.failures += 1;
         }
     }

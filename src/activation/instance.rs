@@ -15,6 +15,7 @@ use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 
 use super::Effect;
+use super::start_order::UnreadyDependency;
 use super::stop_reason::StopReason;
 use crate::endpoints::{Endpoint, StartTimings};
 
@@ -63,6 +64,7 @@ pub(super) struct Instance {
     pub(super) handle: String,
     /// Whether the start has got past the checks that precede its container, such as those of volumes.
     pub(super) has_container: bool,
+    pub(super) unready_dependency: Option<UnreadyDependency>,
     /// The instance's data plane endpoint. `None` until the instance is ready.
     pub(super) endpoint: Option<Arc<Endpoint>>,
     /// The instance is running but unreachable.
@@ -118,6 +120,7 @@ impl Instance {
             address: None,
             handle: String::new(),
             has_container: false,
+            unready_dependency: None,
             endpoint: None,
             is_unreachable: false,
             failures: 0,

@@ -26,6 +26,7 @@ mod reconcile;
 mod scale_down;
 mod scale_up;
 mod sleep;
+mod start_order;
 mod starts;
 mod stop_reason;
 mod strict;
@@ -60,6 +61,7 @@ use queue::{Queue, Waiter};
 use scale_up::START_COOLDOWN;
 pub use scale_up::START_SLOT_DURATION;
 pub use sleep::{GateOrder, GateState, Purpose};
+pub use start_order::{StartState, UnreadyDependency};
 use starts::StartBackoff;
 use stop_reason::StopReason;
 
@@ -453,9 +455,7 @@ impl Activation {
                 reason,
                 log,
             } => {
-                if self.instances.get(&id).is_some_and(|it| it.has_container) {
-                    self.blame_container(&id);
-                }
+                self.blame_container(&id);
                 let problem = StartFailureDetails::new(phase, reason, log, now);
                 self.start_failed(id, problem, now, rng, out);
             }
@@ -538,6 +538,12 @@ impl Activation {
                 let is_target = |candidate: &scale_down::DrainCandidate<'_>| *candidate.id == id;
                 self.drain_where(now.mono, &StopReason::OperatorRequest, out, is_target);
             }
+            ActivationInput::DependencyUnready(id, dependency) => {
+                if let Some(instance) = self.instances.get_mut(&id) {
+                    instance.unready_dependency = Some(dependency);
+                }
+            }
+            ActivationInput::Retry => self.starts.retry(now.mono),
             ActivationInput::ResetBackoff => self.starts.redefined(),
             ActivationInput::Evict(id, by) => self.evict(&id, &by, now, out),
             ActivationInput::Preempt(id, by) => self.preempt(&id, by, now.mono, out),
@@ -790,11 +796,6 @@ impl Activation {
 
     fn reject_all(&mut self, failure: &Failure, out: &mut Vec<Effect>) {
         self.reject_held(Some(failure.clone()), out);
-        self.reject_queued(failure, out);
-    }
-
-    /// Spares the events that wait for their project, because a later start may still serve them.
-    fn reject_queued(&mut self, failure: &Failure, out: &mut Vec<Effect>) {
         while let Some(waiter) = self.queue.pop() {
             out.push(Effect::Reject(waiter.ticket, failure.clone()));
         }

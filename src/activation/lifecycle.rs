@@ -16,7 +16,8 @@ use maelstrom_model::instance::ResourceUsage;
 use maelstrom_model::units::round_bytes;
 
 use super::instance::{Instance, State};
-use super::stop_reason::StopReason;
+use super::start_order::UnreadyDependency;
+use super::stop_reason::{StopReason, last_output};
 use super::{Activation, Effect, EffectError, StartFailureDetails};
 use crate::endpoints::Endpoint;
 
@@ -27,7 +28,7 @@ const COMPOSE_EXIT_HINT: &str = "; if this service is meant to exit, set `restar
 
 /// An instance that exits or becomes unhealthy within this time of becoming ready counts as a failed
 /// start (crash loop).
-const MIN_UPTIME: Duration = Duration::from_secs(10);
+pub(super) const MIN_UPTIME: Duration = Duration::from_secs(10);
 
 /// An instance without requests counts as busy if it uses more than 1/N of a CPU.
 const BUSY_CPU_DIVISOR: u32 = 10;
@@ -137,8 +138,8 @@ impl Activation {
         out.push(Effect::Log(None, Some(EventKind::Refused), text));
     }
 
-    /// Handles a start failure. Returns false if it is ignored because the start is unknown or was
-    /// abandoned.
+    /// Handles a start failure. Returns false if it is ignored because the start is unknown, was
+    /// abandoned, or is deferred.
     pub(super) fn start_failed(
         &mut self,
         id: InstanceId,
@@ -167,6 +168,10 @@ impl Activation {
             // the stop.
             self.starts.has_run |= instance.fingerprint == self.fingerprint;
             instance.stop(out);
+            if let Some(UnreadyDependency::Starting(_)) = instance.unready_dependency {
+                self.starts.defer(now.mono);
+                return false;
+            }
         } else {
             self.instances.remove(&id);
             out.push(Effect::Forget(id));
@@ -188,7 +193,7 @@ impl Activation {
         if self.instances.values().all(Instance::is_terminating)
             && let Some(failure) = self.starts.failure(&self.component.name, now.mono)
         {
-            self.reject_queued(&failure, out);
+            self.reject_all(&failure, out);
         }
     }
 
@@ -203,6 +208,9 @@ impl Activation {
         rng: &mut Rng,
         out: &mut Vec<Effect>,
     ) {
+        if self.starting_since(&id, now.mono).is_some() {
+            self.blame_container(&id);
+        }
         let Some(instance) = self.instances.remove(&id) else {
             return;
         };
@@ -217,11 +225,21 @@ impl Activation {
             out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
             return out.push(Effect::Forget(id));
         }
+        if let Some(UnreadyDependency::Starting(name)) = &instance.unready_dependency
+            && !instance.is_terminating()
+        {
+            let text = format!(
+                "{exit_status} before {name} was ready, and will start again{}",
+                last_output(&log)
+            );
+            out.push(instance.log(Some(EventKind::Stopped), text));
+            self.starts.defer(now.mono);
+            return out.extend([Effect::Abandon(id.clone()), Effect::Forget(id)]);
+        }
         self.report_ended(&instance, &exit_status, &log, out);
         match instance.state {
             State::Starting(phase) => {
                 out.push(Effect::Abandon(id.clone()));
-                self.blame_container(&id);
                 let mut reason = format!("the instance {exit_status} before it was ready");
                 // A worker may exit with code 0 when it has no work, so do not treat it as a
                 // one-shot command.
@@ -250,7 +268,6 @@ impl Activation {
                 // Clean up the exited instance's container or directory.
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
-                    self.blame_container(&id);
                     let reason = format!("the instance {exit_status} shortly after starting");
                     let problem = StartFailureDetails::new(Phase::Handler, reason, log, now);
                     if instance.is_unhealthy() {

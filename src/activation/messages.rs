@@ -13,6 +13,7 @@ use maelstrom_model::node_target::NodeTarget;
 
 use super::queue::{Waiter, WaiterId};
 use super::sleep::GateState;
+use super::start_order::UnreadyDependency;
 use super::stop_reason::last_output;
 use crate::endpoints::Endpoint;
 
@@ -72,6 +73,10 @@ pub enum ActivationInput {
     /// The instance is running but unreachable. Carries a user-facing reason, as in
     /// [`Self::NotReady`].
     Unreachable(InstanceId, String),
+    /// Precedes the failure of a start that another service can explain.
+    DependencyUnready(InstanceId, UnreadyDependency),
+    /// The service for which a start was deferred has finished its own.
+    Retry,
     /// The instance exited.
     Exited {
         id: InstanceId,

@@ -99,12 +99,6 @@ impl Activation {
         self.component.remaining_min()
     }
 
-    /// Whether a wake need not wait for this component.
-    pub fn has_woken(&self) -> bool {
-        let mut instances = self.instances.values();
-        self.awake_count() == 0 || instances.any(|instance| instance.state == State::Ready)
-    }
-
     /// Whether sleep would interrupt a start, a job or an invocation, whoever asked for it.
     pub fn postpones_sleep(&self) -> bool {
         let runs_events = matches!(self.component.kind, Kind::Job | Kind::Function);

@@ -13,6 +13,9 @@ use super::StartFailureDetails;
 /// to wait it out.
 const BACKOFF_FIRST: Duration = Duration::from_millis(250);
 
+/// Delay before a deferred start, in which the last reports of the previous run arrive.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
 /// Maximum backoff, so a fixed image is picked up automatically within half a minute.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
@@ -29,6 +32,8 @@ pub(super) struct StartBackoff {
     failures: u32,
     /// The subset of `failures` caused by an unavailable runtime.
     runtime_failures: u32,
+    /// Whether a start was deferred since an instance last worked.
+    has_deferred: bool,
     /// Earliest time of the next start.
     next_try: Mono,
     problem: Option<StartFailureDetails>,
@@ -51,6 +56,27 @@ impl StartBackoff {
         self.failures = self.failures.saturating_add(1);
         self.next_try = now.after(backoff - backoff / 4 + jitter);
         self.problem = Some(problem);
+    }
+
+    /// Waits for [`Self::retry`] without counting a failure. The limit is for a dependency that in turn
+    /// waits for this component.
+    pub(super) fn defer(&mut self, now: Mono) {
+        self.has_deferred = true;
+        self.problem = None;
+        self.next_try = now.after(BACKOFF_MAX);
+    }
+
+    pub(super) fn retry(&mut self, now: Mono) {
+        self.next_try = self.next_try.min(now.after(RETRY_DELAY));
+    }
+
+    /// Whether the last start has failed.
+    pub(super) fn is_failing(&self) -> bool {
+        self.failures > 0 && self.problem.is_some()
+    }
+
+    pub(super) fn has_retried(&self) -> bool {
+        self.failures > 0 || self.has_deferred
     }
 
     /// Attributes the last failure to an unavailable runtime instead of the definition.
@@ -77,6 +103,7 @@ impl StartBackoff {
     pub(super) fn reset_failures(&mut self) {
         self.failures = 0;
         self.runtime_failures = 0;
+        self.has_deferred = false;
     }
 
     /// Resets the backoff so a new definition is tried immediately.

@@ -20,6 +20,7 @@ mod known;
 mod load;
 mod rollout;
 pub mod sleep;
+mod start_order;
 pub mod status;
 mod status_sync;
 mod tick;
@@ -74,6 +75,17 @@ pub trait ComponentDefinitions: Debug + Send + Sync {
     /// Whether a release is in progress that needs the project to be awake. A change must be reported
     /// as one of the project's components.
     fn is_releasing(&self, project: &ProjectName) -> bool;
+
+    /// Whether a release in progress has yet to change a component, or one that it depends on.
+    fn is_outgoing(&self, _: &ComponentName) -> bool {
+        false
+    }
+
+    /// The other services on the node of a service's project that do not depend on it, each with
+    /// whether the service declares that it depends on them. Those come first.
+    fn possible_dependencies(&self, _: &ComponentName) -> Vec<(ComponentName, bool)> {
+        Vec::new()
+    }
 
     /// For each of the `running` components, those among them that must exit before it stops.
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>>;
@@ -214,6 +226,8 @@ pub struct Node {
     has_planned: bool,
     instances: InstanceManager,
     projects: SleepingProjects,
+    /// The services whose next start waits for that of another, each with that other one.
+    deferred: BTreeMap<ComponentName, ComponentName>,
     /// Whether new targets are ignored because a successor process will adopt the instances.
     keeps_instances: bool,
     /// The operator-set mode, and whether a drain keeps node-bound instances.
@@ -287,6 +301,7 @@ impl Node {
             has_planned: false,
             instances,
             projects: SleepingProjects::default(),
+            deferred: BTreeMap::new(),
             keeps_instances: false,
             mode: Default::default(),
             must_empty: false,
@@ -632,6 +647,7 @@ impl Node {
                 | ActivationInput::ForwardEnded
                 | ActivationInput::SetTarget(_)
         );
+        self.explain_failure(&input, now);
         self.instances.handle(name.clone(), input, now);
         if may_free_peer {
             self.offer_peer_capacity(name, now);

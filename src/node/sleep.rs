@@ -4,20 +4,24 @@
 //! one [`Gate`] per project. This module observes the components for it, finds the memory for a
 //! wake, and turns its state into an order for each activation.
 //!
-//! Invariants: an event from outside is served only while the gate is open, and the gate closes
-//! only while there is none. A gate that is asleep is not visited until something changes.
+//! Invariants: an event from outside is served only while the gate is open, except by a job during a
+//! release. The gate closes only while there is none. A gate that is asleep is not visited until
+//! something changes.
 
 mod gate;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use maelstrom_activation::endpoints::UsageSample;
-use maelstrom_activation::{Activation, ActivationInput, GateOrder, GateState};
+use maelstrom_activation::{Activation, ActivationInput, GateOrder, GateState, StartState};
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_base::mutants::{self, Mutant};
 use maelstrom_base::time::{Mono, Now, Wall};
 use maelstrom_crdt::Kind;
 use maelstrom_model::Component;
+use maelstrom_model::component::Kind::Job;
+use maelstrom_model::component::WAKE_TIMEOUT;
 use maelstrom_model::failure::Failure;
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_model::units::round_bytes;
@@ -136,7 +140,7 @@ impl Node {
     }
 
     /// Returns `None` if no member belongs on this node.
-    fn observe(&self, name: &ProjectName) -> Option<Observation> {
+    fn observe(&self, name: &ProjectName, now: Mono) -> Option<Observation> {
         let mut seen = None;
         for member in self.members(name).filter(|member| self.hosts(member)) {
             let seen: &mut Observation = seen.get_or_insert_default();
@@ -147,8 +151,9 @@ impl Node {
             // A successor adopts the instances, and would restart those that had stopped.
             seen.is_busy |= member.postpones_sleep() || self.keeps_instances;
             seen.has_instances |= member.instance_count() > 0;
-            if !member.has_woken() {
-                seen.unready.push(component.name.clone());
+            let state = member.start_state(now);
+            if member.awake_count() > 0 && !matches!(state, StartState::Ready(_)) {
+                seen.unready.insert(component.name.clone(), state);
             }
         }
         let mut seen = seen?;
@@ -165,7 +170,7 @@ impl Node {
                 activation.is_some_and(|it| it.component().sleep_project.as_ref() == Some(name))
             });
         }
-        let seen = self.observe(name);
+        let seen = self.observe(name, now.mono);
         let Some(project) = self.projects.all.get_mut(name) else {
             return;
         };
@@ -188,11 +193,11 @@ impl Node {
         for member in self.members(name) {
             member.endpoints().usage.set_open(false);
         }
-        let seen = self.observe(name);
+        let seen = self.observe(name, now.mono);
         if let Some((seen, gate)) = seen.zip(self.projects.gate(name)) {
             gate.handle(&seen, now);
             if seen.usage == UsageSample::Unused {
-                gate.sleep(reason, &seen.unready);
+                gate.sleep(reason, &seen);
             }
         }
     }
@@ -294,6 +299,20 @@ impl Node {
         ))
     }
 
+    /// The members that a wake leaves to the release in progress, which would replace them at once.
+    /// A visitor does not wait for that.
+    fn outgoing(&self, name: &ProjectName) -> BTreeSet<ComponentName> {
+        let services = || self.members(name).filter(|it| it.component().kind != Job);
+        if services().any(|it| it.wake_cause().is_some() || it.waiting() > 0) {
+            return BTreeSet::new();
+        }
+        services()
+            .filter(|it| matches!(it.gate().order, GateOrder::Keep | GateOrder::Stop))
+            .map(|it| it.component().name.clone())
+            .filter(|member| self.definitions.is_outgoing(member))
+            .collect()
+    }
+
     /// Publishes a gate's state, and passes it to the activations. Returns whether one got an order.
     fn give_orders(&mut self, name: &ProjectName, now: Now) -> bool {
         let gate = self.projects.all.get(name).and_then(|it| it.gate.as_ref());
@@ -303,12 +322,23 @@ impl Node {
             .filter(|it| !runs(it) && it.instance_count() > 0);
         let leaving: Vec<_> = leaving.map(|it| it.component().name.clone()).collect();
         let clients = self.definitions.stop_order(&leaving);
+        let waking = gate.and_then(|gate| gate.waking_for(now.mono));
+        let outgoing = waking.map(|_| self.outgoing(name)).unwrap_or_default();
+        // The release replaces those only after its jobs, which therefore wait for just the others.
+        let admits_jobs = !outgoing.is_empty()
+            && (waking >= Some(WAKE_TIMEOUT)
+                || self.members(name).all(|it| {
+                    outgoing.contains(&it.component().name)
+                        || !gate::is_awaited(it.start_state(now.mono), Duration::ZERO)
+                }));
         let mut inputs = Vec::new();
         for member in self.members(name) {
             let component = member.component().name.clone();
             let is_needed = clients.get(&component).is_some_and(|all| !all.is_empty());
             let order = match runs(member) {
                 true if gate.is_some_and(Gate::is_open) => GateOrder::Open,
+                true if admits_jobs && member.component().kind == Job => GateOrder::Open,
+                true if outgoing.contains(&component) => GateOrder::Keep,
                 true => GateOrder::Run,
                 false if is_needed && !mutants::is(Mutant::SleepsOutOfOrder) => GateOrder::Keep,
                 false => GateOrder::Stop,

@@ -219,6 +219,7 @@ impl Node {
 
     fn run_instances(&mut self, now: Now) -> bool {
         let mut made_progress = false;
+        self.retry_deferred(now);
         while let Some((name, effect)) = self.instances.poll_effect() {
             made_progress = true;
             if let Effect::RequestLease(is_claimed) = effect {

@@ -312,6 +312,14 @@ impl ComponentDefinitions for Catalog {
         self.read().is_releasing(project)
     }
 
+    fn is_outgoing(&self, name: &ComponentName) -> bool {
+        self.read().is_outgoing(name)
+    }
+
+    fn possible_dependencies(&self, name: &ComponentName) -> Vec<(ComponentName, bool)> {
+        self.read().possible_dependencies(name)
+    }
+
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
         super::stop_order::stop_order(&self.read(), running)
     }

@@ -13,6 +13,7 @@ pub mod image_digest;
 pub mod rollout_view;
 pub mod rows;
 pub mod secrets;
+mod start_order;
 mod stop_order;
 pub mod store;
 pub mod workers;

@@ -52,7 +52,7 @@ fn clients<T: Ord + Clone>(
         .collect()
 }
 
-fn reachable<T: Ord + Clone>(from: &T, edges: impl Fn(&T) -> Vec<T>) -> BTreeSet<T> {
+pub(crate) fn reachable<T: Ord + Clone>(from: &T, edges: impl Fn(&T) -> Vec<T>) -> BTreeSet<T> {
     let mut seen = BTreeSet::new();
     let mut pending = edges(from);
     while let Some(next) = pending.pop() {

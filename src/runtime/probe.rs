@@ -184,15 +184,16 @@ pub async fn speaks_http(address: SocketAddr) -> bool {
 }
 
 /// Waits while `GET /` answers 502 or 503, as a proxy does until the application behind it has
-/// started. Gives up after `limit`, because an application may answer so by design.
-pub async fn wait_for_upstream(target: &ProbeTarget, limit: Duration) {
+/// started. Gives up after `limit`, because an application may answer so by design, and then
+/// returns false.
+pub async fn wait_for_upstream(target: &ProbeTarget, limit: Duration) -> bool {
     let host = target.health.host_or(target.host.as_deref());
     let wait = async {
         while let Some(502 | 503) = status(target.address, host, "/", HTTP_TIMEOUT).await {
             sleep(UPSTREAM_POLL_INTERVAL).await;
         }
     };
-    let _ = timeout(limit, wait).await;
+    timeout(limit, wait).await.is_ok()
 }
 
 /// The status of a `GET`, or `None` without an HTTP response within `limit`.
@@ -218,7 +219,7 @@ pub fn is_postgres(component: &Component, address: SocketAddr) -> bool {
         Workload::Command(command) => command.argv.first(),
     };
     let is_named = program.is_some_and(|program| program.rsplit('/').next() == Some("postgres"));
-    component.kind == Kind::Service && (address.port() == 5432 || is_named)
+    matches!(component.kind, Kind::Service | Kind::Worker) && (address.port() == 5432 || is_named)
 }
 
 /// Checks whether PostgreSQL accepts sessions, like `pg_isready`. It opens its port before startup

@@ -217,8 +217,7 @@ impl EventSender {
         }
         let purpose = Purpose::Wake(cause.into());
         let project_use = purpose.begin(&live.1);
-        // The gate has its own timeout.
-        let deadline = admission.now().after(WAKE_TIMEOUT * 2);
+        let deadline = admission.now().after(WAKE_TIMEOUT + live.0.start_timeout);
         let request = PermitRequest::internal(live, deadline, purpose);
         admission.wait(request).await.map(|_| project_use)
     }

@@ -1,7 +1,7 @@
 //! Checks the project that sleeps and wakes as one. The checks rely on the requests, the definitions
 //! and the runtime's reports that each daemon got, and never on the state of its gate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use maelstrom_activation::{ActivationInput, Purpose};
@@ -53,6 +53,8 @@ enum Stage {
 pub struct SleepOracle {
     /// The instances of all components, until the runtime reports their end.
     instances: BTreeMap<InstanceId, Stage>,
+    /// The components whose instance has failed, until another is ready. A wake need not await them.
+    failed: BTreeSet<ComponentName>,
     /// Whether a member belongs on this node.
     is_home: bool,
     /// Whether requests from outside may be delivered.
@@ -64,12 +66,20 @@ pub struct SleepOracle {
 impl SleepOracle {
     /// Records a report of the runtime.
     pub fn record(&mut self, input: &ActivationInput) {
+        if let ActivationInput::Exited { id, .. }
+        | ActivationInput::StartFailed { id, .. }
+        | ActivationInput::NoRuntime(id, ..) = input
+            && !self.is_leaving(id)
+        {
+            self.failed.insert(id.component());
+        }
         if let ActivationInput::Found { id, .. } = input {
             self.instances.insert(id.clone(), Stage::Ready);
         } else if let ActivationInput::Ready(id) = input
             && let Some(stage @ Stage::Starting) = self.instances.get_mut(id)
         {
             *stage = Stage::Ready;
+            self.failed.remove(&id.component());
         } else if let ActivationInput::Stopped(id, _)
         | ActivationInput::Completed(id)
         | ActivationInput::Exited { id, .. }
@@ -108,7 +118,7 @@ impl Process {
         info.is_some_and(|info| info.mode == NodeMode::Draining)
     }
 
-    /// A member with a minimum that has no ready instance.
+    /// A member with a minimum that has no ready instance, and has not failed.
     fn unready_member(&self) -> Option<ComponentName> {
         let all = self.components.all();
         let kept = all.values().map(|(it, _)| it);
@@ -116,7 +126,9 @@ impl Process {
         let kept: Vec<_> = kept.map(|it| it.name.clone()).collect();
         drop(all);
         kept.into_iter().find(|name| {
-            self.hosts(name) && !self.sleep.stages(name).any(|stage| stage == Stage::Ready)
+            self.hosts(name)
+                && !self.sleep.failed.contains(name)
+                && !self.sleep.stages(name).any(|stage| stage == Stage::Ready)
         })
     }
 }

@@ -4,6 +4,7 @@
 //! A service that keeps its container runs under the same ID again. So that one run cannot end the
 //! next, its task waits for the previous one, and the node task hears of each end only once.
 
+mod dependencies;
 mod health;
 mod readiness;
 
@@ -13,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use maelstrom_activation::{ActivationInput, EffectError};
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
 use maelstrom_base::time::Backoff;
@@ -34,8 +34,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::Agent;
 use super::task::Message;
-use super::warm_up::PREWARM_TIMEOUT;
-use crate::cluster::rpc::RpcError;
 
 /// Command queue capacity per worker. Except for a stop, the node task sends a command only after
 /// the previous one completed, so two would suffice.
@@ -66,7 +64,7 @@ const STOP_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::f
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Poll interval for the steps that delay the wake of a project.
-const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A command to the worker of an instance.
 #[derive(Debug)]
@@ -270,6 +268,12 @@ impl InstanceTask {
                     // Keep no idle pooled connections during the stop, because many servers exit
                     // only once all their connections are closed.
                     let _no_idle_connections = self.agent.forwarder.pool().pause(&self.id);
+                    if let Some(component) = &component {
+                        self.agent
+                            .ports(&self.id, component)
+                            .record_late_worker()
+                            .await;
+                    }
                     self.stop_until_gone(component.as_deref()).await;
                 }
             }
@@ -279,65 +283,9 @@ impl InstanceTask {
         }
     }
 
-    /// Starts the sleeping services that a component depends on, and waits until they are ready.
-    /// If one fails, the component starts anyway, as it would have while that service was running.
-    async fn wake_dependencies(&self, name: &ComponentName) {
-        let agent = &self.agent;
-        let project = |name: &ComponentName| {
-            let definitions = agent.context.catalog.read();
-            definitions.component(name)?.value.home_project().cloned()
-        };
-        // While a project leaves a drained node, its new instances cannot reach the old ones.
-        let is_ready = |service: &ComponentName| {
-            let nodes = agent.ready_nodes(service);
-            if project(name).is_some() && project(service).is_some() {
-                nodes.contains(&agent.context.view.me())
-            } else {
-                !nodes.is_empty()
-            }
-        };
-        if is_ready(name) {
-            return;
-        }
-        let mut services = agent.context.catalog.read().required_services(name);
-        services.retain(|service| !is_ready(service));
-        if !services.is_empty() {
-            // Its dependencies need the start slot.
-            self.report(ActivationInput::StartIdle(self.id.clone()))
-                .await;
-        }
-        let wake = |service: ComponentName| async move {
-            agent.note(name, Some(&self.id), &format!("waiting for {service}"));
-            let definition = agent.event_sender.component(&service);
-            let result = match definition.filter(|it| it.home_project().is_some()) {
-                None => agent.warm(&service, PREWARM_TIMEOUT).await,
-                // This is the project's own call, which must not wait for the project to wake.
-                Some(on_demand) if on_demand.min_instances == 0 => {
-                    let ready = agent.event_sender.warm(&service, PREWARM_TIMEOUT).await;
-                    ready.map_err(RpcError::remote)
-                }
-                // It starts by itself, and may have no port at which an event could wait for it.
-                Some(_) => {
-                    let ready = async {
-                        while !is_ready(&service) {
-                            tokio::time::sleep(WAKE_POLL_INTERVAL).await;
-                        }
-                    };
-                    let ready = tokio::time::timeout(PREWARM_TIMEOUT, ready).await;
-                    ready.map_err(|_| RpcError::Timeout)
-                }
-            };
-            if let Err(error) = result {
-                let text = format!("starting although {service} is not ready: {error}");
-                agent.note(name, Some(&self.id), &text);
-            }
-        };
-        join_all(services.into_iter().map(wake)).await;
-    }
-
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
-        let wake = self.wake_dependencies(&component.name);
-        if self.abandoned.run_until_cancelled(wake).await.is_none() {
+        let turn = self.await_dependencies(&component);
+        if self.abandoned.run_until_cancelled(turn).await.is_none() {
             // Nothing was started, so the stop that follows must report the end.
             return self.is_end_reported.store(false, Ordering::Relaxed);
         }

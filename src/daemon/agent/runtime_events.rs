@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_activation::ActivationInput;
+use maelstrom_activation::{ActivationInput, UnreadyDependency};
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::time::Mono;
 use maelstrom_deploy::Outcome;
@@ -227,6 +227,9 @@ async fn report_final_exit(agent: Arc<Agent>, id: InstanceId, exit: InstanceExit
         return report_exit(&agent, id, &exit).await;
     };
     if code != 0 {
+        if came_too_early(&agent, &id).await {
+            return report_exit(&agent, id, &exit).await;
+        }
         report_final_failure(context, &id, &exit).await;
     }
     if let Some((component, _)) = context.catalog.live(&name) {
@@ -238,6 +241,22 @@ async fn report_final_exit(agent: Arc<Agent>, id: InstanceId, exit: InstanceExit
         .report(&id, ActivationInput::Completed(id.clone()))
         .await;
     record_completion(&context.registry_writer, &id, version).await;
+}
+
+/// Whether a service has exited while one that it may need was starting. `restart: "no"` then does
+/// not apply, unless a deploy has started both, as `docker compose up` would.
+async fn came_too_early(agent: &Agent, id: &InstanceId) -> bool {
+    let name = id.component();
+    let revision = revisions::current_revision(&agent.context.catalog.read(), &name);
+    let sleeps = agent
+        .event_sender
+        .component(&name)
+        .is_some_and(|it| it.sleeps_with_project());
+    let id = id.clone();
+    let now = agent.context.clock.mono();
+    let dependency = agent.inspect(move |node| node.unready_dependency(&id, now));
+    (sleeps || revision.is_some_and(|it| it.is_healthy()))
+        && matches!(dependency.await, Some(Some(UnreadyDependency::Starting(_))))
 }
 
 /// Raises a crash for an instance that is not restarted, and fails its release if that is in progress.

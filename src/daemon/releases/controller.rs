@@ -225,19 +225,16 @@ impl ReleaseProgress {
         Ok(())
     }
 
-    /// Whether the release has yet to begin, because it is waking its project. From then on, it is
-    /// the release of a project that runs.
+    /// Whether the release has yet to begin, because its project has not begun to wake. A short one
+    /// could otherwise end unnoticed, and its change would not be tried.
     fn awaits_wake(&mut self, context: &Context, observed: &ObservedRelease, now: Mono) -> bool {
-        let Some(sleeper) = context.catalog.read().first_sleeper(&observed.name) else {
-            return false;
-        };
-        let wakes = |project| context.catalog.read().is_releasing(project);
-        let is_waking = sleeper.sleep_project.as_ref().is_some_and(wakes)
-            && (context.view.status().sleep_status(&sleeper))
-                .is_some_and(|it| it.phase != SleepPhase::Awake);
+        let is_asleep = matches!(
+            sleep_phase(context, observed),
+            Some(SleepPhase::Asleep { .. } | SleepPhase::Stopping)
+        );
         let since = *self.waking_since.get_or_insert(now);
         let waits =
-            is_waking && observed.project.release.put.is_empty() && now.since(since) < WAKE_TIMEOUT;
+            is_asleep && observed.project.release.put.is_empty() && now.since(since) < WAKE_TIMEOUT;
         if waits {
             self.waiting_since = Some(now);
         }
@@ -331,7 +328,10 @@ impl ReleaseProgress {
             }
             ReleaseAction::Ran(name) => record(observed, |it| _ = it.ran.insert(name)),
             ReleaseAction::Probe(name) => {
-                self.tasks.probe(agent, observed, target, name);
+                // The unchanged services may still be starting.
+                if sleep_phase(context, observed) != Some(SleepPhase::Waking) {
+                    self.tasks.probe(agent, observed, target, name);
+                }
                 return Ok(());
             }
             ReleaseAction::Route => {
@@ -617,4 +617,17 @@ impl Pass<'_> {
             dropped.map(|it| it.name.clone()).collect(),
         ))
     }
+}
+
+/// The phase of the project that a release wakes, if there is one.
+fn sleep_phase(context: &Context, observed: &ObservedRelease) -> Option<SleepPhase> {
+    let sleeper = context.catalog.read().first_sleeper(&observed.name)?;
+    if !context
+        .catalog
+        .read()
+        .is_releasing(sleeper.sleep_project.as_ref()?)
+    {
+        return None;
+    }
+    Some(context.view.status().sleep_status(&sleeper)?.phase)
 }

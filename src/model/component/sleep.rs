@@ -12,7 +12,8 @@ use crate::reader::{Errors, Object};
 pub const SLEEP_AFTER_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_hours(365 * 24);
 
-/// The longest time for which events wait until all services of a waking project are ready.
+/// The longest wait for a service that cannot begin its start, such as for lack of memory. One that
+/// has begun gets its start timeout.
 pub const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Component {

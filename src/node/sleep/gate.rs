@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::StartState;
 use maelstrom_activation::endpoints::UsageSample;
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Mono, Now, Wall};
@@ -37,8 +38,8 @@ pub(super) struct Observation {
     /// Whether sleep would interrupt work that does not count as use.
     pub(super) is_busy: bool,
     pub(super) has_instances: bool,
-    /// The components that a wake waits for, and that are not ready.
-    pub(super) unready: Vec<ComponentName>,
+    /// The components that run while the project is awake, and that are not ready.
+    pub(super) unready: BTreeMap<ComponentName, StartState>,
 }
 
 #[derive(Debug, Clone)]
@@ -113,6 +114,14 @@ impl Gate {
         matches!(self.state, State::Awake)
     }
 
+    /// How long the wake has lasted, while its components are starting.
+    pub(super) fn waking_for(&self, now: Mono) -> Option<Duration> {
+        let State::Waking(wake) = &self.state else {
+            return None;
+        };
+        Some(now.since(wake.since))
+    }
+
     /// Whether the caller must answer with [`Self::handle_memory`].
     pub(super) fn needs_memory(&self) -> bool {
         matches!(self.state, State::Waiting(_))
@@ -178,22 +187,35 @@ impl Gate {
     }
 
     /// Begins to stop an awake project. One that is not ready by now has failed to wake.
-    pub(super) fn sleep(&mut self, reason: String, unready: &[ComponentName]) {
+    pub(super) fn sleep(&mut self, reason: String, seen: &Observation) {
         self.state = State::Stopping((EventKind::Asleep, reason));
-        self.failure = (unready.first()).map(|name| format!("{name} did not become ready").into());
+        self.failure = seen
+            .unready
+            .keys()
+            .next()
+            .map(|name| format!("{name} did not become ready").into());
     }
+}
+
+/// Whether a wake that has lasted for `elapsed` still waits for a component.
+pub(super) fn is_awaited(state: StartState, elapsed: Duration) -> bool {
+    state.is_starting() || (state == StartState::Blocked && elapsed < WAKE_TIMEOUT)
 }
 
 impl Wake {
     /// Records which components are ready. Returns a report once the wake is over.
-    fn advance(&mut self, unready: &[ComponentName], now: Mono) -> Option<Report> {
+    fn advance(
+        &mut self,
+        unready: &BTreeMap<ComponentName, StartState>,
+        now: Mono,
+    ) -> Option<Report> {
         let elapsed = now.since(self.since);
         for time in self.ready.values_mut() {
             time.get_or_insert(elapsed);
         }
         self.ready
-            .extend(unready.iter().map(|name| (name.clone(), None)));
-        if !unready.is_empty() && elapsed < WAKE_TIMEOUT {
+            .extend(unready.keys().map(|name| (name.clone(), None)));
+        if unready.values().any(|state| is_awaited(*state, elapsed)) {
             return None;
         }
         let mut ready: Vec<_> = self.ready.iter().collect();
@@ -230,7 +252,10 @@ mod tests {
     fn waiting_for(unready: &[&str]) -> Observation {
         Observation {
             cause: Some("a request".into()),
-            unready: unready.iter().map(|name| name.parse().unwrap()).collect(),
+            unready: unready
+                .iter()
+                .map(|name| (name.parse().unwrap(), StartState::Blocked))
+                .collect(),
             ..Observation::default()
         }
     }
@@ -265,7 +290,7 @@ mod tests {
         let report = gate.handle(&seen, at(60_000));
         assert_eq!(report, Some((EventKind::Failed, text.to_owned())));
         assert!(gate.is_open());
-        gate.sleep(String::new(), &seen.unready);
+        gate.sleep(String::new(), &seen);
         assert_eq!(gate.status().failure.unwrap(), "db did not become ready");
     }
 
@@ -295,7 +320,7 @@ mod tests {
         gate.handle(&seen, at(2_999));
         assert_eq!(gate.expiry(&seen, at(2_999).mono), None);
         let reason = gate.expiry(&seen, at(3_000).mono).unwrap();
-        gate.sleep(reason, &[]);
+        gate.sleep(reason, &seen);
         assert_eq!(gate.handle(&seen, at(3_500)), None);
         seen.has_instances = false;
         let report = gate.handle(&seen, at(4_000));

@@ -217,49 +217,6 @@ impl Definitions {
         self.releases.get(name, id, SnapshotKind::Target)
     }
 
-    /// The `depends_on` of a component in the release of its project that is in place.
-    pub fn depends_on(&self, name: &ComponentName) -> Vec<ComponentName> {
-        let project = self.projects.containing(name);
-        let content = project.and_then(|(project, _)| self.current_content(project));
-        let member = content.and_then(|content| content.components.get(name));
-        member
-            .into_iter()
-            .flat_map(|member| member.depends_on.keys().cloned())
-            .collect()
-    }
-
-    /// The services that must be ready before a component starts: its `depends_on`, with each job
-    /// or mesh worker replaced by its own. A job is never run again for this.
-    pub fn required_services(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
-        let mut seen = BTreeSet::new();
-        let mut services = BTreeSet::new();
-        // A release starts its services in order itself, and may be changing that order.
-        let release = (self.projects.containing(name)).map(|(_, project)| &project.release);
-        if release.is_some_and(|release| release.is_open() && !release.put.is_empty()) {
-            return services;
-        }
-        let mut pending = self.depends_on(name);
-        while let Some(next) = pending.pop() {
-            let Some(entry) = self.component(&next).filter(|_| seen.insert(next.clone())) else {
-                continue;
-            };
-            let dependency = &entry.value;
-            let is_awaited = match dependency.kind {
-                component::Kind::Service => true,
-                component::Kind::Worker => {
-                    dependency.home_project().is_some() && dependency.min_instances > 0
-                }
-                component::Kind::Job | component::Kind::Function => false,
-            };
-            if !is_awaited || dependency.is_completed() {
-                pending.extend(self.depends_on(&next));
-            } else if !dependency.overrides.is_stopped {
-                services.insert(next);
-            }
-        }
-        services
-    }
-
     /// Whether a service of a release in progress depends on this one being healthy.
     pub fn is_health_awaited(&self, name: &ComponentName) -> bool {
         let services = self.rolling().flat_map(|target| target.components.values());

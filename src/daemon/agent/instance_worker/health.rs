@@ -250,14 +250,22 @@ impl DeclaredPorts<'_> {
         }
     }
 
-    /// Records whether a worker that sleeps listens at all. It declares no ports.
+    /// Records whether a project's worker listens at all. It declares no ports.
     async fn record_worker(&self) {
         if self.component.kind == Kind::Worker
-            && self.component.sleeps_with_project()
+            && self.component.home_project().is_some()
             && let Some(open) = self.reachable().await
             && open.is_empty() != self.recorded().is_empty()
         {
             self.write(open).await;
+        }
+    }
+
+    /// Records a worker that has begun to listen since its last health check, before it sleeps.
+    pub(super) async fn record_late_worker(&self) {
+        if self.component.sleeps_with_project() && self.recorded().is_empty() {
+            // A hung disk must not delay the stop.
+            _ = tokio::time::timeout(PORT_POLL_INTERVAL, self.record_worker()).await;
         }
     }
 
@@ -300,7 +308,7 @@ impl DeclaredPorts<'_> {
         Some(&self.reachable().await? & &self.declared())
     }
 
-    async fn reachable(&self) -> Option<BTreeSet<u16>> {
+    pub(super) async fn reachable(&self) -> Option<BTreeSet<u16>> {
         let sockets = self.context.runtime.listening(self.id).await?;
         let reachable = sockets
             .iter()

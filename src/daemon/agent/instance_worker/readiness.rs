@@ -12,7 +12,7 @@ use maelstrom_deploy::release::Stage;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
-use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, WAKE_TIMEOUT, Workload};
+use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, Workload};
 use maelstrom_model::failure::Phase;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::components;
@@ -80,6 +80,14 @@ impl Agent {
             .releases
             .get(project, release.id, SnapshotKind::Target)?;
         RouteProbe::of(component, target).zip(release.good_answer(&component.name))
+    }
+
+    /// The probe that a service has passed in the release that is in place.
+    fn passed_probe(&self, component: &Component) -> Option<RouteProbe> {
+        let definitions = self.context.catalog.read();
+        let (project, row) = definitions.projects.containing(&component.name)?;
+        row.in_place()?.good_answer(&component.name)?;
+        RouteProbe::of(component, definitions.current_content(project)?)
     }
 
     /// The kind of a component according to its current definition.
@@ -305,7 +313,22 @@ impl InstanceTask {
             .is_routed(&component.name)
         {
             let target = agent.subject(component, address);
-            probe::wait_for_upstream(&target, left().min(UPSTREAM_TIMEOUT)).await;
+            let answers = async {
+                let is_up = probe::wait_for_upstream(&target, left().min(UPSTREAM_TIMEOUT)).await;
+                // A lasting 503 may be a maintenance page, but a 502 is not.
+                if !is_up
+                    && !self.is_adopted
+                    && let Some(probe) = agent.passed_probe(component)
+                {
+                    while !left().is_zero() && probe.send_to(address).await == Some(502) {
+                        tokio::time::sleep(PROBE_INTERVAL).await;
+                    }
+                }
+            };
+            tokio::select! {
+                () = answers => {}
+                () = agent.until_dependency_is_down(&component.name) => {}
+            }
         }
     }
 
@@ -362,23 +385,32 @@ impl InstanceTask {
         address: SocketAddr,
     ) -> Result<(), HealthError> {
         let agent = &self.agent;
-        self.runtime().check_port(&self.id, address).await?;
-        if let Some(port) = agent.ports(&self.id, component).missing().await {
+        let declared = agent.ports(&self.id, component);
+        let mut ports = [address.port()].into();
+        if component.kind == Kind::Worker {
+            ports = declared.reachable().await.unwrap_or_default();
+        } else {
+            self.runtime().check_port(&self.id, address).await?;
+        }
+        if let Some(port) = declared.missing().await {
             return Err(HealthError::PortClosed(port));
         }
         let health = &component.health;
-        if health.command.is_empty()
-            && health.path.is_none()
-            && probe::is_postgres(component, address)
-        {
-            probe::postgres(address).await?;
+        for port in ports {
+            let address = SocketAddr::new(address.ip(), port);
+            if health.command.is_empty()
+                && health.path.is_none()
+                && probe::is_postgres(component, address)
+            {
+                probe::postgres(address).await?;
+            }
         }
         self.check_command(component, address).await
     }
 
-    /// Waits for a worker's health command to succeed or, without one, for a minimum uptime. A
-    /// wake skips that time, and waits only for a worker that is known to listen, such as a database
-    /// without `expose`.
+    /// Waits until a worker listens, if it is known to, as a database without `expose` is. It then
+    /// gets the checks of a service. Without a health command, it also needs a minimum uptime, except
+    /// at a wake.
     async fn until_steady(
         &self,
         component: &Arc<Component>,
@@ -386,12 +418,14 @@ impl InstanceTask {
         limit: Duration,
     ) -> Result<(), HealthError> {
         let ports = self.agent.ports(&self.id, component);
-        if component.sleeps_with_project() && !ports.is_new_revision() {
-            _ = timeout(WAKE_TIMEOUT.min(limit), ports.until_worker_listens()).await;
-        } else if !component.health.has_command() {
+        let is_new = ports.is_new_revision();
+        if !component.health.has_command() && (is_new || !component.sleeps_with_project()) {
             tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
         }
-        let check = || self.check_command(component, address);
+        if !is_new && component.home_project().is_some() {
+            _ = timeout(limit, ports.until_worker_listens()).await;
+        }
+        let check = || self.last_checks(component, address);
         self.until_passing(component, limit, check).await
     }
 
