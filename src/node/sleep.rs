@@ -9,6 +9,7 @@
 //! something changes.
 
 mod gate;
+mod pressure;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,6 +31,10 @@ use serde::{Deserialize, Serialize};
 use super::status::{self, StatusView};
 use super::{Node, Output};
 use gate::{Gate, Observation};
+use pressure::Pressure;
+
+/// Minimum time between two checks of memory use, each of which visits all components.
+const PRESSURE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -75,6 +80,7 @@ pub(super) struct SleepingProjects {
     all: BTreeMap<ProjectName, SleepingProject>,
     /// Those that the next pass visits: all that have changed, and all that are not asleep here.
     active: BTreeSet<ProjectName>,
+    next_pressure_check: Mono,
 }
 
 #[derive(Debug, Default)]
@@ -101,6 +107,16 @@ impl SleepingProjects {
 
     fn gate(&mut self, name: &ProjectName) -> Option<&mut Gate> {
         self.all.get_mut(name)?.gate.as_mut()
+    }
+
+    /// The projects that may be put to sleep, with their last use, the longest-idle first.
+    fn idle(&self) -> Vec<(Mono, ProjectName)> {
+        let mut idle: Vec<_> = self
+            .gates()
+            .filter_map(|(name, gate)| Some((gate.idle_since()?, name.clone())))
+            .collect();
+        idle.sort();
+        idle
     }
 
     fn gates(&self) -> impl Iterator<Item = (&ProjectName, &Gate)> {
@@ -223,6 +239,10 @@ impl Node {
                 }
             }
         }
+        if made_progress || self.projects.next_pressure_check <= now.mono {
+            self.projects.next_pressure_check = now.mono.after(PRESSURE_INTERVAL);
+            self.relieve_pressure(now);
+        }
         let has_idle = (self.projects.gates()).any(|(_, gate)| gate.idle_since().is_some());
         let short = self.instances.short_of_memory().filter(|_| has_idle);
         let short = short.filter_map(|it| {
@@ -241,6 +261,50 @@ impl Node {
         let bytes = members.map(|it| it.kept_memory(now.mono)).sum();
         self.instances.set_reclaimable(bytes);
         made_progress
+    }
+
+    /// Puts idle projects to sleep ahead of need. The last one that is awake stays so, because its
+    /// next use would only take the same memory again.
+    fn relieve_pressure(&mut self, now: Now) {
+        let awake = self
+            .projects
+            .gates()
+            .filter(|(_, gate)| gate.runs())
+            .count();
+        let mut idle = self.projects.idle();
+        idle.truncate(awake.saturating_sub(1));
+        for (since, name) in idle {
+            if !self.pressure(now.mono).evicts(now.mono.since(since)) {
+                return;
+            }
+            self.put_to_sleep(&name, "its node is short of memory".to_owned(), now);
+        }
+    }
+
+    fn pressure(&self, now: Mono) -> Pressure {
+        let mut pressure = Pressure {
+            capacity: self.instances.capacity(),
+            ..Pressure::default()
+        };
+        for other in self.instances.iter() {
+            // Idle instances that a start may evict do not count.
+            if !other.component().sleeps_with_project() && other.kept_memory(now) > 0 {
+                pressure.used += other.size();
+            }
+        }
+        for (name, project) in &self.projects.all {
+            let reserved = |it| self.committed_memory(it, now).max(minimum_memory(it));
+            let size = u64::max(
+                self.members(name).map(reserved).sum(),
+                self.members(name).map(measured_memory).sum(),
+            );
+            match &project.gate {
+                Some(gate) if gate.runs() => pressure.used += size,
+                Some(_) => pressure.asleep.push(size),
+                None => {}
+            }
+        }
+        pressure
     }
 
     /// Bytes that a component keeps, or is about to reserve because its project is awake.
@@ -268,11 +332,8 @@ impl Node {
         let committed = |activation| self.committed_memory(activation, now.mono);
         let capacity = self.instances.capacity();
         let mut taken: u64 = self.instances.iter().map(committed).sum();
-        let others = self.projects.gates().filter(|(name, _)| Some(*name) != own);
-        let mut idle: Vec<_> = others
-            .filter_map(|(name, gate)| Some((gate.idle_since()?, name.clone())))
-            .collect();
-        idle.sort();
+        let mut idle = self.projects.idle();
+        idle.retain(|(_, name)| Some(name) != own);
         let size = |name| self.members(name).map(committed).sum::<u64>();
         taken -= idle.iter().map(|(_, name)| size(name)).sum::<u64>();
         if taken + bytes <= capacity {
@@ -392,4 +453,10 @@ impl Node {
 fn minimum_memory(member: &Activation) -> u64 {
     let reserve = member.component().memory_reserve;
     reserve.saturating_mul(member.awake_count().into())
+}
+
+/// Bytes that a member uses while its project is awake, by its last measurement.
+fn measured_memory(member: &Activation) -> u64 {
+    let count = u64::max(member.awake_count().into(), member.instance_count() as u64);
+    member.used_memory().saturating_mul(count)
 }
