@@ -147,17 +147,20 @@ pub enum Failure {
         /// Why the last wake failed.
         wake_failure: Option<String>,
     },
+    /// A browser's navigation has waited too long for a wake, which goes on. It was not delivered.
+    #[error("the project is starting")]
+    Waking,
 }
 
 impl Failure {
-    /// Whether the project is merely asleep, which is no error of the component.
+    /// Whether the project is merely asleep or waking, which is no error of the component.
     pub fn is_healthy_sleep(&self) -> bool {
         matches!(
             self,
             Self::Asleep {
                 wake_failure: None,
                 ..
-            }
+            } | Self::Waking
         )
     }
 }

@@ -452,7 +452,8 @@ pub fn is_retryable_elsewhere(failure: &Failure) -> bool {
         | Failure::BodyTooLarge { .. }
         | Failure::BrokenBody(_)
         | Failure::Ended(_)
-        | Failure::Asleep { .. } => false,
+        | Failure::Asleep { .. }
+        | Failure::Waking => false,
     }
 }
 

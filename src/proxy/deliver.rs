@@ -26,6 +26,9 @@ const REJECTION_GRACE: Duration = Duration::from_millis(100);
 /// Retry interval of an event that waits for a restarting peer.
 const RESTART_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Time after which a browser that waits for a wake gets a page that says so.
+const NAVIGATION_PATIENCE: Duration = Duration::from_secs(2);
+
 /// Sends one kind of event, such as an HTTP request. Returning an error ends the delivery.
 pub(super) trait ProtocolSender {
     type Event;
@@ -101,6 +104,8 @@ pub(super) struct Delivery<'a> {
     /// events use a local instance whenever one has a free permit.
     pub(super) is_balanced: bool,
     pub(super) purpose: Purpose,
+    /// Whether the event loads a page of a project that sleeps in a browser.
+    pub(super) is_navigation: bool,
     /// Held from a redirect until the event counts as a peer's load or is queued again.
     forwarding: Option<ForwardGuard>,
 }
@@ -131,6 +136,7 @@ impl<'a> Delivery<'a> {
             waited: Duration::ZERO,
             is_balanced: false,
             purpose: Purpose::Own,
+            is_navigation: false,
             forwarding: None,
         }
     }
@@ -326,7 +332,15 @@ impl<'a> Delivery<'a> {
                 Some(queue_lock) => Some(queue_lock.lock().await),
                 None => None,
             };
-            Permit::acquire(self.admission, request).await
+            let is_still_waking = async {
+                tokio::time::sleep(NAVIGATION_PATIENCE).await;
+                !self.purpose.is_admitted(self.endpoints)
+            };
+            tokio::select! {
+                biased;
+                admitted = Permit::acquire(self.admission, request) => admitted,
+                true = is_still_waking, if self.is_navigation => Err(Failure::Waking),
+            }
         };
         let limit = self.start_by.since(started) + REJECTION_GRACE;
         let admitted = tokio::time::timeout(limit, work).await;

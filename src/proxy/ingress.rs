@@ -332,7 +332,7 @@ impl Server {
     #[cold]
     fn failed(&self, failure: &Failure, format: &ErrorFormat) -> Response<Body> {
         // On a route, only a probe finds its project asleep.
-        if failure.is_healthy_sleep() && self.edge.is_some() {
+        if failure.is_healthy_sleep() && *failure != Failure::Waking && self.edge.is_some() {
             return error_response::text("asleep\n".to_owned());
         }
         tracing::debug!(%failure, "a request failed before a component responded");

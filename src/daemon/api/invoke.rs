@@ -221,6 +221,7 @@ fn failure_to_api_error(failure: &Failure) -> ApiError {
         | Failure::Nowhere { .. }
         | Failure::Stopped(_)
         | Failure::Asleep { .. }
+        | Failure::Waking
         | Failure::Draining => ErrorCode::Unavailable,
         Failure::Deadline { .. } => ErrorCode::Timeout,
         Failure::Upstream { .. } | Failure::NodeLost { .. } | Failure::Ended(_) => {

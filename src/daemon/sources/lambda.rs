@@ -374,6 +374,7 @@ fn failure_response(failure: &Failure, wants_log: bool) -> Result<Response, Lamb
         | Failure::Deadline { .. }
         | Failure::Stopped(_)
         | Failure::Asleep { .. }
+        | Failure::Waking
         | Failure::Draining => return Err(LambdaError::Busy(text)),
         Failure::Upstream { .. } | Failure::NodeLost { .. } | Failure::Ended(_) => {
             return Err(LambdaError::Service(text));

@@ -83,6 +83,7 @@ impl Forwarder {
         // The event header identifies internal events, because it is stripped from client requests.
         delivery.is_internal = request.headers().contains_key(headers::EVENT);
         delivery.purpose = self.purpose(&live.0, request);
+        delivery.is_navigation = live.0.sleeps_with_project() && is_navigation(request);
         let start_within = request.headers().get(headers::START_WITHIN);
         if let Some(seconds) = start_within.and_then(|value| value.to_str().ok()?.parse().ok()) {
             let start_by = self.admission.now().after(Duration::from_secs(seconds));
@@ -144,6 +145,17 @@ impl Forwarder {
             )
         })
     }
+}
+
+/// Whether a browser is loading a page. Over plain HTTP, it sends no `Sec-Fetch-Mode`, but marks its
+/// navigations with `Upgrade-Insecure-Requests`.
+fn is_navigation(request: &Request<Payload>) -> bool {
+    let headers = request.headers();
+    request.method() == Method::GET
+        && match headers.get("sec-fetch-mode") {
+            Some(mode) => mode == "navigate",
+            None => headers.contains_key(http::header::UPGRADE_INSECURE_REQUESTS),
+        }
 }
 
 impl HttpSender<'_> {

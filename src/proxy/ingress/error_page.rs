@@ -1,5 +1,5 @@
-//! The HTML error page for browsers. It is self-contained, since the site's other URLs are likely
-//! to fail too.
+//! The HTML error and waiting pages for browsers. They are self-contained, since the site's other
+//! URLs are likely to fail too.
 
 use http::StatusCode;
 
@@ -11,10 +11,26 @@ pub(super) fn render(status: StatusCode, message: &str, id: Option<&str>) -> Str
             "<footer>If you report this problem, include the error ID <code>{id}</code>.</footer>"
         );
     }
+    let code = status.as_str();
+    let reason = status.canonical_reason().unwrap_or_default();
+    page(
+        &format!("<title>{code} {reason}</title>"),
+        &format!("<small>Error {code}</small><h1>{reason}</h1>{details}"),
+    )
+}
+
+/// Each reload waits for the wake again, so the site usually appears as soon as it is ready.
+pub(super) fn starting() -> String {
+    page(
+        r#"<title>Starting…</title><meta http-equiv="refresh" content="1">"#,
+        "<h1>Starting…</h1><p>This site is starting. The page will load as soon as it is ready.</p>",
+    )
+}
+
+fn page(head: &str, main: &str) -> String {
     include_str!("error_page.html")
-        .replace("{code}", status.as_str())
-        .replace("{reason}", status.canonical_reason().unwrap_or_default())
-        .replace("{details}", &details)
+        .replace("{head}", head)
+        .replace("{main}", main)
 }
 
 fn escape(text: &str) -> String {

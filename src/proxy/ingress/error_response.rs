@@ -160,6 +160,7 @@ pub(crate) fn failed(
 ) -> Response<Body> {
     use Failure as F;
     let (status, code, phase, component) = match failure {
+        F::Waking => return starting(),
         F::NoRoute => (StatusCode::NOT_FOUND, "no_route", None, None),
         F::NoComponent(name) => (StatusCode::NOT_FOUND, "no_component", None, Some(name)),
         F::QueueFull { component, .. } => (
@@ -227,7 +228,7 @@ pub(crate) fn failed(
         F::QueueFull { retry_after, .. } | F::NotStarted { retry_after, .. } => Some(*retry_after),
         // Another node can serve the retry immediately, so use the minimum `Retry-After` of one
         // second.
-        F::Draining => Some(Duration::from_secs(1)),
+        F::Draining | F::Waking => Some(Duration::from_secs(1)),
         // Use a fixed delay, because the time at which an idle instance will free its memory is
         // unknown.
         F::NoRoom { .. } | F::Nowhere { .. } | F::Asleep { .. } => Some(NO_CAPACITY_RETRY_AFTER),
@@ -256,6 +257,18 @@ pub(crate) fn failed(
     response
 }
 
+/// The page that a browser shows until a project is awake.
+fn starting() -> Response<Body> {
+    let page = error_page::starting().into();
+    let mut response = plain(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "text/html; charset=utf-8",
+        page,
+    );
+    set_retry_after(&mut response, Duration::from_secs(1));
+    response
+}
+
 /// Returns the client-facing message, plus an error ID if the reason is withheld.
 fn client_message(
     failure: &Failure,
@@ -267,7 +280,7 @@ fn client_message(
         F::NoRoute => {
             return ("no route matches this host and path".to_owned(), None);
         }
-        F::Draining | F::BodyTooLarge { .. } | F::BrokenBody(_) => {
+        F::Draining | F::Waking | F::BodyTooLarge { .. } | F::BrokenBody(_) => {
             return (failure.to_string(), None);
         }
         F::NoComponent(_) => "the service does not exist",

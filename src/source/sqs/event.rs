@@ -270,6 +270,7 @@ fn failed(failure: &Failure) -> (Outcome, Option<Duration>) {
         | Failure::Nowhere { .. }
         | Failure::Stopped(_)
         | Failure::Asleep { .. }
+        | Failure::Waking
         | Failure::Draining => (Outcome::Unserved, None),
     }
 }
