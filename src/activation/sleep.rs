@@ -50,7 +50,7 @@ impl Purpose {
 
     /// Begins to count the event, if it is use. Call before [`Self::is_admitted`].
     pub fn begin(&self, endpoints: &EndpointSet) -> Option<Use> {
-        self.cause().map(|_| endpoints.usage.begin())
+        self.cause().map(|cause| endpoints.usage.begin(cause))
     }
 
     /// Whether the event may take a free permit without asking the node task.

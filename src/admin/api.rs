@@ -43,7 +43,8 @@ pub use overview::{
 };
 pub use project::{
     BlobList, ComponentSpec, Condition, Dependency, PlannedAction, PlannedChange, PlannedVolume,
-    ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery, ReleaseState, ReleaseView, restore_advice,
+    ProjectPlan, ProjectSpec, ProjectStatus, ProjectView, ReleaseQuery, ReleaseState, ReleaseView,
+    restore_advice,
 };
 pub use query::{
     CONTEXT_MAX, ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX,

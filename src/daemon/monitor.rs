@@ -15,6 +15,7 @@ pub(crate) mod logs;
 pub(crate) mod nodes;
 pub(crate) mod overview;
 mod problems;
+pub(crate) mod project_status;
 pub(crate) mod prometheus;
 pub(crate) mod rpc;
 mod summaries;

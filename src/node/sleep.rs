@@ -56,6 +56,15 @@ pub struct SleepStatus {
     pub failure: Option<String>,
 }
 
+/// What keeps a project awake, or did so last.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastUse {
+    /// Such as `GET /feed from 192.0.2.7`, with the time. `None` if this daemon has seen no use.
+    pub by: Option<(String, Wall)>,
+    /// When the project sleeps without further use. `None` unless it is awake and idle.
+    pub sleeps_at: Option<Wall>,
+}
+
 impl StatusView {
     /// The state of a component's project. `None` if it does not sleep, or its node is down.
     pub fn sleep_status(&self, component: &Component) -> Option<&SleepStatus> {
@@ -142,6 +151,22 @@ impl Node {
         made_progress
     }
 
+    /// `None` unless the project sleeps on this node.
+    pub fn last_use(&self, name: &ProjectName, now: Now) -> Option<LastUse> {
+        let gate = self.projects.all.get(name)?.gate.as_ref()?;
+        let idle = self
+            .members(name)
+            .filter_map(|it| it.component().sleep_after)
+            .max()?;
+        let left = gate
+            .idle_since()
+            .map(|since| since.after(idle).since(now.mono));
+        Some(LastUse {
+            by: gate.used_by.as_ref().map(|(by, at)| (by.to_string(), *at)),
+            sleeps_at: left.map(|left| now.wall.after(left)),
+        })
+    }
+
     fn members(&self, name: &ProjectName) -> impl Iterator<Item = &Activation> {
         let project = self.projects.all.get(name).into_iter();
         let members = project.flat_map(|project| &project.members);
@@ -162,7 +187,11 @@ impl Node {
             let seen: &mut Observation = seen.get_or_insert_default();
             let component = member.component();
             seen.idle = seen.idle.max(component.sleep_after.unwrap_or_default());
-            seen.usage = seen.usage.max(member.endpoints().usage.sample());
+            let usage = member.endpoints().usage.sample();
+            if usage > seen.usage {
+                seen.usage = usage;
+                seen.used_by = member.endpoints().usage.latest();
+            }
             seen.cause = seen.cause.take().or_else(|| member.wake_cause().cloned());
             // A successor adopts the instances, and would restart those that had stopped.
             seen.is_busy |= member.postpones_sleep() || self.keeps_instances;

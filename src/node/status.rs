@@ -135,6 +135,9 @@ pub struct InstanceStatus {
     pub handle: String,
     /// Start time in Unix milliseconds.
     pub started: u64,
+    /// Whether it is failing its health checks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unhealthy: bool,
 }
 
 /// Instances and saturation of one component on one node. Broadcast to all nodes, so it must not
@@ -247,6 +250,7 @@ impl LoadSample {
                     address: instance.address.map(|address| address.to_string()),
                     handle: instance.handle,
                     started: instance.started_at.0,
+                    unhealthy: instance.unhealthy,
                 });
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
-use maelstrom_admin::api::{ProjectView, ReleaseQuery, ReleaseState, ReleaseView};
+use maelstrom_admin::api::{ProjectStatus, ProjectView, ReleaseQuery, ReleaseView};
 
 use super::deploy::local_project;
 use super::release::{
@@ -118,14 +118,9 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let table = context
         .table(&list.items, |project| &project.name)
         .column("NAME", |project| &project.name)
+        .column("STATUS", |project| project.status)
         .column("RELEASE", |project| project.number)
-        .column("STATE", |project| {
-            if project.asleep && project.state == ReleaseState::Done {
-                "asleep".to_owned()
-            } else {
-                project.state.to_string()
-            }
-        })
+        .column("RESULT", |project| project.state)
         .column("AGE", |project| context.ago(&project.began_at))
         .column("COMPONENTS", |project| project.components.len())
         .column("EXPIRES", |project| {
@@ -182,9 +177,24 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
             .join("\n")
     };
     let undo = if view.undo { " (rollback)" } else { "" };
+    let last_use = view.last_used_by.as_ref().zip(view.last_used_at.as_ref());
+    let sleeps = match &view.sleeps_at {
+        _ if view.asleep || view.status == ProjectStatus::Stopped => String::new(),
+        Some(at) => format!("in {}, unless it is used again", context.until(at)),
+        None if last_use.is_some() => {
+            "not while a request, connection or job is in progress".to_owned()
+        }
+        None => String::new(),
+    };
     let mut details = DetailView::default();
     details
         .field("name", &view.name)
+        .field("status", view.status)
+        .field(
+            "last use",
+            optional(last_use.map(|(by, at)| format!("{by}, {} ago", context.ago(at)))),
+        )
+        .field("sleeps", sleeps)
         .field(
             "release",
             format!(

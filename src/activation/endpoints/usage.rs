@@ -6,12 +6,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
+
 /// The use of one component on this node. Closed at first.
 #[derive(Debug, Default)]
 pub struct Usage {
     is_open: AtomicBool,
     /// Whether a use began or ended since the last sample. Each [`Use`] holds a reference.
     is_touched: Arc<AtomicBool>,
+    /// The description of the latest use.
+    latest: Mutex<Option<Arc<str>>>,
 }
 
 /// Keeps a project awake until it and all its clones are dropped.
@@ -29,7 +33,11 @@ pub enum UsageSample {
 }
 
 impl Usage {
-    pub fn begin(&self) -> Use {
+    pub fn begin(&self, description: &Arc<str>) -> Use {
+        // Of two uses at the same moment, either will do.
+        if let Some(mut latest) = self.latest.try_lock() {
+            *latest = Some(Arc::clone(description));
+        }
         let begun = Use(Arc::clone(&self.is_touched));
         self.is_touched.store(true, Ordering::SeqCst);
         begun
@@ -42,6 +50,10 @@ impl Usage {
 
     pub fn set_open(&self, is_open: bool) {
         self.is_open.store(is_open, Ordering::SeqCst);
+    }
+
+    pub fn latest(&self) -> Option<Arc<str>> {
+        self.latest.lock().clone()
     }
 
     pub fn sample(&self) -> UsageSample {

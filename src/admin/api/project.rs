@@ -196,6 +196,8 @@ pub enum PlannedAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProjectView {
     pub name: String,
+    #[serde(default)]
+    pub status: ProjectStatus,
     pub state: ReleaseState,
     /// The number of the latest release.
     pub number: u32,
@@ -222,6 +224,15 @@ pub struct ProjectView {
     /// The remembered value of `maelctl deploy --idle`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
+    /// For a project that sleeps, what used it last, such as `GET /feed from 192.0.2.7`. Omitted in
+    /// lists, like the next two fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_used_by: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_used_at: Option<String>,
+    /// When the project sleeps without further use. Omitted while it is in use or asleep.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleeps_at: Option<String>,
     /// Whether the project is asleep or going to sleep. Its next use wakes it.
     #[serde(default)]
     pub asleep: bool,
@@ -275,6 +286,24 @@ pub struct ReleaseView {
 pub struct BlobList {
     /// Blob sizes in bytes, by digest.
     pub blobs: BTreeMap<String, u64>,
+}
+
+/// What a project is doing now, whatever became of its latest release.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display,
+)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum ProjectStatus {
+    #[default]
+    Running,
+    Starting,
+    Asleep,
+    Stopped,
+    /// Some services are stopped, failing or short of instances.
+    Degraded,
+    /// None of its routed services can serve, or none at all if it has no route.
+    Down,
 }
 
 /// The state of a project's latest release: `failed` once it has been rolled back, or has halted.

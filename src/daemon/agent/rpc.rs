@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use maelstrom_activation::ActivationInput;
 use maelstrom_admin::api::{InstanceView, rfc3339};
-use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::id::{ComponentName, InstanceId, ProjectName};
 use maelstrom_base::time::millis;
 use maelstrom_node::ClusterView;
+use maelstrom_node::sleep::LastUse;
 use maelstrom_node::status::ComponentCounters;
 use maelstrom_runtime::delivery::TerminationSignal;
 use serde::{Deserialize, Serialize};
@@ -112,5 +113,21 @@ impl Rpc for GetCounters {
 
     async fn handle(self, view: Arc<ClusterView>) -> RpcResult<Self> {
         Ok(view.status().counters(&self.0, view.me()))
+    }
+}
+
+/// Asks the node of a project that sleeps. Each request changes the answer, so it is not gossiped.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetLastUse(pub(crate) ProjectName);
+
+impl Rpc for GetLastUse {
+    const METHOD: &'static str = "get_last_use";
+    type Response = Option<LastUse>;
+    type State = Agent;
+
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+        let now = agent.context.clock.now();
+        let last_use = agent.inspect(move |node| node.last_use(&self.0, now));
+        last_use.await.ok_or(RpcError::Stopping)
     }
 }

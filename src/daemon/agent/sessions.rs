@@ -219,10 +219,10 @@ impl ExecSessions {
     /// Wakes the project of a component, unless that could keep an operator from debugging it.
     async fn wake_project(&self, request: &ExecRequest) -> Result<Option<Use>, SessionError> {
         let (component, endpoints) = self.live(&request.component)?;
-        if component.overrides.is_stopped || (request.instance.is_some() && !request.exec.new) {
-            return Ok(Some(endpoints.usage.begin()));
-        }
         let cause = format!("a command in {}", component.name);
+        if component.overrides.is_stopped || (request.instance.is_some() && !request.exec.new) {
+            return Ok(Some(endpoints.usage.begin(&cause.into())));
+        }
         Ok(self
             .agent
             .event_sender

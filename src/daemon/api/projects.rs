@@ -21,6 +21,8 @@ use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{SnapshotKind, set_field};
 
 use super::{ApiContext, ApiResult, ApiState};
+use crate::agent::rpc::GetLastUse;
+use crate::monitor::project_status::project_status;
 use crate::releases::planner::{ReleasePlanner, is_affected, listens_to};
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
@@ -61,6 +63,15 @@ pub(super) async fn get_project(
     {
         let request = GetOperation(operation.clone());
         view.operation = context.cluster.call(*node, &request).await.ok().flatten();
+    }
+    let sleeper = context.catalog.read().first_sleeper(&owner);
+    if let Some(sleeper) = sleeper
+        && let Some(home) = &sleeper.home
+        && context.view.status().sleep_status(&sleeper).is_some()
+        && let Ok(Some(last)) = context.cluster.call(home.node, &GetLastUse(name)).await
+    {
+        (view.last_used_by, view.last_used_at) = last.by.map(|(by, at)| (by, rfc3339(at))).unzip();
+        view.sleeps_at = last.sleeps_at.map(rfc3339);
     }
     Ok(Json(view))
 }
@@ -385,6 +396,7 @@ impl ApiContext {
                 )
             })
             .collect();
+        let status = project_status(self, project);
         let waiting = waiting::reasons(&self.catalog, &self.view, owner, project);
         let definitions = self.catalog.read();
         let sources = project.members.sources.iter().filter_map(|name| {
@@ -413,6 +425,10 @@ impl ApiContext {
         }
         ProjectView {
             name: owner.as_str().to_owned(),
+            status,
+            last_used_by: None,
+            last_used_at: None,
+            sleeps_at: None,
             state: state(release),
             number: release.number,
             release: format!("{:016x}", release.id),

@@ -54,6 +54,7 @@ fn released_rpcs_are_compatible() {
     check::<agent::route_probe::RouteProbe>();
     check::<agent::rpc::FindJob>();
     check::<agent::rpc::GetCounters>();
+    check::<agent::rpc::GetLastUse>();
     check::<agent::rpc::ListInstances>();
     check::<agent::rpc::StopInstance>();
     check::<agent::warm_up::WarmUp>();

@@ -24,6 +24,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<blobs::FindBlobs>(&agent.blobs)
         .route::<agent::rpc::FindJob>(&agent.jobs)
         .route::<agent::rpc::GetCounters>(&context.view)
+        .route::<agent::rpc::GetLastUse>(agent)
         .route::<agent::rpc::ListInstances>(agent)
         .route::<agent::rpc::StopInstance>(agent)
         .route::<agent::warm_up::WarmUp>(agent)

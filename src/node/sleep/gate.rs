@@ -33,6 +33,7 @@ pub(super) struct Observation {
     /// The time without use after which the project sleeps.
     pub(super) idle: Duration,
     pub(super) usage: UsageSample,
+    pub(super) used_by: Option<Arc<str>>,
     /// What waits for the project to be awake: an event or a release.
     pub(super) cause: Option<Arc<str>>,
     /// Whether sleep would interrupt work that does not count as use.
@@ -65,6 +66,8 @@ enum State {
 pub(super) struct Gate {
     state: State,
     last_use: Mono,
+    /// The description and time of the last use.
+    pub(super) used_by: Option<(Arc<str>, Wall)>,
     /// Whether the last observation allows sleep.
     is_idle: bool,
     failure: Option<Arc<str>>,
@@ -80,6 +83,7 @@ impl Gate {
                 State::Asleep(now.wall)
             },
             last_use: now.mono,
+            used_by: None,
             is_idle: false,
             failure: None,
         }
@@ -141,6 +145,9 @@ impl Gate {
     pub(super) fn handle(&mut self, seen: &Observation, now: Now) -> Option<Report> {
         if seen.usage != UsageSample::Unused || seen.cause.is_some() {
             self.last_use = now.mono;
+        }
+        if let Some(by) = seen.used_by.as_ref().or(seen.cause.as_ref()) {
+            self.used_by = Some((Arc::clone(by), now.wall));
         }
         self.is_idle = seen.usage != UsageSample::InUse && seen.cause.is_none() && !seen.is_busy;
         match (&mut self.state, &seen.cause) {

@@ -74,7 +74,8 @@ impl Forwarder {
         let inherited = live
             .as_ref()
             .filter(|_| !is_own && connection.route.instance().is_some());
-        let _project_use = inherited.map(|(_, endpoints)| endpoints.usage.begin());
+        let _project_use =
+            inherited.map(|(_, endpoints)| endpoints.usage.begin(&"a TCP connection".into()));
         let mut permit = None;
         if let Route::Pending(Destination {
             component,
