@@ -71,6 +71,26 @@ impl DockerHosts {
         Cluster::start_on(&self.test, sites, "docker", &flags)
     }
 
+    /// Runs the Docker CLI on a host's engine, and returns its output.
+    pub fn docker(&self, index: usize, line: &str) -> String {
+        let mut command = Command::new("docker");
+        command.args(["--host", &self.engines[index].host()]);
+        super::workstation::outcome(command.args(line.split(' '))).1
+    }
+
+    /// Kills a node's daemon, ends its engine and containers, clears its tmpfs, and starts it again.
+    pub fn reboot(&mut self, cluster: &mut Cluster, index: usize) {
+        let node = cluster.nodes[index].find("/v1/nodes", &format!("n{index}"));
+        let host = cluster.kill_9(index);
+        self.engines[index].stop();
+        let id = node["id"].as_str().expect("a node ID");
+        let removed = ["/run", "/dev/shm"]
+            .map(|tmpfs| std::fs::remove_dir_all(format!("{tmpfs}/maelstrom-{id}")));
+        assert!(removed.iter().any(Result::is_ok), "{removed:?}");
+        self.engines[index].begin().expect("the engine starts");
+        cluster.start_again(index, host);
+    }
+
     /// The `--docker-host` of a [`Cluster`] on these machines.
     pub fn socket_template(&self) -> String {
         format!("unix://{}/{{index}}/docker.sock", self.dir.display())

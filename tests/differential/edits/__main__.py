@@ -1,6 +1,7 @@
 """Applies random sequences of edits to small projects, under Maelstrom and under Docker Compose.
 
-There are two kinds of sequence. In both, Docker's events must show that Maelstrom kept the rules in rules.py.
+There are three kinds of sequence. In the first two, Docker's events must show that Maelstrom kept the rules in rules.py.
+After each, `maelctl project rm` must leave no container or network.
 
 `topology` (projects.py) rearranges services, volumes, ports and networks. After each edit, both tools must agree on
 whether it succeeded, what runs, what reaches what, what answers on the published ports, the containers' interfaces,
@@ -8,6 +9,9 @@ and what is in the volumes.
 
 `shop` (shop.py) upgrades the code and the database of a site under traffic, with operators' commands in between. The
 site must serve the same versions whenever it does under Compose, and no written row may be lost.
+
+`restarts` (restart_trial.py) lets the same site sleep, crash, stop and reboot. In addition, its containers must keep
+the same files outside their volumes as under Compose, where `stop` and `start` stand for a sleep or a reboot.
 
 The intended differences, which docs/guides/compose.md lists too:
 
@@ -17,6 +21,7 @@ The intended differences, which docs/guides/compose.md lists too:
 4. The options of a network do not apply to replicas.
 5. A service that was stopped on its own stays stopped, unless the edit changes it.
 6. A moved tag is followed, unless a service with that tag has a writable volume.
+7. A container that fails three starts in a row is created anew.
 
 tests/it/releases/compose_parity.rs provides two hosts with the image of ../Dockerfile, and these variables:
 
@@ -24,6 +29,7 @@ tests/it/releases/compose_parity.rs provides two hosts with the image of ../Dock
   MAELSTROM_DOCKER_HOST, COMPOSE_DOCKER_HOST    the sockets of the node's engine and of the one for docker-compose
   MAELSTROM_ADDRESS, COMPOSE_ADDRESS            the IP addresses on which these engines publish ports
   INGRESS, REGISTRY                             the addresses of the node's ingress and of an empty image registry
+  RESET_BUTTON                                  a Unix socket: a connection reboots the node, and is then closed
 """
 
 import argparse
@@ -35,10 +41,11 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import rules
 from engine import Engine
+from restart_trial import RestartTrial
 from shop_trial import ShopTrial
 from trial import TopologyTrial
 
-TRIALS = {"topology": TopologyTrial, "shop": ShopTrial}
+TRIALS = {"topology": TopologyTrial, "shop": ShopTrial, "restarts": RestartTrial}
 
 
 def main():

@@ -31,8 +31,8 @@ class Engine:
         with self.open(method, path, body) as response:
             return json.loads(response.read() or "null")
 
-    def list(self, path, **filters):
-        return self.call("GET", f"{path}?filters={quote(json.dumps(filters))}")
+    def list(self, path, stopped=False, **filters):
+        return self.call("GET", f"{path}?all={int(stopped)}&filters={quote(json.dumps(filters))}")
 
     def events(self, **filters):
         """Subscribes at once, and returns an endless iterator."""

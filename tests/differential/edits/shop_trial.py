@@ -28,6 +28,7 @@ class ShopTrial(Trial):
         self.row_numbers = itertools.count()
         self.rows = set()  # Those whose write was acknowledged.
         self.events = []
+        self.flags = []  # Further ones for `maelctl deploy`.
 
     def run(self):
         report = super().run()
@@ -126,7 +127,7 @@ class ShopTrial(Trial):
         page.chmod(0o755)
         if tool is self.maelstrom:
             flags = ["--prune", "--no-snapshot", f"--host={self.name}.test", f"--timeout={tool.timeout}s"]
-            return tool.maelctl("deploy", *flags, *["--pull", shop.database] * shop.pulls)
+            return tool.maelctl("deploy", *flags, *self.flags, *["--pull", shop.database] * shop.pulls)
         if shop.pulls:
             tool.run("docker-compose", "pull", "--quiet", shop.database)
         # Compose would build the one image three times at once.

@@ -85,9 +85,11 @@ class Maelstrom(Tool):
     def remove(self, project):
         self.maelctl("project", "rm", "--yes", project.name)
         deadline = time.monotonic() + self.timeout
-        while self.engine.list("/containers/json", label=[f"{PROJECT_LABEL}={project.name}"]) or (
-            (volumes := self.volumes(project)) and self.maelctl("volume", "rm", "--yes", *volumes) != 0
+        while (
+            self.engine.list("/containers/json", stopped=True, label=[f"{PROJECT_LABEL}={project.name}"])
+            or self.engine.list("/networks", label=[f"maelstrom.project={project.name}"])
+            or ((volumes := self.volumes(project)) and self.maelctl("volume", "rm", "--yes", *volumes) != 0)
         ):
             if time.monotonic() > deadline:
-                raise TimeoutError("the project's containers or volumes remain after its removal")
+                raise TimeoutError("the project's containers, networks or volumes remain after its removal")
             time.sleep(0.5)

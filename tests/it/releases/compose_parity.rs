@@ -8,10 +8,11 @@
 
 use std::net::TcpListener;
 use std::ops::Range;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::support::image_registry::ImageRegistry;
 use crate::support::machines::DockerHosts;
@@ -52,6 +53,12 @@ fn a_short_series_of_upgrades_behaves_as_under_docker_compose() {
     compare_edits("series", "shop --from 2903 --edits 2");
 }
 
+#[test]
+#[ignore = "requires root, dockerd, docker-compose, docker-registry and Python 3"]
+fn random_restarts_behave_as_under_docker_compose() {
+    compare_edits("restarts", &format!("restarts {}", random_sequences()));
+}
+
 /// The flags for new sequences, or for those that the environment names.
 fn random_sequences() -> String {
     let setting =
@@ -69,9 +76,9 @@ fn random_sequences() -> String {
 /// Runs `tests/differential/edits` with these arguments.
 fn compare_edits(test: &str, arguments: &str) {
     // The first host is the node, and the second runs Docker Compose.
-    let machines = DockerHosts::start(test, 2);
+    let mut machines = DockerHosts::start(test, 2);
     let registry = ImageRegistry::start(SWITCH, None);
-    let cluster = machines.cluster_of(1);
+    let mut cluster = machines.cluster_of(1);
     let laptop = Workstation::new();
     let mut command = Command::new("python3");
     command
@@ -79,6 +86,7 @@ fn compare_edits(test: &str, arguments: &str) {
         .arg(sources().join("edits"))
         .args(arguments.split(' '))
         .env("INGRESS", cluster.nodes[0].http.to_string())
+        .env("RESET_BUTTON", laptop.path("reset"))
         .env("REGISTRY", registry.address.to_string())
         .stdin(Stdio::null())
         .env("MAELCTL", env!("CARGO_BIN_EXE_maelctl"))
@@ -94,8 +102,17 @@ fn compare_edits(test: &str, arguments: &str) {
             .env(format!("{tool}_DOCKER_HOST"), engine)
             .env(format!("{tool}_ADDRESS"), address);
     }
+    let button = UnixListener::bind(laptop.path("reset")).expect("a socket");
+    button.set_nonblocking(true).expect("a socket");
     // The output is not captured, so that a long run shows its progress.
-    let status = command.status().expect("python3 starts");
+    let mut driver = command.spawn().expect("python3 starts");
+    while driver.try_wait().expect("a child").is_none() {
+        match button.accept() {
+            Ok(_pressed) => machines.reboot(&mut cluster, 0),
+            Err(_) => std::thread::sleep(Duration::from_millis(100)),
+        }
+    }
+    let status = driver.wait().expect("a child");
     assert!(status.success(), "sequences differ: {arguments}");
 }
 

@@ -27,16 +27,10 @@ const SLOW_API: &str = "services:
     healthcheck: {test: 'wget -qO- http://127.0.0.1:8080/hostname'}
 ";
 
-fn docker(machines: &DockerHosts, index: usize, line: &str) -> String {
-    let mut command = Command::new("docker");
-    command.args(["--host", &machines.engines[index].host()]);
-    outcome(command.args(line.split(' '))).1
-}
-
 /// The hosts on which a project has containers.
 fn hosts_of(machines: &DockerHosts, hosts: &[usize], project: &str) -> Vec<(usize, usize)> {
     let count = |host| {
-        let names = docker(machines, host, "ps --format {{.Names}}");
+        let names = machines.docker(host, "ps --format {{.Names}}");
         (host, names.matches(&format!("-{project}-")).count())
     };
     hosts
@@ -76,7 +70,7 @@ fn a_release_stops_nothing_in_vain_and_ends() {
         &format!("{stateful}volumes: {{data: {{}}}}"),
     );
     laptop.expect(0, node, "deploy");
-    let containers = || docker(&machines, 0, "ps --quiet --filter name=-shop-");
+    let containers = || machines.docker(0, "ps --quiet --filter name=-shop-");
     let before = containers();
 
     let typo = "api: {environment: [VERSION=2]}, web: {image: 'localhost:1/sample-web:2'}";
@@ -156,7 +150,7 @@ networks: {default: {name: shop_default, external: true}}";
     assert_eq!(api(), address, "the name of a stopped service");
     laptop.expect(0, node, "start shop-api");
 
-    let web = || docker(&machines, 0, "ps --quiet --filter name=shop-web");
+    let web = || machines.docker(0, "ps --quiet --filter name=shop-web");
     let before = web();
     assert_has(
         &laptop.expect(0, node, "scale shop-api 2"),
@@ -171,7 +165,7 @@ networks: {default: {name: shop_default, external: true}}";
         laptop.expect(0, node, &format!("project rm {project} --yes"));
     }
     node.until("the networks are removed", || {
-        !docker(&machines, 0, "network ls").contains("shop_default")
+        !machines.docker(0, "network ls").contains("shop_default")
     });
 }
 
@@ -199,7 +193,7 @@ fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
         panic!("the services run apart");
     };
 
-    let containers = || docker(&machines, first, "ps --quiet");
+    let containers = || machines.docker(first, "ps --quiet");
     let before = containers();
     cluster.nodes[first].signal("USR2");
     let _successor = SuccessorProcess::of(&cluster.nodes[first]);
@@ -253,7 +247,7 @@ services:
     laptop.write("compose.yaml", file);
     let node = &cluster.nodes[0];
     laptop.expect(0, node, "deploy --host p.test");
-    let web = || docker(&machines, 0, "ps --quiet --filter name=p-web");
+    let web = || machines.docker(0, "ps --quiet --filter name=p-web");
     let before = web();
     laptop.expect(0, node, "exec p-web -- touch /tmp/fail");
     laptop.run(node, "exec p-once -- touch /tmp/fail");
@@ -262,7 +256,7 @@ services:
         has(node, "unhealthy/p-web") && has(node, "crash/p-once")
     });
     consistently(Duration::from_secs(3), "nothing is restarted", || {
-        let all = docker(&machines, 0, "ps --quiet");
+        let all = machines.docker(0, "ps --quiet");
         all == before && node.ask("p.test", "/hostname").0 == 200
     });
 
@@ -351,16 +345,16 @@ volumes: {{data: {{}}}}"
         laptop.expect(0, node, &format!("deploy -p {name} --allow network"));
     }
     laptop.expect(0, node, "node uncordon n1");
-    let running = || docker(&machines, 0, "ps --quiet");
+    let running = || machines.docker(0, "ps --quiet");
     let before = running();
 
     // Volumes move first.
-    docker(&machines, 1, "network create --subnet 10.6.0.0/16 six");
-    docker(&machines, 1, "network create --subnet 10.5.0.0/16 five");
+    machines.docker(1, "network create --subnet 10.6.0.0/16 six");
+    machines.docker(1, "network create --subnet 10.5.0.0/16 five");
     let drain = || laptop.expect(6, node, "node drain n0 --yes");
     assert_has(&drain(), &["Docker network six on node n1"]);
     assert_eq!(running(), before);
-    docker(&machines, 1, "network rm six");
+    machines.docker(1, "network rm six");
     assert_has(&drain(), &["moved", "Docker network five on node n1"]);
     assert_eq!(hosts_of(&machines, &[0, 1], "port"), [(0, 1)]);
 }
@@ -372,7 +366,7 @@ fn a_project_fits_beside_the_networks_and_containers_of_its_host() {
     let mut cluster = machines.cluster();
     let laptop = laptop();
     let node = &cluster.nodes[0];
-    let docker = |line: &str| docker(&machines, 0, line);
+    let docker = |line: &str| machines.docker(0, line);
     let copy = "docker save sample-web:1 | docker --host $0 load";
     let copied = outcome(Command::new("sh").args(["-c", copy, &machines.engines[0].host()]));
     assert_eq!(copied.0, 0, "{}", copied.1);
