@@ -13,9 +13,10 @@ use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now, Wall};
 use maelstrom_gossip::Peer;
 use maelstrom_model::Component;
-use maelstrom_model::component::{Singleton, WAKE_TIMEOUT};
+use maelstrom_model::component::{START_TIMEOUT, Singleton, WAKE_TIMEOUT};
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failure::Failure;
+use maelstrom_model::instance::ResourceUsage;
 use maelstrom_node::sleep::SleepPhase;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_node::{ComponentDefinitions, KnownNodes, Node, NodeParams, Output};
@@ -68,6 +69,11 @@ impl ComponentDefinitions for Definitions {
         self.rows().releasing.contains(project)
     }
 
+    fn possible_dependencies(&self, name: &ComponentName) -> Vec<(ComponentName, bool)> {
+        let db = project_of(name).map(|project| (member(project, "db"), true));
+        db.into_iter().filter(|(db, _)| db != name).collect()
+    }
+
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
         let order = running.iter().map(|name| {
             let web = project_of(name).map(|project| member(project, "web"));
@@ -104,6 +110,8 @@ fn request() -> Purpose {
 struct Project {
     /// The reservations of both services together.
     mib: u64,
+    /// What they are measured to use together.
+    used_mib: u64,
     idle: Duration,
     /// Whether its definitions have `sleep.*`.
     sleeps: bool,
@@ -113,6 +121,12 @@ struct Project {
     last_use: Mono,
     /// The arrival of the request or release that began the current wake.
     asked: Option<Mono>,
+}
+
+impl Project {
+    fn size(&self) -> u64 {
+        self.mib.max(self.used_mib)
+    }
 }
 
 #[derive(Debug)]
@@ -291,7 +305,7 @@ impl Simulation {
             let waiter = Waiter {
                 ticket,
                 since: self.now,
-                deadline: self.now.after(2 * WAKE_TIMEOUT),
+                deadline: self.now.after(2 * START_TIMEOUT),
                 bytes: 0,
                 must_not_forward: true,
                 waits_for_memory: true,
@@ -311,6 +325,24 @@ impl Simulation {
         let ticket = self.send(member(project, "web"), request(), takes_ms);
         self.pass(MS * 4_000);
         ticket
+    }
+
+    fn instance_of(&self, name: &ComponentName) -> InstanceId {
+        let id = self.instances.keys().find(|id| id.component() == *name);
+        id.expect("an instance").clone()
+    }
+
+    fn crash(&mut self, name: &ComponentName) {
+        let id = self.instance_of(name);
+        self.instances.remove(&id);
+        let input = ActivationInput::Exited {
+            id,
+            how: "exited with code 1".to_owned(),
+            is_success: false,
+            log: Vec::new(),
+        };
+        self.input(name, input);
+        self.settle();
     }
 
     /// Replaces the daemon while no request is under way. The new one adopts all instances.
@@ -471,7 +503,14 @@ impl Simulation {
                 self.instances.get_mut(&id).expect("it runs").is_stopping = true;
                 self.later(delay, Event::Exit(id));
             }
-            Effect::Check(id, ..) => self.input(name, ActivationInput::Checked(id, Ok(()))),
+            Effect::Check(id, ..) => {
+                let usage = ResourceUsage {
+                    memory: project_of(name).map_or(0, |it| self.projects[it].used_mib * MIB / 2),
+                    processor: Duration::ZERO,
+                };
+                self.input(name, ActivationInput::UsageSampled(id.clone(), usage));
+                self.input(name, ActivationInput::Checked(id, Ok(())));
+            }
             Effect::Grant(ticket, permit) => self.grant(ticket, permit),
             Effect::Reject(ticket, failure) => _ = self.finish(ticket, Err(failure)),
             Effect::Forward(ticket) => _ = self.finish(ticket, Ok(())),
@@ -539,7 +578,7 @@ impl Simulation {
         let wanted = projects.filter(|it| it.is_awake || it.asked.is_some());
         let is_used = self.requests.values().any(|it| it.component == other())
             || self.running(&other()).any(|it| !it.is_ready);
-        wanted.map(|it| it.mib).sum::<u64>() + OTHER_MIB * u64::from(is_used)
+        wanted.map(Project::size).sum::<u64>() + OTHER_MIB * u64::from(is_used)
     }
 
     /// Checks a project that has just begun to stop.
@@ -549,7 +588,16 @@ impl Simulation {
         if self.now.since(own.last_use) >= own.idle {
             return;
         }
-        let wanted = self.wanted_mib() + own.mib;
+        let mut wanted = self.wanted_mib() + own.size();
+        if self.now.since(own.last_use) >= Duration::from_secs(60) {
+            // It also makes room for a wake that may come.
+            let asleep = self.projects.iter().filter(|it| !it.is_awake);
+            wanted += asleep
+                .map(Project::size)
+                .max()
+                .unwrap_or(0)
+                .min(self.capacity_mib / 3);
+        }
         assert!(
             wanted > self.capacity_mib,
             "{self}: p{project} sleeps needlessly"
@@ -878,7 +926,7 @@ fn a_wake_does_not_wait_forever_for_a_member() {
     let mut sim = Simulation::new(0, 100, &[(100, 10)]);
     sim.stuck = Some(member(0, "db"));
     let ticket = sim.send(member(0, "web"), request(), 1);
-    sim.pass(WAKE_TIMEOUT - TICK);
+    sim.pass(START_TIMEOUT - TICK);
     assert!(!sim.results.contains_key(&ticket));
     sim.pass(3 * TICK);
     assert_eq!(sim.results[&ticket], Ok(()));
@@ -892,11 +940,7 @@ fn a_dependency_waits_out_a_long_grace_period_of_its_dependent() {
     sim.pass(MS * 300_000);
     assert_eq!(sim.running(&member(0, "db")).count(), 1);
     sim.stuck = None;
-    let web = sim
-        .instances
-        .keys()
-        .find(|id| id.component() == member(0, "web"));
-    sim.happen(Event::Exit(web.expect("an instance").clone()));
+    sim.happen(Event::Exit(sim.instance_of(&member(0, "web"))));
     sim.pass(MS * 5_000);
     assert_eq!(sim.running(&member(0, "db")).count(), 0);
 }
@@ -915,5 +959,73 @@ fn projects_that_have_just_slept_leave_the_minimum_of_another_component_alone() 
             let activation = sim.node.instances().get(&member(0, service));
             assert_eq!(activation.map(|it| it.target().warm), Some(1), "{sim}");
         }
+    }
+}
+
+#[test]
+fn a_start_that_fails_before_its_slow_dependency_is_retried_and_the_wake_succeeds() {
+    let mut sim = Simulation::new(0, 100, &[(100, 600)]);
+    let [db, web] = SERVICES.map(|service| member(0, service));
+    sim.stuck = Some(db.clone());
+    let ticket = sim.send(web.clone(), request(), 1);
+    sim.pass(MS * 2_000);
+    for _ in 0..4 {
+        sim.crash(&web);
+        sim.pass(MS * 30_000);
+    }
+    sim.crash(&web);
+    sim.stuck = None;
+    sim.happen(Event::Ready(sim.instance_of(&db)));
+    sim.pass(MS * 2_000);
+    assert_eq!(sim.results.get(&ticket), Some(&Ok(())), "{sim}");
+    assert_eq!(
+        sim.node.instances().get(&web).map(|it| it.failures()),
+        Some(0)
+    );
+    assert!(matches!(sim.reports[..], [(EventKind::Awake, _)]), "{sim}");
+}
+
+#[test]
+fn a_failed_start_fails_its_own_requests_at_once_and_holds_no_others() {
+    let mut sim = Simulation::new(0, 100, &[(100, 600)]);
+    let [db, web] = SERVICES.map(|service| member(0, service));
+    sim.stuck = Some(db.clone());
+    let [query, page] = [db.clone(), web].map(|name| sim.send(name, request(), 1));
+    sim.pass(MS * 3_000);
+    sim.crash(&db);
+    sim.pass(MS * 10);
+    assert!(matches!(
+        sim.results[&query],
+        Err(Failure::NotStarted { .. })
+    ));
+    assert_eq!(sim.results[&page], Ok(()));
+}
+
+#[test]
+fn idle_projects_stay_within_the_budget_by_what_they_use() {
+    let mut sim = Simulation::new(0, 700, &[(128, 600); 4]);
+    sim.projects.iter_mut().for_each(|it| it.used_mib = 300);
+    // The second round knows their sizes beforehand.
+    for (project, pause) in (0..4).cycle().zip([15, 15, 15, 15, 0, 0, 0, 0]) {
+        let ticket = sim.visit(project, 1);
+        sim.pass(Duration::from_secs(pause));
+        assert_eq!(sim.results[&ticket], Ok(()));
+        assert!(sim.awake().count() <= 2, "{sim}");
+    }
+    sim.pass(MS * 300_000);
+    assert!(sim.awake().eq([2, 3]), "{sim}");
+}
+
+#[test]
+fn a_full_node_keeps_room_for_one_wake_unless_it_is_small() {
+    for (capacity, expected) in [
+        (500, vec![0, 1, 2, 3, 4]),
+        (400, vec![2, 3, 4]),
+        (200, vec![3, 4]),
+    ] {
+        let mut sim = Simulation::new(0, capacity, &[(100, 600); 5]);
+        (0..5).for_each(|project| _ = sim.visit(project, 1));
+        sim.pass(MS * 300_000);
+        assert!(sim.awake().eq(expected), "{sim}");
     }
 }

@@ -8,6 +8,7 @@
 mod adopted;
 mod affinity;
 mod changes;
+mod containers;
 mod failures;
 mod idle;
 mod memory;

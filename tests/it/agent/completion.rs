@@ -100,34 +100,35 @@ services:
         &cluster.nodes[0],
         "deploy -f project/compose.yaml --allow all",
     );
-    let mut seen = Vec::new();
-    let mut next_container = |node: &Daemon| {
-        node.until("a new instance is ready", || {
+    let mut seen: Vec<serde_json::Value> = Vec::new();
+    let mut next_run = |node: &Daemon| {
+        node.until("a new run is ready", || {
             let ready = node
                 .instances()
                 .into_iter()
                 .find(|instance| instance["state"] == "ready");
-            let handle = ready.and_then(|instance| Some(instance["handle"].as_str()?.to_owned()));
-            let new = handle.filter(|handle| !seen.contains(handle));
+            let new =
+                ready.filter(|it| seen.iter().all(|old| old["started_at"] != it["started_at"]));
             seen.extend(new.clone());
             new.is_some()
         });
-        format!("/containers/{}", seen.last().expect("a container"))
+        let handle = seen.last().and_then(|run| run["handle"].as_str());
+        format!("/containers/{}", handle.expect("a container"))
     };
     let engine = &mut machines.engines[0];
 
-    engine.call("POST", &(next_container(&cluster.nodes[0]) + "/stop"), None);
+    engine.call("POST", &(next_run(&cluster.nodes[0]) + "/stop"), None);
 
-    let container = next_container(&cluster.nodes[0]);
+    let container = next_run(&cluster.nodes[0]);
     let stopped = cluster.kill_9(0);
     engine.call("POST", &(container + "/stop"), None);
     cluster.start_again(0, stopped);
 
-    next_container(&cluster.nodes[0]);
+    next_run(&cluster.nodes[0]);
     engine.stop();
     engine.begin().expect("Docker restarts");
 
-    let container = next_container(&cluster.nodes[0]);
+    let container = next_run(&cluster.nodes[0]);
     let stopped = cluster.kill_9(0);
     laptop.write("out/end", "");
     engine.call("POST", &(container + "/wait"), None);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, consistently};
+use crate::support::daemon::{Daemon, consistently, http_request, raw_response};
 use crate::support::machines::DockerHosts;
 use crate::support::successor::SuccessorProcess;
 use crate::support::workstation::{Workstation, assert_has, laptop};
@@ -132,7 +132,10 @@ fn project_sleeps_and_wakes_in_order_through_any_node() {
 
     laptop.expect(0, node, "stop shop");
     assert_eq!(node.get("shop.example"), 503);
-    assert!(!laptop.expect(0, node, "project ls").contains("asleep"));
+    assert_has(
+        &laptop.expect(0, node, "project ls"),
+        &["stopped", "failed"],
+    );
     laptop.expect(0, node, "start shop");
     until_asleep(node, "shop");
     take_ledger(&laptop);
@@ -298,9 +301,182 @@ fn wake_takes_the_memory_of_the_longest_idle_project_but_not_of_one_in_use() {
 }
 
 #[test]
+fn an_edit_during_sleep_starts_only_the_new_version_after_its_migration() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let [db, ledger] = ["db", "ledger"].map(|name| laptop.path(name).display().to_string());
+    for version in ["v1", "v2"] {
+        let mut file = json!({"name": "shop", "services": {
+            "db": worker(&laptop, "db", &[]),
+            "migrate": {
+                "command": ["sh", "-c", format!("test -e {db} && echo migrate >>{ledger}")],
+                "depends_on": {"db": {"condition": "service_healthy"}},
+            },
+            "app": worker(&laptop, version, &[]),
+            "proxy": worker(&laptop, "proxy", &["app"]),
+        }});
+        file["services"]["app"]["depends_on"] =
+            json!({"migrate": {"condition": "service_completed_successfully"}});
+        laptop.write("compose.yaml", &file.to_string());
+        laptop.expect(0, node, "deploy --idle 1s");
+        until_asleep(node, "shop");
+        let expected = format!("+db migrate +{version} +proxy -");
+        let entries = take_ledger(&laptop);
+        assert!(entries.starts_with(&expected), "{entries}");
+    }
+}
+
+#[test]
+fn a_service_that_exits_before_its_database_is_ready_fails_no_release_and_no_request() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let mut file = json!({"name": "shop", "services": {
+        "db": worker(&laptop, "db", &[]),
+        "web": web("shop.example"),
+    }});
+    let script = &mut file["services"]["db"]["command"][2];
+    *script = format!("sleep 3; {}", script.as_str().expect("a script")).into();
+    file["services"]["web"]["command"] = json!([
+        "sh",
+        "-c",
+        "test -e $$0 && exec $$1",
+        laptop.path("db"),
+        sample::testapp()
+    ]);
+    laptop.write("compose.yaml", &file.to_string());
+    laptop.expect(0, node, "deploy --idle 1s");
+    until_asleep(node, "shop");
+    assert_eq!(node.get("shop.example"), 200);
+    let events = laptop.expect(0, node, "events");
+    assert_has(&events, &["before shop-db was ready"]);
+    assert!(!events.contains("failed"), "{events}");
+}
+
+#[test]
+fn a_browser_gets_a_waiting_page_through_any_node_and_the_last_use_is_shown() {
+    let cluster = Cluster::start("sleep-page", 2);
+    let laptop = Workstation::new();
+    let mut file = json!({"name": "shop", "services": {"web": web("shop.example")}});
+    let script = "while test -e $$0; do sleep 0.05; done; exec $$1";
+    file["services"]["web"]["command"] =
+        json!(["sh", "-c", script, laptop.path("slow"), sample::testapp()]);
+    laptop.write("compose.yaml", &file.to_string());
+    let node = &cluster.nodes[0];
+    laptop.expect(0, node, "deploy --idle 1s");
+    cluster.routed_everywhere("shop-web");
+    until_asleep(node, "shop");
+    laptop.write("slow", "");
+    let navigations = [
+        "sec-fetch-mode: navigate\r\n",
+        "upgrade-insecure-requests: 1\r\n",
+    ];
+    std::thread::scope(|scope| {
+        let others = [
+            ("POST /", navigations[0]),
+            ("GET /", "accept: text/html\r\n"),
+        ]
+        .map(|(line, headers)| scope.spawn(move || node.send(line, "shop.example", headers).0));
+        for (node, headers) in cluster.nodes.iter().zip(navigations) {
+            let page = raw_response(node.http, &http_request("GET /", "shop.example", headers));
+            let page = page.to_lowercase();
+            assert_has(
+                &page,
+                &[
+                    " 503 ",
+                    "retry-after: 1",
+                    "no-store",
+                    "\"refresh\"",
+                    "starting",
+                ],
+            );
+            assert!(!page.contains("shop"), "{page}");
+        }
+        assert_has(&laptop.expect(0, node, "project ls"), &["starting"]);
+        std::fs::remove_file(laptop.path("slow")).expect("the file");
+        assert_eq!(others.map(|it| it.join().expect("a status")), [200; 2]);
+    });
+    laptop.expect(0, node, "deploy --idle 1h");
+    cluster.until_all("the last use is shown", |node| {
+        assert_eq!(node.ask("shop.example", "/count?secret").0, 200);
+        let text = laptop.expect(0, node, "project show");
+        let parts = [
+            "running",
+            "GET /count from 127.0.0.1",
+            "unless it is used again",
+        ];
+        parts.iter().all(|part| text.contains(part))
+    });
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_service_keeps_its_container_until_it_is_changed_broken_or_removed() {
+    let mut machines = DockerHosts::start("kept", 1);
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
+    laptop.write(
+        "p/compose.yaml",
+        "x-maelstrom: {idle: 1s}
+volumes: {data: {}}
+services:
+  store: {image: 'sample-web:1', entrypoint: [httpd, -f], volumes: ['data:/data'], container_name: store}
+  web:
+    image: sample-web:1
+    entrypoint: [sh, -c, '[ ! -e /tmp/lock ] && printf x >>/tmp/runs && echo run=$$(cat /tmp/runs). && exec httpd -f -p 8080 -h /tmp']
+    ports: ['8080:8080']
+    environment: {VERSION: one}
+",
+    );
+    let runs = |node: &Daemon| {
+        until_asleep(node, "p");
+        node.ask("p.example", "/runs").1
+    };
+    laptop.expect(0, &cluster.nodes[0], "deploy p --host p.example");
+    until_asleep(&cluster.nodes[0], "p");
+    machines.docker(0, "volume prune --all --force");
+    machines.docker(0, "image prune --all --force");
+    assert_eq!(runs(&cluster.nodes[0]), "xx");
+    machines.reboot(&mut cluster, 0);
+    let node = &cluster.nodes[0];
+    let run = |line: &str| laptop.expect(0, node, line);
+    assert_eq!(runs(node), "xxx");
+    run("stop p");
+    run("start p");
+    run("exec p-web -- busybox touch /tmp/lock");
+    let log = run("logs p-web");
+    for line in ["run=x.", "run=xx.", "run=xxx.", "run=xxxx."] {
+        assert_eq!(log.matches(line).count(), 1, "{log}");
+    }
+    assert!(!run("events").contains("recreated"));
+
+    until_asleep(node, "p");
+    node.until("a new container serves", || {
+        node.ask("p.example", "/runs").1 == "x"
+    });
+    assert_has(&run("events"), &["failed three starts in a row"]);
+    for kind in ["network", "container"] {
+        until_asleep(node, "p");
+        machines.docker(0, &format!("{kind} prune --force"));
+        assert_eq!(runs(node), "x", "after the {kind} was pruned");
+    }
+    assert_has(&run("events"), &["the previous one was removed"]);
+
+    laptop.edit("p/compose.yaml", "one}", "two}");
+    run("deploy p");
+    let count = || machines.docker(0, "ps --all --quiet").lines().count();
+    node.until("the old container is gone", || count() == 2);
+    until_asleep(node, "p");
+    run("project rm --yes p");
+    run("volume rm --yes p_data");
+    node.until("nothing is left", || {
+        count() == 0 && !machines.docker(0, "network ls").contains("p_default")
+    });
+}
+
+#[test]
 #[ignore = "requires root and dockerd"]
 fn sleep_keeps_volumes_and_addresses_and_only_calls_from_outside_are_use() {
-    let machines = DockerHosts::start("sleep", 1);
+    let machines = DockerHosts::start("sleep-calls", 1);
     let cluster = machines.cluster();
     let laptop = laptop();
     let node = &cluster.nodes[0];

@@ -433,7 +433,5 @@ networks:
     });
     assert_eq!(id(), before);
     docker("kill database");
-    node.until("its successor has the name", || {
-        ![String::new(), before.clone()].contains(&id())
-    });
+    node.until("it runs again under its name", || id() == before);
 }
