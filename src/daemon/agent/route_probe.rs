@@ -45,7 +45,8 @@ impl RouteProbe {
             let Trigger::Http(route) = source.trigger else {
                 return None;
             };
-            (source.enabled && source.component == component.name).then_some(route)
+            // A paused route counts too, because the site must work when it is resumed.
+            (source.component == component.name).then_some(route)
         });
         let route = routes
             .filter(passes_get)
@@ -135,7 +136,7 @@ mod tests {
     fn path(mut definition: Value, route: &Value) -> Option<String> {
         definition["image"] = "app".into();
         let component = Component::parse(&"web".parse().unwrap(), &definition).unwrap();
-        let source = json!({"component": "web", "http": route});
+        let source = json!({"component": "web", "http": route, "enabled": false});
         let content = serde_json::from_value(json!({"sources": {"web": source}})).unwrap();
         Some(RouteProbe::of(&component, &content)?.path)
     }
