@@ -2,6 +2,7 @@
 
 latency: the time from a stopped project to its first response, with `docker compose start`, with `docker start` in
 dependency order, and with Maelstrom. Each round measures all three in random order, and figures are medians.
+With --full, the node has more projects than fit, and only a lack of memory puts them to sleep.
 cycles: requests at random moments of the project's sleep, through one node and through three.
 density: many projects on one node, of which a few are in use while a monitor probes all.
 
@@ -58,8 +59,10 @@ class Project:
 
 
 def docker_node(stack, programs, *flags):
-    """A node whose projects' volumes and networks are removed after it has stopped."""
+    """A node whose projects' containers, volumes and networks are removed after it has stopped."""
     def remove_leftovers():
+        if stopped := run('docker', 'ps', '--all', '--quiet', '--filter', f'name=^maelstrom-.*-{node.http}-').split():
+            run('docker', 'rm', *stopped)
         for kind in 'network', 'volume':
             names = run('docker', kind, 'ls', '--format', '{{.Name}}').split()
             if ours := [name for name in names if f'-{node.http}_' in name]:
@@ -91,16 +94,30 @@ def latency(stack, programs, options):
         return elapsed
 
     first_response(lambda: None)
-    project = Project(docker_node(stack, programs), 'shop', '2s')
-    project.until_asleep()
+    # Four projects fit, and the node keeps room for one of them.
+    node = docker_node(stack, programs, '--memory', '2Gi')
+    count, idle = (5, '7d') if options.full else (1, '2s')
+    projects = [Project(node, f'shop{index}', idle) for index in range(count)]
+
+    def settle():
+        for project in projects[:2]:
+            project.until_asleep()
+
+    def wake():
+        projects.append(projects.pop(0))
+        elapsed = seconds(projects[-1].get)
+        settle()
+        return elapsed
+
+    settle()
     methods = {COMPOSE: partial(first_response, partial(compose, 'start')), DOCKER: partial(first_response, start_in_order),
-               MAELSTROM: lambda: (seconds(project.get), project.until_asleep())[0]}
+               MAELSTROM: wake}
     rounds = [{name: methods[name]() for name in random.sample(list(methods), len(methods))} for _ in range(options.rounds)]
     ratios = {name: median(times[name] / times[DOCKER] for times in rounds) for name in methods}
     table([f'First response, {options.rounds} rounds', 'Seconds', 'Ratio'],
           [[name, f'{median(times[name] for times in rounds):.2f}', f'{ratios[name]:.2f}'] for name in methods])
-    print(f'\nThe last wake: {list(project.wakes().values())[-1]}')
-    yield target('Maelstrom relative to docker start', ratios[MAELSTROM], at_most=1.2)
+    print(f'\nThe last wake: {list(projects[-1].wakes().values())[-1]}')
+    yield target('Maelstrom relative to docker start', ratios[MAELSTROM], at_most=1.3 if options.full else 1.1)
 
 
 def cycles(stack, programs, options):
@@ -205,6 +222,7 @@ def main():
     parser = argparse.ArgumentParser(prog='scripts/bench wake', description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument('scenario', nargs='?', choices=scenarios, default='latency', help='default: %(default)s')
     parser.add_argument('--rounds', type=int, default=9, help='of latency (default: %(default)s)')
+    parser.add_argument('--full', action='store_true', help='of latency: on a node whose memory is full')
     parser.add_argument('--wakes', type=int, default=100, help='of cycles, for each number of nodes (default: %(default)s)')
     parser.add_argument('--nodes', type=int, nargs='+', default=[1, 3], help='of cycles, ascending (default: 1 3)')
     parser.add_argument('--projects', type=int, default=100, help='of density (default: %(default)s)')
