@@ -176,7 +176,7 @@ impl Agent {
     /// Reads the node's state on the node task. `None` once that has exited.
     pub(crate) async fn inspect<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Node) -> T + Send + 'static,
+        read: impl FnOnce(&mut Node) -> T + Send + 'static,
     ) -> Option<T> {
         self.ask(|reply| Message::Inspect(Box::new(|node| _ = reply.send(read(node)))))
             .await

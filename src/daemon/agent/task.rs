@@ -24,12 +24,10 @@ use maelstrom_io::telemetry;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_model::volume_restore::BootGate;
-use maelstrom_node::instances::ResourceTotals;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_node::{KnownNodes, Node, NodeResponse};
 use maelstrom_observe::events::Subject;
 use maelstrom_pki::keyring::LockoutDetector;
-use maelstrom_placement::Explanation;
 use maelstrom_proxy::admission::WaitResult;
 use maelstrom_registry::rows::nodes::NodeModes;
 use maelstrom_transport::{PeerInfo, TransportEvent};
@@ -87,11 +85,7 @@ pub(crate) enum Message {
     /// Opens the boot gate without a majority.
     Unfence(oneshot::Sender<()>),
     /// Reads the node's state.
-    Inspect(Box<dyn FnOnce(&Node) + Send>),
-    /// Queries the node's resource totals.
-    Total(oneshot::Sender<ResourceTotals>),
-    /// Queries a component's placement explanation.
-    Explain(ComponentName, oneshot::Sender<Option<PlacementPlan>>),
+    Inspect(Box<dyn FnOnce(&mut Node) + Send>),
     /// Leaves instances untouched from now on, for handover to a successor daemon.
     KeepInstances,
     /// Stops starting instances and rejects all events.
@@ -131,14 +125,6 @@ impl ComponentStatus {
             is_kept: activation.is_kept(),
         }
     }
-}
-
-/// A component's placement plan.
-#[derive(Debug)]
-pub(crate) struct PlacementPlan {
-    pub(crate) explanation: Explanation,
-    /// The node that computes the desired count.
-    pub(crate) owner: Option<NodeId>,
 }
 
 /// Change notifications from the registry writer.
@@ -408,18 +394,7 @@ impl NodeTask {
             Message::KnownSaved(known) => self.node.handle_known_saved(known),
             Message::Adopt(found) => self.node.adopt(found, now),
             Message::UpdateInfo(change) => self.node.update_info(change),
-            Message::Inspect(read) => read(&self.node),
-            // Ignore send errors on query replies: they only mean that the caller is no longer
-            // waiting.
-            Message::Total(reply) => {
-                let _ = reply.send(self.node.instances().totals());
-            }
-            Message::Explain(component, reply) => {
-                let explanation = self.node.explain(&component);
-                let owner = self.node.owner(&component);
-                let _ =
-                    reply.send(explanation.map(|explanation| PlacementPlan { explanation, owner }));
-            }
+            Message::Inspect(read) => read(&mut self.node),
             Message::Synced(peers) => self.node.handle_synced(peers),
             Message::Unfence(done) => {
                 self.node.unfence(now);

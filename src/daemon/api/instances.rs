@@ -14,7 +14,6 @@ use maelstrom_placement::NodeVerdict;
 
 use super::{ApiContext, ApiResult, ApiState, stopping};
 use crate::agent::rpc::{GetCounters, ListInstances, StopInstance};
-use crate::agent::task::{Message, PlacementPlan};
 use crate::cluster::rpc::client::PartialResult;
 
 /// Lists instances, optionally filtered by component.
@@ -121,10 +120,12 @@ pub(super) async fn get_plan(
     Name(component): Name<ComponentName>,
     _: Query<()>,
 ) -> ApiResult<PlacementPlanView> {
-    let query = |reply| Message::Explain(component.clone(), reply);
-    let plan = context.agent.ask(query).await.ok_or_else(stopping)?;
-    let PlacementPlan { explanation, owner } =
-        plan.ok_or_else(|| context.unknown_component(&component))?;
+    let name = component.clone();
+    let plan = context
+        .agent
+        .inspect(move |node| (node.explain(&name), node.owner(&name)));
+    let (explanation, owner) = plan.await.ok_or_else(stopping)?;
+    let explanation = explanation.ok_or_else(|| context.unknown_component(&component))?;
     let (instances, counters) = tokio::join!(
         gather(&context, Some(component.clone())),
         counters(&context, &component)

@@ -6,7 +6,6 @@ use maelstrom_io::telemetry;
 use sd_notify::NotifyState;
 
 use crate::agent::Agent;
-use crate::agent::task::Message;
 
 /// Watchdog pings per timeout. systemd recommends two; more leave a margin on an overloaded
 /// machine.
@@ -19,7 +18,7 @@ pub(crate) fn start_watchdog(agent: Arc<Agent>) {
         return;
     };
     telemetry::spawn_critical("watchdog", async move {
-        while agent.ask(Message::Total).await.is_some() {
+        while agent.inspect(|_| ()).await.is_some() {
             let _ = tokio::task::spawn_blocking(|| notify_systemd(NotifyState::Watchdog)).await;
             tokio::time::sleep(timeout / PINGS_PER_TIMEOUT).await;
         }

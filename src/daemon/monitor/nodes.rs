@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use super::{Monitor, load};
 use crate::agent::Agent;
 use crate::agent::memory::memory;
-use crate::agent::task::Message;
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
 use crate::config::Config;
 use crate::context::controller::ControllerErrors;
@@ -60,7 +59,10 @@ impl Rpc for DescribeNode {
 
     async fn handle(self, node: Arc<LocalNode>) -> RpcResult<Self> {
         let Monitor { context, agent, .. } = &*node.monitor;
-        let totals = agent.ask(Message::Total).await.ok_or(RpcError::Stopping)?;
+        let totals = agent
+            .inspect(|node| node.instances().totals())
+            .await
+            .ok_or(RpcError::Stopping)?;
         let components = context.catalog.read().names().len();
         let age_ms = Clock::wall().0.saturating_sub(node.monitor.started.0);
         let (bound, leaving) = drain_progress(agent).await?;
