@@ -63,7 +63,7 @@ impl Activation {
         }
         let awaits_turn = matches!(self.order(), GateOrder::Keep | GateOrder::Stop)
             || self.waits_to_start()
-            || self.starts.next_try() > now;
+            || (self.starts.next_try() > now && self.problem().is_none());
         if awaits_turn {
             StartState::Pending
         } else {

@@ -72,11 +72,11 @@ impl StartBackoff {
 
     /// Whether the last start has failed.
     pub(super) fn is_failing(&self) -> bool {
-        self.failures > 0 && self.problem.is_some()
+        self.failures() > 0 && self.problem.is_some()
     }
 
     pub(super) fn has_retried(&self) -> bool {
-        self.failures > 0 || self.has_deferred
+        self.failures() > 0 || self.has_deferred
     }
 
     /// Attributes the last failure to an unavailable runtime instead of the definition.

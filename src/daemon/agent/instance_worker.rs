@@ -8,14 +8,13 @@ mod dependencies;
 mod health;
 mod readiness;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use maelstrom_activation::{ActivationInput, EffectError};
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::Backoff;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::disk::on_disk;
@@ -23,7 +22,6 @@ use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::failure::Phase;
-use maelstrom_model::instance::InstanceState;
 use maelstrom_model::volume_move::{VolumeAccess, VolumeMove};
 use maelstrom_placement::lease::VOTE_DURATION;
 use maelstrom_registry::rows::image_volumes;
@@ -60,6 +58,10 @@ const CLEAR_TRIES: u32 = 300;
 /// Backoff after failed stops. A restarting container engine is back within seconds.
 const STOP_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
+/// Time after a stop within which the runtime reports the exit. It never does for an instance that
+/// exited while it was being adopted.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Poll interval for the listening ports of an instance that is not responding.
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -93,13 +95,6 @@ impl Agent {
         let is_open =
             |last: &Arc<VolumeMove>| last.access(self.context.view.me()) == VolumeAccess::Open;
         moves.iter().all(is_open)
-    }
-
-    fn ready_nodes(&self, name: &ComponentName) -> BTreeSet<NodeId> {
-        let status = self.context.view.status();
-        let all = status.instance_reports(name);
-        let ready = all.filter(|instance| instance.state == InstanceState::Ready);
-        ready.map(|instance| instance.node).collect()
     }
 
     pub(super) fn note(
@@ -274,7 +269,13 @@ impl InstanceTask {
                             .record_late_worker()
                             .await;
                     }
-                    self.stop_until_gone(component.as_deref()).await;
+                    let is_reported = self.stop_until_gone(component.as_deref()).await;
+                    // The channel closes once the node task has heard of the exit.
+                    let closed = async { while commands.recv().await.is_some() {} };
+                    if !is_reported && tokio::time::timeout(EXIT_TIMEOUT, closed).await.is_err() {
+                        self.report(ActivationInput::Stopped(self.id.clone(), Ok(())))
+                            .await;
+                    }
                 }
             }
         }
@@ -319,23 +320,21 @@ impl InstanceTask {
         // panics.
         let agent = Arc::clone(&self.agent);
         let progress = self.progress();
-        let mut starting = telemetry::spawn("start", async move {
+        let start = async move {
             agent.volume_guard.check(&spec.component).await?;
             agent.sync_seeds(&spec.component, &progress).await?;
             agent.context.runtime.start(&spec, progress).await
-        });
-        let started = tokio::select! {
-            biased;
-            () = self.abandoned.cancelled() => {
-                // On cancellation, the runtime starts no further step and cleans up what it
-                // created.
-                starting.abort();
-                // Let the current start step finish; until then there is nothing to stop.
-                let has_started = matches!((&mut starting).await, Ok(Ok(_)));
+        };
+        // On cancellation, the runtime starts no further step and cleans up what it created. Unlike
+        // an abort, this does not lose a result that has just arrived.
+        let start = self.abandoned.clone().run_until_cancelled_owned(start);
+        let started = match telemetry::spawn("start", start).await.transpose() {
+            Some(started) if !self.abandoned.is_cancelled() => started,
+            abandoned => {
+                let has_started = matches!(abandoned, Some(Ok(Ok(_))));
                 self.is_end_reported.store(has_started, Ordering::Relaxed);
                 return self.clear(SHORT_GRACE, false).await;
             }
-            started = &mut starting => started,
         };
         let parked = self.runtime().parked();
         let started = match started {
@@ -403,8 +402,9 @@ impl InstanceTask {
     }
 
     /// Retries the stop until it succeeds: Docker may be unresponsive, and the instance holds
-    /// memory, ports and possibly a singleton lease. Tries only once during daemon shutdown.
-    async fn stop_until_gone(&self, component: Option<&Component>) {
+    /// memory, ports and possibly a singleton lease. Tries only once during daemon shutdown. Returns
+    /// whether it has reported the result.
+    async fn stop_until_gone(&self, component: Option<&Component>) -> bool {
         let (signal, grace) = match component {
             Some(component) => (&*component.stop.signal, component.stop_grace()),
             None => ("SIGTERM", SHORT_GRACE),
@@ -417,7 +417,7 @@ impl InstanceTask {
             let result = result.map_err(|error| EffectError(error.reason));
             let is_gone = result.is_ok();
             if is_gone && is_silent {
-                return;
+                return false;
             }
             let delay = STOP_RETRY.pause(failures, fastrand::u64(..));
             self.report(ActivationInput::Stopped(self.id.clone(), result))
@@ -429,9 +429,10 @@ impl InstanceTask {
                     .await
                     .is_none()
             {
-                return;
+                break;
             }
         }
+        true
     }
 
     async fn start_failed(&self, phase: Phase, reason: String) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_activation::{ActivationInput, UnreadyDependency};
+use maelstrom_activation::ActivationInput;
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::time::Mono;
 use maelstrom_deploy::Outcome;
@@ -243,7 +243,7 @@ async fn report_final_exit(agent: Arc<Agent>, id: InstanceId, exit: InstanceExit
     record_completion(&context.registry_writer, &id, version).await;
 }
 
-/// Whether a service has exited while one that it may need was starting. `restart: "no"` then does
+/// Whether a service has exited while one that it may need was not ready. `restart: "no"` then does
 /// not apply, unless a deploy has started both, as `docker compose up` would.
 async fn came_too_early(agent: &Agent, id: &InstanceId) -> bool {
     let name = id.component();
@@ -256,7 +256,7 @@ async fn came_too_early(agent: &Agent, id: &InstanceId) -> bool {
     let now = agent.context.clock.mono();
     let dependency = agent.inspect(move |node| node.unready_dependency(&id, now));
     (sleeps || revision.is_some_and(|it| it.is_healthy()))
-        && matches!(dependency.await, Some(Some(UnreadyDependency::Starting(_))))
+        && matches!(dependency.await, Some(Some(_)))
 }
 
 /// Raises a crash for an instance that is not restarted, and fails its release if that is in progress.

@@ -121,6 +121,13 @@ impl InstanceTask {
         project.is_some_and(|(_, project)| project.release.is_open())
     }
 
+    pub(super) fn is_changed_by_release(&self) -> bool {
+        let name = self.id.component();
+        let definitions = self.agent.context.catalog.read();
+        let project = definitions.projects.containing(&name);
+        project.is_some_and(|(_, it)| it.release.is_open() && it.release.put.contains(&name))
+    }
+
     fn note(&self, text: &str) {
         self.agent.note(&self.id.component(), Some(&self.id), text);
     }

@@ -14,6 +14,7 @@ use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, Workload};
 use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::InstanceState;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::components;
 use maelstrom_registry::rows::releases::SnapshotKind;
@@ -65,7 +66,10 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 impl Agent {
     /// Whether an instance of a component is ready on any node.
     fn has_ready_instance(&self, name: &ComponentName) -> bool {
-        !self.ready_nodes(name).is_empty()
+        let status = self.context.view.status();
+        status
+            .instance_reports(name)
+            .any(|it| it.state == InstanceState::Ready)
     }
 
     /// The probe of a service that a release is changing, with the good answer that it had before.
@@ -418,7 +422,8 @@ impl InstanceTask {
         limit: Duration,
     ) -> Result<(), HealthError> {
         let ports = self.agent.ports(&self.id, component);
-        let is_new = ports.is_new_revision();
+        // After a rollback, what is known is about another version.
+        let is_new = ports.is_new_revision() || self.is_changed_by_release();
         if !component.health.has_command() && (is_new || !component.sleeps_with_project()) {
             tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
         }
