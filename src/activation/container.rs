@@ -12,8 +12,8 @@ use super::{Activation, Effect};
 /// would otherwise keep the service down.
 const FAILURES_MAX: u32 = 3;
 
-/// The container that a direct service ran last. An outdated one stays until another has started, so
-/// that `docker volume prune` never takes the service's volumes for unused.
+/// The container that a direct service ran last. An outdated one stays until another is ready, for a
+/// rollback, and so that `docker volume prune` never takes the service's volumes for unused.
 #[derive(Debug)]
 pub(super) struct KeptContainer {
     id: InstanceId,
@@ -60,6 +60,9 @@ impl Activation {
             }
             Some(kept) if kept.fingerprint == self.fingerprint && kept.failures >= FAILURES_MAX => {
                 Some("failed three starts in a row")
+            }
+            Some(kept) if kept.fingerprint != self.fingerprint && instance.endpoint.is_none() => {
+                return;
             }
             Some(_) | None => None,
         };

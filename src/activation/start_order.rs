@@ -2,6 +2,7 @@
 
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::Mono;
+use maelstrom_model::component::Kind;
 
 use super::instance::State;
 use super::lifecycle::MIN_UPTIME;
@@ -76,11 +77,17 @@ impl Activation {
         self.starts.has_retried()
     }
 
-    /// When an instance began to start, if its end at `now` would be a failed start.
+    /// Since when an instance has had to prove itself, if its end at `now` would be a failed start.
     pub fn starting_since(&self, id: &InstanceId, now: Mono) -> Option<Mono> {
         let instance = self.instances.get(id)?;
         let is_young = matches!(instance.state, State::Starting(_))
             || (instance.state == State::Ready && now.since(instance.timings.ready) < MIN_UPTIME);
-        (is_young && !instance.is_adopted).then_some(instance.timings.asked)
+        // A worker may be ready before it has tried its dependencies.
+        let since = if instance.state == State::Ready && self.component.kind != Kind::Worker {
+            instance.timings.ready
+        } else {
+            instance.timings.asked
+        };
+        (is_young && !instance.is_adopted).then_some(since)
     }
 }

@@ -396,10 +396,15 @@ impl Node {
         if services().any(|it| it.wake_cause().is_some() || it.waiting() > 0) {
             return BTreeSet::new();
         }
+        // The definitions show a change before the node is told of it.
+        let is_stale = |member: &Activation| {
+            let current = self.definitions.component(&member.component().name);
+            current.is_some_and(|(_, fingerprint)| fingerprint != member.fingerprint())
+        };
         services()
             .filter(|it| matches!(it.gate().order, GateOrder::Keep | GateOrder::Stop))
+            .filter(|it| self.definitions.is_outgoing(&it.component().name) || is_stale(it))
             .map(|it| it.component().name.clone())
-            .filter(|member| self.definitions.is_outgoing(member))
             .collect()
     }
 

@@ -89,7 +89,7 @@ fn the_next_run_waits_until_the_container_has_stopped() {
 }
 
 #[test]
-fn an_outdated_container_stays_until_its_successor_has_started() {
+fn an_outdated_container_stays_until_its_successor_is_ready() {
     let mut harness = Harness::new(|component| *component = Component::clone(&service()));
     let old: InstanceId = "shop-api-old".parse().expect("an ID");
     harness.handle_input(ActivationInput::Retained(
@@ -99,6 +99,11 @@ fn an_outdated_container_stays_until_its_successor_has_started() {
     ));
     harness.target(1, 1);
     let new = harness.starts().remove(0);
+    harness.handle_input(ActivationInput::Started(
+        new.clone(),
+        ([127, 0, 0, 1], 1).into(),
+        "2".into(),
+    ));
     assert!(new != old && harness.activation.needs_container(&old));
     harness.up(&new);
     assert!(!harness.activation.needs_container(&old));

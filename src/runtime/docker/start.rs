@@ -137,6 +137,13 @@ async fn restart_or_create(
             .and_then(|it| it.labels?.remove(create::LABEL_RETAINED));
         if attachments == Some(retention::attachments(&plan.body, &plan.endpoints)) {
             progress(Progress::Creating);
+            // A release that was rolled back has taken the name.
+            if found
+                .name
+                .is_some_and(|name| name.ends_with(spec.id.as_str()))
+            {
+                apply_name(shared, spec, &container).await;
+            }
             let inspected = start_container(shared, spec, instance, &container, reply).await?;
             shared.capture(instance, &inspected, false);
             return Ok(create::address(&inspected, plan.port));
@@ -514,14 +521,7 @@ pub(super) async fn launch(
         }
     };
     _ = instance.container.set(container.clone());
-    // A renamed container is recognized by its mount of the supervisor.
-    if let Some(name) = spec.component.fixed_container_name()
-        && !spec.is_temporary()
-        && find_supervisor(shared, spec).is_ok()
-        && let Err(error) = take_name(shared, &container, name).await
-    {
-        tracing::warn!(instance = %spec.id, name, %error, "cannot use the `container_name`");
-    }
+    apply_name(shared, spec, &container).await;
     let connected = endpoints.connect(shared, &container).await;
     connected.map_err(|error| error.at(Phase::Start))?;
     let inspected = start_container(shared, spec, instance, &container, reply).await?;
@@ -537,7 +537,19 @@ pub(super) async fn launch(
     Ok((inspected, address))
 }
 
-/// Renames a container. Its predecessor may still have the name, while its output is being read.
+/// Gives a container its `container_name`, if it has one and that is free.
+async fn apply_name(shared: &Shared, spec: &InstanceSpec, container: &str) {
+    // A renamed container is recognized by its mount of the supervisor.
+    if let Some(name) = spec.component.fixed_container_name()
+        && !spec.is_temporary()
+        && find_supervisor(shared, spec).is_ok()
+        && let Err(error) = take_name(shared, container, name).await
+    {
+        tracing::warn!(instance = %spec.id, name, %error, "cannot use the `container_name`");
+    }
+}
+
+/// Renames a container. Its stopped predecessor may still have the name.
 async fn take_name(shared: &Shared, container: &str, name: &str) -> Result<(), CallError> {
     for other in events::list(shared, &shared.owner).await? {
         if volumes::name_of(&other) == name

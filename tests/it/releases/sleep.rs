@@ -324,6 +324,8 @@ fn an_edit_during_sleep_starts_only_the_new_version_after_its_migration() {
         let entries = take_ledger(&laptop);
         assert!(entries.starts_with(&expected), "{entries}");
     }
+    let events = laptop.expect(0, node, "events");
+    assert!(!events.contains("replaced by"), "{events}");
 }
 
 #[test]
@@ -419,12 +421,13 @@ fn a_service_keeps_its_container_until_it_is_changed_broken_or_removed() {
         "x-maelstrom: {idle: 1s}
 volumes: {data: {}}
 services:
-  store: {image: 'sample-web:1', entrypoint: [httpd, -f], volumes: ['data:/data'], container_name: store}
+  store: {image: 'sample-web:1', entrypoint: [httpd, -f], volumes: ['data:/data'], container_name: store, init: true}
   web:
     image: sample-web:1
     entrypoint: [sh, -c, '[ ! -e /tmp/lock ] && printf x >>/tmp/runs && echo run=$$(cat /tmp/runs). && exec httpd -f -p 8080 -h /tmp']
     ports: ['8080:8080']
     environment: {VERSION: one}
+    init: true
 ",
     );
     let runs = |node: &Daemon| {
@@ -451,7 +454,7 @@ services:
 
     until_asleep(node, "p");
     node.until("a new container serves", || {
-        node.ask("p.example", "/runs").1 == "x"
+        node.ask("p.example", "/runs").0 == 200
     });
     assert_has(&run("events"), &["failed three starts in a row"]);
     for kind in ["network", "container"] {
@@ -460,6 +463,18 @@ services:
         assert_eq!(runs(node), "x", "after the {kind} was pruned");
     }
     assert_has(&run("events"), &["the previous one was removed"]);
+
+    let store = || machines.docker(0, "inspect --format {{.Id}} store");
+    let before = store();
+    laptop.edit("p/compose.yaml", "[httpd, -f]", "[httpd, --typo]");
+    assert_has(
+        &laptop.run(node, "deploy p --no-snapshot").1,
+        &["was rolled back"],
+    );
+    node.until("the rollback returns to the container", || {
+        node.ask("p.example", "/runs").0 == 200 && store() == before
+    });
+    laptop.edit("p/compose.yaml", "[httpd, --typo]", "[httpd, -f]");
 
     laptop.edit("p/compose.yaml", "one}", "two}");
     run("deploy p");
