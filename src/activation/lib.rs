@@ -441,11 +441,7 @@ impl Activation {
             ActivationInput::Pulling(id) => self.set_phase(&id, Phase::Pull, now),
             ActivationInput::Creating(id) => self.set_phase(&id, Phase::Start, now),
             ActivationInput::Started(id, address, handle) => {
-                self.set_phase(&id, Phase::Ready, now);
-                if let Some(instance) = self.instances.get_mut(&id) {
-                    instance.address = Some(address);
-                    instance.handle = handle;
-                }
+                self.started(&id, address, handle, now)
             }
             ActivationInput::AddressChanged(id, address) => self.moved(id, address),
             ActivationInput::Ready(id) => self.ready(&id, now, out),
@@ -471,15 +467,7 @@ impl Activation {
             ActivationInput::Unhealthy(id, reason) => {
                 self.report_not_ready(id, Phase::Health, reason, now, out)
             }
-            ActivationInput::Unreachable(id, reason) => {
-                if let Some(instance) = self.instances.get_mut(&id) {
-                    instance.is_unreachable = true;
-                }
-                self.report_not_ready(id, Phase::Ready, reason, now, out);
-                if let Some(failure) = self.backoff_failure(now.mono) {
-                    self.reject_all(&failure, out);
-                }
-            }
+            ActivationInput::Unreachable(id, reason) => self.unreachable(id, reason, now, out),
             ActivationInput::Exited {
                 id,
                 how: exit_status,
@@ -761,6 +749,16 @@ impl Activation {
                 out.push(Effect::Reject(waiter.ticket, failure.clone()));
             }
             self.memory.failure = Some(failure);
+        }
+    }
+
+    fn unreachable(&mut self, id: InstanceId, reason: String, now: Now, out: &mut Vec<Effect>) {
+        if let Some(instance) = self.instances.get_mut(&id) {
+            instance.is_unreachable = true;
+        }
+        self.report_not_ready(id, Phase::Ready, reason, now, out);
+        if let Some(failure) = self.backoff_failure(now.mono) {
+            self.reject_all(&failure, out);
         }
     }
 

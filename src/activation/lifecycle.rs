@@ -60,6 +60,20 @@ impl Activation {
         }
     }
 
+    pub(super) fn started(
+        &mut self,
+        id: &InstanceId,
+        address: SocketAddr,
+        handle: String,
+        now: Now,
+    ) {
+        self.set_phase(id, Phase::Ready, now);
+        if let Some(instance) = self.instances.get_mut(id) {
+            instance.address = Some(address);
+            instance.handle = handle;
+        }
+    }
+
     pub(super) fn moved(&mut self, id: InstanceId, address: SocketAddr) {
         if let Some(instance) = self.instances.get_mut(&id) {
             let before = instance.address.replace(address);
