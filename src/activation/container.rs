@@ -19,7 +19,16 @@ pub(super) struct KeptContainer {
     id: InstanceId,
     fingerprint: String,
     handle: String,
-    pub(super) failures: u32,
+    failures: u32,
+    /// Whether the runtime has failed to start a new container too, as it does for a port in use.
+    is_host_at_fault: bool,
+}
+
+impl KeptContainer {
+    pub(super) fn reset_failures(&mut self) {
+        self.failures = 0;
+        self.is_host_at_fault = false;
+    }
 }
 
 impl Activation {
@@ -37,6 +46,7 @@ impl Activation {
                 fingerprint,
                 handle,
                 failures: 0,
+                is_host_at_fault: false,
             });
         }
     }
@@ -80,13 +90,18 @@ impl Activation {
     }
 
     /// Counts a failed start of this instance against its container, unless the cause lies elsewhere.
-    pub(super) fn blame_container(&mut self, id: &InstanceId) {
-        if let Some(kept) = self.container.as_mut().filter(|kept| kept.id == *id)
-            && let Some(instance) = self.instances.get(id)
-            && instance.has_container
-            && instance.unready_dependency.is_none()
-        {
+    pub(super) fn blame_container(&mut self, id: &InstanceId, has_run: bool) {
+        let (Some(kept), Some(instance)) = (&mut self.container, self.instances.get(id)) else {
+            return;
+        };
+        if !instance.has_container || instance.unready_dependency.is_some() {
+            return;
+        }
+        if kept.id == *id && (has_run || !kept.is_host_at_fault) {
             kept.failures += 1;
+        } else if !has_run && kept.failures >= FAILURES_MAX {
+            kept.failures = 0;
+            kept.is_host_at_fault = true;
         }
     }
 

@@ -451,7 +451,7 @@ impl Activation {
                 reason,
                 log,
             } => {
-                self.blame_container(&id);
+                self.blame_container(&id, phase == Phase::Ready);
                 let problem = StartFailureDetails::new(phase, reason, log, now);
                 self.start_failed(id, problem, now, rng, out);
             }

@@ -223,7 +223,7 @@ impl Activation {
         out: &mut Vec<Effect>,
     ) {
         if self.starting_since(&id, now.mono).is_some() {
-            self.blame_container(&id);
+            self.blame_container(&id, true);
         }
         let Some(instance) = self.instances.remove(&id) else {
             return;
@@ -343,7 +343,7 @@ impl Activation {
         if let Some(kept) = &mut self.container
             && (worked || was_stopped)
         {
-            kept.failures = 0;
+            kept.reset_failures();
         }
     }
 

@@ -79,6 +79,25 @@ fn a_failed_volume_check_is_not_the_fault_of_the_container() {
 }
 
 #[test]
+fn a_container_stays_if_a_new_one_cannot_be_started_either() {
+    let (mut harness, kept) = running();
+    let mut id = crash(&mut harness, &kept);
+    for failures in 1..10 {
+        harness.handle_input(ActivationInput::Creating(id.clone()));
+        harness.handle_input(ActivationInput::StartFailed {
+            id,
+            phase: Phase::Start,
+            reason: "port is already allocated".to_owned(),
+            log: Vec::new(),
+        });
+        harness.pass(Duration::from_secs(60));
+        id = harness.starts().remove(0);
+        assert_eq!(id != kept, failures == 3);
+        assert!(harness.activation.needs_container(&kept));
+    }
+}
+
+#[test]
 fn the_next_run_waits_until_the_container_has_stopped() {
     let (mut harness, id) = running();
     harness.handle_input(ActivationInput::Terminate(id.clone()));
