@@ -7,6 +7,7 @@
 //! restarted daemon stops such an instance itself.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
 use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use maelstrom_base::id::{ClusterId, ComponentName, InstanceId, NodeId};
 use maelstrom_base::time::Mono;
 use maelstrom_io::clock::Clock;
+use maelstrom_io::disk::try_on_disk;
 use maelstrom_placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
 use maelstrom_runtime::docker::DockerRuntime;
 use maelstrom_runtime::logs::LogStore;
@@ -45,6 +47,8 @@ pub struct WatchdogConfig {
 
 /// Attempt count and retry delay for the kill, in case Docker is restarting.
 const KILL_RETRY: (u32, Duration) = (600, Duration::from_millis(500));
+
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Capacity of the lease update channel. Only the latest update matters.
 const LEASE_CHANNEL_CAPACITY: usize = 4;
@@ -76,8 +80,27 @@ impl FencingWatchdogs {
         }
     }
 
-    /// Spawns the watchdog for an instance that is about to start.
-    pub(crate) fn begin(&self, id: &InstanceId) -> std::io::Result<()> {
+    /// Waits until a component has no watchdog, and returns the lock for the next. One that no daemon
+    /// controls would kill the next run of a container, even minutes later if Docker was down.
+    pub(crate) async fn lock(&self, component: &ComponentName) -> std::io::Result<File> {
+        let dir = self.config.data_dir.join("fencing");
+        let path = dir.join(component.as_str());
+        let file = try_on_disk(move || {
+            fs::create_dir_all(dir)?;
+            File::create(path)
+        })
+        .await?;
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(file),
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+        }
+    }
+
+    /// Spawns the watchdog for an instance that is about to start. It holds `lock` until it exits.
+    pub(crate) fn begin(&self, id: &InstanceId, lock: Option<File>) -> std::io::Result<()> {
         let WatchdogConfig {
             data_dir,
             runtime,
@@ -96,7 +119,7 @@ impl FencingWatchdogs {
         command
             .process_group(0)
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
+            .stdout(lock.map_or_else(Stdio::null, Stdio::from))
             .stderr(Stdio::inherit());
         let mut child = command.spawn()?;
         let Some(input) = child.stdin.take() else {

@@ -23,7 +23,6 @@ use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::volume_move::{VolumeAccess, VolumeMove};
-use maelstrom_placement::lease::VOTE_DURATION;
 use maelstrom_registry::rows::image_volumes;
 use maelstrom_runtime::{Progress, ProgressCallback, Runtime, RuntimeError, probe};
 use tokio::sync::{mpsc, oneshot};
@@ -217,11 +216,7 @@ struct InstanceTask {
 
 impl InstanceTask {
     async fn run(mut self, mut commands: mpsc::Receiver<WorkerCommand>) {
-        let mut adopted = None;
         while let Some(command) = commands.recv().await {
-            if let WorkerCommand::Watch(component, _) = &command {
-                adopted = Some(Arc::clone(component));
-            }
             match command {
                 WorkerCommand::Start(component, fingerprint) => {
                     self.start(component, fingerprint).await;
@@ -279,17 +274,22 @@ impl InstanceTask {
                 }
             }
         }
-        if let Some(component) = adopted {
-            outlast_watchdog(&component).await;
-        }
     }
 
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
-        let turn = self.await_dependencies(&component);
-        if self.abandoned.run_until_cancelled(turn).await.is_none() {
+        let is_strict = component.singleton == Singleton::Strict;
+        let watchdogs = &self.agent.watchdogs;
+        let turn = async {
+            self.await_dependencies(&component).await;
+            if is_strict && component.keeps_container() {
+                return watchdogs.lock(&component.name).await.map(Some);
+            }
+            Ok(None)
+        };
+        let Some(lock) = self.abandoned.run_until_cancelled(turn).await else {
             // Nothing was started, so the stop that follows must report the end.
             return self.is_end_reported.store(false, Ordering::Relaxed);
-        }
+        };
         if !self.agent.may_mount(&component) {
             // Report the instance as stopped without starting it. The node task reconciles once it
             // observes the volume move.
@@ -305,9 +305,7 @@ impl InstanceTask {
             Ok(spec) => spec,
             Err(error) => return self.start_failed(Phase::Start, error.to_string()).await,
         };
-        if component.singleton == Singleton::Strict
-            && let Err(error) = self.agent.watchdogs.begin(&self.id)
-        {
+        if is_strict && let Err(error) = lock.and_then(|lock| watchdogs.begin(&self.id, lock)) {
             return self
                 .start_failed(
                     Phase::Start,
@@ -358,10 +356,9 @@ impl InstanceTask {
                 return self.report(input).await;
             }
             Ok(Err(error)) if error.unavailable => {
-                self.agent.watchdogs.leave(&self.id);
+                watchdogs.leave(&self.id);
                 let input = ActivationInput::NoRuntime(self.id.clone(), error.phase, error.reason);
-                self.report(input).await;
-                return outlast_watchdog(&component).await;
+                return self.report(input).await;
             }
             Ok(Err(error)) => return self.start_failed(error.phase, error.reason).await,
             Err(_) => {
@@ -487,12 +484,5 @@ impl InstanceTask {
                 .messages
                 .try_send(Message::Input(id.component(), input));
         })
-    }
-}
-
-/// Waits until a fencing watchdog that no daemon controls has fired. It would kill the next run.
-async fn outlast_watchdog(component: &Component) {
-    if component.singleton == Singleton::Strict && component.keeps_container() {
-        tokio::time::sleep(VOTE_DURATION).await;
     }
 }
