@@ -20,6 +20,7 @@ pub(crate) mod task;
 pub(crate) mod volume_guard;
 pub(crate) mod warm_up;
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
@@ -82,6 +83,8 @@ pub(crate) struct Agent {
     pub(crate) host_ports: HostPorts,
     watchdogs: FencingWatchdogs,
     recently_used: RecentlyUsed,
+    /// Workers that have listened, but not at their next start.
+    listens_on_demand: parking_lot::Mutex<BTreeSet<ComponentName>>,
 }
 
 impl Agent {
@@ -139,6 +142,7 @@ impl Agent {
             move_lock: Arc::default(),
             host_ports: HostPorts::default(),
             watchdogs: FencingWatchdogs::new(watchdogs, context.clock),
+            listens_on_demand: parking_lot::Mutex::default(),
             recently_used: RecentlyUsed::new(context.clock),
         });
 

@@ -355,6 +355,37 @@ fn a_service_that_exits_before_its_database_is_ready_fails_no_release_and_no_req
 }
 
 #[test]
+fn a_worker_that_listens_on_demand_delays_only_one_wake() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let script = "import os, socket, sys, time
+while not os.path.exists(sys.argv[1]): time.sleep(0.02)
+server = socket.create_server(('', 0))
+os.remove(sys.argv[1])
+time.sleep(600)";
+    let task = laptop.path("task");
+    let file = json!({"name": "shop", "services": {
+        "worker": {
+            "command": ["python3", "-c", script, task],
+            "x-maelstrom": {"start_timeout": "4s"},
+        },
+        "web": web("shop.example"),
+    }});
+    laptop.write("compose.yaml", &file.to_string());
+    laptop.expect(0, node, "deploy --idle 2s");
+    for _ in 0..2 {
+        laptop.write("task", "");
+        node.until("the worker listens", || {
+            node.get("shop.example") == 200 && !task.exists()
+        });
+        until_asleep(node, "shop");
+        assert_eq!(node.get("shop.example"), 200);
+    }
+    let log = laptop.expect(0, node, "logs shop-worker");
+    assert_eq!(log.matches("has not opened the port").count(), 1, "{log}");
+}
+
+#[test]
 fn a_browser_gets_a_waiting_page_through_any_node_and_the_last_use_is_shown() {
     let cluster = Cluster::start("sleep-page", 2);
     let laptop = Workstation::new();

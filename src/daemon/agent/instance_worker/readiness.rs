@@ -427,8 +427,21 @@ impl InstanceTask {
         if !component.health.has_command() && (is_new || !component.sleeps_with_project()) {
             tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
         }
-        if !is_new && component.home_project().is_some() {
-            _ = timeout(limit, ports.until_worker_listens()).await;
+        let on_demand = &self.agent.listens_on_demand;
+        if is_new {
+            on_demand.lock().remove(&component.name);
+        }
+        let is_awaited = !is_new && !on_demand.lock().contains(&component.name);
+        // Half of the time is left for the request that waits.
+        if is_awaited
+            && component.home_project().is_some()
+            && timeout(limit / 2, ports.until_worker_listens())
+                .await
+                .is_err()
+        {
+            on_demand.lock().insert(component.name.clone());
+            let text = "has not opened the port of its last run; later starts wait for it only if it is in `expose`";
+            self.agent.note(&component.name, Some(&self.id), text);
         }
         let check = || self.last_checks(component, address);
         self.until_passing(component, limit, check).await
