@@ -225,9 +225,8 @@ impl Parked {
             version,
             cfg,
         } = &self.spec;
-        // The node adjusts these two fields, which do not affect the container.
+        // The node adjusts this field, which does not affect the container.
         let mut component = Component::clone(component);
-        component.start_timeout = spec.component.start_timeout;
         component.overrides.clone_from(&spec.component.overrides);
         component == *spec.component && (version, cfg) == (&spec.version, &spec.cfg)
     }
