@@ -6,7 +6,7 @@ use std::fmt;
 use std::future::Future as _;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -47,7 +47,10 @@ pub enum BodyError {
 
 /// State of a streamed request body, shared with the task awaiting the response.
 #[derive(Debug, Default)]
-pub(crate) struct UploadProgress(AtomicU8);
+pub(crate) struct UploadProgress {
+    state: AtomicU8,
+    bytes: AtomicU64,
+}
 
 const RUNNING: u8 = 0;
 const DONE: u8 = 1;
@@ -55,30 +58,35 @@ const TOO_LARGE: u8 = 2;
 const BROKEN: u8 = 3;
 
 impl UploadProgress {
+    /// The number of bytes that have been passed on.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn is_running(&self) -> bool {
-        self.0.load(Ordering::Acquire) == RUNNING
+        self.state.load(Ordering::Acquire) == RUNNING
     }
 
     /// Whether the body was read to its end.
     pub(crate) fn is_done(&self) -> bool {
-        self.0.load(Ordering::Acquire) == DONE
+        self.state.load(Ordering::Acquire) == DONE
     }
 
     pub(crate) fn is_too_large(&self) -> bool {
-        self.0.load(Ordering::Acquire) == TOO_LARGE
+        self.state.load(Ordering::Acquire) == TOO_LARGE
     }
 
     pub(crate) fn is_broken(&self) -> bool {
-        self.0.load(Ordering::Acquire) == BROKEN
+        self.state.load(Ordering::Acquire) == BROKEN
     }
 
     /// Whether the body failed because of the client rather than the instance.
     pub(crate) fn failed(&self) -> bool {
-        matches!(self.0.load(Ordering::Acquire), TOO_LARGE | BROKEN)
+        matches!(self.state.load(Ordering::Acquire), TOO_LARGE | BROKEN)
     }
 
     fn set(&self, state: u8) {
-        self.0.store(state, Ordering::Release);
+        self.state.store(state, Ordering::Release);
     }
 }
 
@@ -389,6 +397,11 @@ impl HttpBody for Payload {
                 return Poll::Ready(Some(Err(BodyError::TooLarge)));
             };
             *left = rest;
+        }
+        if let (Some(data), Some(progress)) = (frame.data_ref(), &this.progress) {
+            progress
+                .bytes
+                .fetch_add(data.len() as u64, Ordering::Relaxed);
         }
         if let Some(trailers) = frame.trailers_mut() {
             headers::strip_request(trailers, None);

@@ -21,6 +21,7 @@ mod long_lived;
 mod origin;
 mod outcome;
 mod pool;
+mod response_timer;
 mod retry;
 pub mod tcp;
 mod upgrade;

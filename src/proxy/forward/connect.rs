@@ -305,6 +305,7 @@ impl ProtocolSender for TcpSender<'_> {
             instance,
             port: self.port,
             remaining: delivery.remaining(),
+            upload: None,
             end_grace: Duration::ZERO,
             is_grpc: false,
             is_upgrade: true,

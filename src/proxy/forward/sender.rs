@@ -29,15 +29,13 @@ use crate::headers;
 use crate::hop::call::{HopOutcome, HopRequest};
 use crate::hop::serve::BodyOwner;
 use crate::origin::CALLER;
+use crate::response_timer::ResponseTimer;
 use crate::retry::{AttemptError, RetryBudget};
 use crate::upstream_tls;
 
 /// Bytes of memory that a request uses while it waits for a permit: hyper's first read buffer (8
 /// KiB) and the parsed head.
 const REQUEST_MEMORY: u64 = 12 * 1024;
-
-/// Interval at which a slow request checks whether its instance was abandoned.
-const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-request HTTP state shared across attempts, including the retry budget.
 pub(super) struct HttpSender<'a> {
@@ -179,6 +177,15 @@ impl HttpSender<'_> {
         self.progress.as_deref().is_none_or(UploadProgress::is_done)
     }
 
+    /// The body whose progress restarts the timeout, and that timeout. The deadline of a job, a
+    /// function or an event is also enforced elsewhere, and so cannot move.
+    fn upload(&self, delivery: &Delivery<'_>) -> Option<(Arc<UploadProgress>, Duration)> {
+        let progress = self.progress.as_ref()?;
+        let component = delivery.component;
+        (component.kind == Kind::Service && !delivery.is_internal)
+            .then(|| (Arc::clone(progress), component.request_timeout))
+    }
+
     /// Returns the latency of the response just received.
     pub(super) fn took(&self, delivery: &Delivery<'_>) -> Duration {
         delivery.waited + self.connect + self.first_byte
@@ -232,8 +239,9 @@ impl ProtocolSender for HttpSender<'_> {
         );
         self.orphan_start = (attempt.start()).filter(|_| component.has_adaptive_concurrency());
         let result = {
+            let timer = ResponseTimer::new(limit, self.upload(delivery));
             let exchange = pin!(self.exchange(component, &permit, request));
-            await_response(permit.endpoint(), exchange, limit, is_replayable).await
+            await_response(permit.endpoint(), exchange, timer, is_replayable).await
         };
         attempt.end(self.outcome(&result));
         let is_good = matches!(&result, Ok(Ok((answer, _))) if answer.status().is_success());
@@ -304,6 +312,7 @@ impl ProtocolSender for HttpSender<'_> {
             port: self.port,
             is_tcp: false,
             remaining: delivery.remaining(),
+            upload: self.upload(delivery),
             end_grace: delivery.component.kind.end_grace(),
             is_grpc: self.is_grpc,
             is_upgrade: self.is_upgrade,
@@ -358,24 +367,22 @@ impl ProtocolSender for HttpSender<'_> {
     }
 }
 
-/// Waits up to `limit` for an instance's response. A retryable request stops waiting once the
+/// Waits for an instance's response. A retryable request stops waiting once the
 /// instance is abandoned.
 async fn await_response<T>(
     endpoint: &Endpoint,
     mut exchange: Pin<&mut impl Future<Output = Result<T, AttemptError>>>,
-    limit: Duration,
+    mut timer: ResponseTimer,
     is_replayable: bool,
 ) -> Result<Result<T, AttemptError>, Elapsed> {
-    let mut left = limit;
-    while left > SLOW_POLL_INTERVAL {
-        match tokio::time::timeout(SLOW_POLL_INTERVAL, exchange.as_mut()).await {
+    loop {
+        match tokio::time::timeout(timer.interval(), exchange.as_mut()).await {
             Ok(result) => return Ok(result),
+            Err(elapsed) if !timer.tick() => return Err(elapsed),
             Err(_) if is_replayable && endpoint.is_given_up() => {
                 return Ok(Err(AttemptError::Unhealthy));
             }
             Err(_) => {}
         }
-        left -= SLOW_POLL_INTERVAL;
     }
-    tokio::time::timeout(left, exchange).await
 }

@@ -3,6 +3,8 @@
 //! The body is sent only once the peer has a permit, so a rejected request is intact and can be
 //! retried elsewhere. Dropping the response body cancels the request.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -21,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 use super::body::{FrameReader, PeerBody, SendHalfGuard};
 use super::wire::{self, Frame, FrameDecoder, RequestHead, ResponseHead, WireError};
 use super::{HEAD_BUFFER_CAPACITY, PeerStallWatch, PeerStream, PeerStreamOpener};
-use crate::body::Payload;
+use crate::body::{Payload, UploadProgress};
+use crate::response_timer::ResponseTimer;
 
 /// Grace period after the deadline for the peer's own timeout error, which says whether an instance
 /// received the request. Covers a round trip and a stall of a busy node.
@@ -66,6 +69,8 @@ pub(crate) struct HopRequest<'a> {
     pub(crate) port: Option<u16>,
     pub(crate) is_tcp: bool,
     pub(crate) remaining: Duration,
+    /// See [`ResponseTimer`].
+    pub(crate) upload: Option<(Arc<UploadProgress>, Duration)>,
     /// Extra time for an instance to exit after the deadline.
     pub(crate) end_grace: Duration,
     pub(crate) is_grpc: bool,
@@ -75,11 +80,21 @@ pub(crate) struct HopRequest<'a> {
 }
 
 impl HopRequest<'_> {
-    pub(crate) async fn send(self, request: Request<Payload>) -> HopOutcome {
+    pub(crate) async fn send(mut self, request: Request<Payload>) -> HopOutcome {
         let limit = self.remaining.saturating_add(self.end_grace + GRACE);
-        tokio::time::timeout(limit, self.exchange(request))
-            .await
-            .unwrap_or(HopOutcome::Deadline)
+        let upload = self
+            .upload
+            .take()
+            .map(|(body, timeout)| (body, timeout + GRACE));
+        let mut timer = ResponseTimer::new(limit, upload);
+        let mut exchange = pin!(self.exchange(request));
+        loop {
+            match tokio::time::timeout(timer.interval(), exchange.as_mut()).await {
+                Ok(outcome) => return outcome,
+                Err(_) if !timer.tick() => return HopOutcome::Deadline,
+                Err(_) => {}
+            }
+        }
     }
 
     async fn exchange(self, request: Request<Payload>) -> HopOutcome {

@@ -264,3 +264,36 @@ async fn an_upload_that_nodejs_closes_over_http2_never_looks_complete() {
     );
     harness.all_released().await;
 }
+
+#[tokio::test]
+async fn an_upload_outlasts_the_request_timeout_unless_it_trickles() {
+    let (instance, _) = well_behaved().await;
+    let mut streaming = component();
+    streaming.buffer = false;
+    streaming.request_timeout = Duration::from_secs(2);
+    let harness = ProxyHarness::with(TOPOLOGY, streaming, Options::default(), &[instance]).await;
+    let is_served = async |content_type: &str, chunk: usize| {
+        let frames = futures_util::stream::unfold(0, move |count| async move {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let frame = hyper::body::Frame::data(Bytes::from(vec![0; chunk]));
+            (count < 40).then_some((Ok(frame), count + 1))
+        });
+        let request = Request::post("http://a/count")
+            .header("content-type", content_type)
+            .body(http_body_util::StreamBody::new(frames).boxed_unsync())
+            .expect("a request");
+        let mut sender = harness.http2::<AnyBody>().await;
+        let response = sender.send_request(request).await.expect("an answer");
+        let body = response.into_body().collect().await.expect("a body");
+        body.to_bytes()
+            .starts_with((40 * chunk).to_string().as_bytes())
+    };
+    let served = tokio::join!(
+        is_served("image/png", 4096),
+        is_served("application/grpc", 4096),
+        is_served("image/png", 1),
+        is_served("application/grpc", 1),
+    );
+    assert_eq!(served, (true, true, false, false));
+    harness.all_released().await;
+}
