@@ -2,7 +2,8 @@
 //!
 //! Requests wait in arrival order, which serves a spike as nginx does. Once requests are being lost,
 //! the queue is a LIFO until it is empty (Maurer, "Fail at Scale", ACM Queue 13(8), 2015): the newest
-//! client is the most likely to still be waiting, so goodput stays near capacity. Scheduled runs and
+//! client is the most likely to still be waiting, so goodput stays near capacity. The exception is a
+//! client that has outwaited those that left, which would otherwise starve. Scheduled runs and
 //! queue messages are never reordered or shed.
 
 use std::time::Duration;

@@ -79,6 +79,8 @@ pub(crate) struct Queue {
     was_internal: bool,
     /// Whether the newest client request goes first. Reset when the last one leaves the queue.
     is_lifo: bool,
+    /// Requests that arrived before this time go first all the same.
+    pub(crate) patient_before: Mono,
     next: u64,
     bytes: u64,
 }
@@ -153,7 +155,11 @@ impl Queue {
             *counts.entry((waiter.client, *instance)).or_default() += 1;
         }
         if self.is_lifo {
-            all.reverse();
+            let patient = all
+                .iter()
+                .take_while(|(waiter, _)| waiter.since < self.patient_before)
+                .count();
+            all[patient..].reverse();
         }
         all.sort_by_cached_key(|(waiter, instance)| counts.get(&(waiter.client, *instance)));
         let all = all.into_iter();
@@ -191,10 +197,11 @@ impl Queue {
         let first_internal = QueuePosition::new(true, 0);
         let internal = self.unbound.range(first_internal..).next();
         let mut clients = self.unbound.range(..first_internal);
-        let client = if self.is_lifo {
+        let oldest = clients.clone().next();
+        let client = if oldest.is_some_and(|oldest| self.yields(oldest.arrival)) {
             clients.next_back()
         } else {
-            clients.next()
+            oldest
         };
         let next = if self.was_internal {
             client.or(internal)
@@ -202,6 +209,12 @@ impl Queue {
             internal.or(client)
         };
         self.serve(self.order.get(&next?.arrival)?.ticket)
+    }
+
+    /// Whether the event with this arrival number lets newer requests go first.
+    fn yields(&self, arrival: u64) -> bool {
+        let is_recent = |waiter: &Waiter| waiter.since >= self.patient_before;
+        self.is_lifo && self.order.get(&arrival).is_some_and(is_recent)
     }
 
     /// Serves the newest client request first, until none is queued.
@@ -218,13 +231,9 @@ impl Queue {
     /// Dequeues the next forwardable event.
     pub(crate) fn pop_forwardable(&mut self) -> Option<Waiter> {
         let newest = self.forwardable.last()?;
-        let is_lifo = self.is_lifo && self.clients.contains(newest);
-        let arrival = if is_lifo {
-            newest
-        } else {
-            self.forwardable.first()?
-        };
-        self.take(*arrival)
+        let oldest = self.forwardable.first()?;
+        let is_lifo = self.yields(*oldest) && self.clients.contains(newest);
+        self.take(if is_lifo { *newest } else { *oldest })
     }
 
     /// Removes an event that has been granted a permit.

@@ -203,6 +203,7 @@ impl Activation {
         if self.endpoints.losses.is_overload() {
             self.queue.begin_lifo();
         }
+        self.queue.patient_before = self.endpoints.losses.patient_before(now);
         // Sticky sessions go first, because they have no alternative. They must not starve
         // internal events, though.
         if self.queue.is_internal_next() {

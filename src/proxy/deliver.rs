@@ -78,6 +78,7 @@ pub(super) struct Delivery<'a> {
     endpoints: &'a Arc<EndpointSet>,
     /// Delay before a retry that may reach the same instance or peer.
     backoff: Duration,
+    arrival: Mono,
     /// The time from the arrival of the event to its deadline.
     pub(super) limit: Duration,
     pub(super) deadline: Mono,
@@ -110,6 +111,30 @@ pub(super) struct Delivery<'a> {
     forwarding: Option<ForwardGuard>,
 }
 
+/// Tells the queue how long a client has waited, if it leaves or its request times out.
+pub(super) struct DepartureGuard<'a> {
+    admission: &'a Arc<dyn Admission>,
+    endpoints: &'a EndpointSet,
+    arrival: Option<Mono>,
+}
+
+impl DepartureGuard<'_> {
+    pub(super) fn end<T>(mut self, result: &Result<T, Failure>) {
+        if !matches!(result, Err(Failure::Deadline { .. })) {
+            self.arrival = None;
+        }
+    }
+}
+
+impl Drop for DepartureGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(arrival) = self.arrival {
+            let waited = self.admission.now().since(arrival);
+            self.endpoints.losses.record_departure(waited);
+        }
+    }
+}
+
 impl<'a> Delivery<'a> {
     pub(super) fn new(
         admission: &'a Arc<dyn Admission>,
@@ -117,12 +142,14 @@ impl<'a> Delivery<'a> {
         limit: Duration,
         backoff: Duration,
     ) -> Self {
-        let deadline = admission.now().after(limit);
+        let arrival = admission.now();
+        let deadline = arrival.after(limit);
         Self {
             admission,
             component,
             endpoints,
             backoff,
+            arrival,
             limit,
             deadline,
             start_by: deadline,
@@ -138,6 +165,14 @@ impl<'a> Delivery<'a> {
             purpose: Purpose::Own,
             is_navigation: false,
             forwarding: None,
+        }
+    }
+
+    pub(super) fn departure_guard(&self) -> DepartureGuard<'a> {
+        DepartureGuard {
+            admission: self.admission,
+            endpoints: self.endpoints,
+            arrival: (!self.is_internal).then_some(self.arrival),
         }
     }
 

@@ -299,7 +299,9 @@ impl Forwarder {
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let tracked = (!origin.is_internal())
             .then(|| RequestOutcome::begin(&*self.admission, &live.1, Some(&request)));
+        let departure = delivery.departure_guard();
         let outcome = delivery.run(&mut sender, dispatch, request).await;
+        departure.end(&outcome);
         let result = match outcome {
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
                 self.local_response(local, upgrade, request_id)

@@ -28,7 +28,8 @@ from cluster import NGINX, Cluster
 from processes import Failure, Processes, free_ports, until
 from report import BLUE, ORANGE, svg, table, text
 
-SCENARIOS = ['function', 'gunicorn', 'balancing', 'outliers', 'healthy1', 'healthy3', 'starts', 'outages']
+SCENARIOS = ['function', 'gunicorn', 'patience1', 'patience3', 'balancing', 'outliers', 'healthy1', 'healthy3',
+             'starts', 'outages']
 NODES, CLIENT_TIMEOUT = 3, 5
 # Targets: a fraction of capacity, seconds, a multiple of HAProxy's or nginx's latency, and a fraction of the requests.
 MIN_GOODPUT, MAX_RECOVERY, MAX_LATENCY_RATIO, MAX_OUTLIER_SHARE = 0.9, 5, 1.2, 0.05
@@ -285,6 +286,42 @@ class Bench:
     async def gunicorn(self):
         return await self.goodput('gunicorn', gunicorn(0.4))
 
+    async def patience(self):
+        """Clients that wait beside clients that leave, for ten workers and one-second requests."""
+        patient = Client('POST /sleep/1', 60)
+        servers = {'gunicorn': ['--min', 1, '--max', 1], 'function': [*function(1).flags, '--min', 10, '--max', 10]}
+
+        async def run(name, flags, *streams):
+            await self.put_site(name, Site('--threads 10', flags, []))
+            await asyncio.gather(*(until_up(f'{name}.localhost', port) for port in self.ports))
+            await open_loop(f'{name}.localhost', self.ports, evenly(3, 5), patient)
+            # Evenly spaced, because two Poisson streams of one seed would arrive in pairs.
+            return await asyncio.gather(*(open_loop(f'{name}.localhost', self.ports, evenly(rate, seconds), client)
+                                          for client, rate, seconds in streams))
+
+        async def measure_server(server, flags):
+            label = f'{len(self.ports)}-node {server}'
+            waiting, _ = await run(server, flags, (patient, 20, 20), (Client('GET /sleep/1', 3), 6.7, 20))
+            results = {'failed': sum(not sample.ok for sample in waiting)}
+            self.check(f'{label} spike', f'{results["failed"]} of {len(waiting)} patient requests failed',
+                       not results['failed'])
+            seconds = 3 * self.options.seconds
+            for load in 2, 10:
+                waiting, leaving = await run(f'{server}-{load}x', flags, (patient, 3 * load, seconds),
+                                             (Client('GET /sleep/1'), 7 * load, seconds))
+                # The first responses take a second.
+                ends = [sample.end - 1 for sample in waiting + leaving if sample.ok]
+                whole, steady = (sum(since <= end < seconds for end in ends) / (seconds - since) / 10
+                                 for since in (0, seconds / 2))
+                results[load] = {'goodput': whole, 'steady_goodput': steady}
+                self.check(f'{label} {load}x', f'goodput {whole:.0%}, steady state {steady:.0%}; '
+                           f'{sum(not sample.ok for sample in waiting)} of {len(waiting)} patient requests failed',
+                           min(whole, steady) >= MIN_GOODPUT)
+            return results
+        return dict(zip(servers, await asyncio.gather(*itertools.starmap(measure_server, servers.items()))))
+
+    patience1 = patience3 = patience
+
     async def balancing(self):
         """One entry node against HAProxy, with the same instances and arrivals, at 60% of capacity."""
         cluster, workload, results = self.cluster, gunicorn(0.15), {}
@@ -452,7 +489,7 @@ def plot(results, baseline):
 
 async def measure(scenario, options, folder):
     processes = Processes(folder)
-    bench = Bench(SizedCluster(processes, 1 if scenario in ('healthy1', 'starts') else NODES), options)
+    bench = Bench(SizedCluster(processes, 1 if scenario in ('healthy1', 'patience1', 'starts') else NODES), options)
     shutil.copy(Path(__file__).with_name('overload_app.py'), folder)
     try:
         await bench.cluster.start_nodes()

@@ -31,6 +31,8 @@ struct Load {
     /// Draws a handler duration in milliseconds.
     handler: fn(&mut Rng) -> u64,
     patience: Duration,
+    /// Only every n-th client leaves.
+    leaver_interval: u64,
     is_sticky: bool,
     /// Arrival times, indexed by ticket.
     arrivals: Vec<Mono>,
@@ -64,6 +66,7 @@ impl Load {
             workers: vec![Reverse(Mono(0)); workers].into(),
             handler,
             patience: Duration::from_secs(5),
+            leaver_interval: 1,
             is_sticky: false,
             arrivals: Vec::new(),
             queued: BTreeSet::new(),
@@ -115,7 +118,10 @@ impl Load {
             let mut worker = self.workers.peek_mut().expect("a worker");
             let duration = Duration::from_millis((self.handler)(&mut self.rng));
             worker.0 = worker.0.max(now).after(duration);
-            let end = worker.0.min(arrival.after(self.patience));
+            let mut end = worker.0;
+            if ticket.is_multiple_of(self.leaver_interval) {
+                end = end.min(arrival.after(self.patience));
+            }
             let outcome = if end < worker.0 {
                 Outcome::Abandoned
             } else {
@@ -131,6 +137,14 @@ impl Load {
             };
             self.in_flight.insert((end, ticket), (request, outcome));
         }
+    }
+
+    fn leave(&mut self, ticket: WaiterId) {
+        self.queued.remove(&ticket);
+        self.seen.abandoned += 1;
+        let losses = &self.harness.activation.endpoints().losses;
+        losses.record_departure(self.patience);
+        self.input(ActivationInput::Cancel(ticket));
     }
 
     fn step(&mut self) {
@@ -154,6 +168,9 @@ impl Load {
             if request.abandoned.is_none() {
                 let losses = &self.harness.activation.endpoints().losses;
                 losses.record(outcome == Outcome::Abandoned);
+                if outcome == Outcome::Abandoned {
+                    losses.record_departure(self.patience);
+                }
             }
             // Like the proxy, keep the permit of an orphan under an adaptive limit.
             if outcome == Outcome::Abandoned
@@ -186,12 +203,13 @@ impl Load {
             }
             self.input(ActivationInput::PermitReleased);
         }
-        while let Some(&ticket) = self.queued.first()
+        while let Some(&ticket) = self
+            .queued
+            .iter()
+            .find(|ticket| ticket.is_multiple_of(self.leaver_interval))
             && now.since(self.arrivals[ticket as usize]) >= self.patience
         {
-            self.queued.remove(&ticket);
-            self.seen.abandoned += 1;
-            self.input(ActivationInput::Cancel(ticket));
+            self.leave(ticket);
         }
         if self
             .harness
@@ -296,6 +314,21 @@ fn a_spike_is_served_in_full_and_in_arrival_order() {
 }
 
 #[test]
+fn impatient_clients_fail_no_patient_one_in_a_spike() {
+    for seed in 0..12 {
+        let mut load = Load::new([Some(10), None][seed as usize % 2], 10, |_| 1_000);
+        load.rng = Rng::from_seed(seed);
+        load.is_sticky = seed % 3 == 0;
+        load.patience = Duration::from_secs(2 + load.rng.below(4));
+        load.leaver_interval = 4;
+        let spike = load.run(26, 20);
+        let after = load.run(0, 40);
+        assert!(spike.abandoned > 20, "seed {seed}");
+        assert_eq!(spike.shed + after.shed, 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn the_order_changes_only_once_five_of_the_last_twenty_requests_are_lost() {
     // Requests served between two losses, and whether the fifth loss changes the order.
     for (served_between, is_lifo) in [(0, true), (3, true), (4, false)] {
@@ -303,7 +336,7 @@ fn the_order_changes_only_once_five_of_the_last_twenty_requests_are_lost() {
         let tickets: Vec<_> = (0..60).map(|_| load.send(false)).collect();
         for lost in &tickets[40..45] {
             assert!(load.run(0, served_between).served.is_sorted());
-            load.input(ActivationInput::Cancel(*lost));
+            load.leave(*lost);
         }
         let next = load.run(0, 2).served[1];
         assert_eq!(next == 59, is_lifo, "{served_between}: {next}");

@@ -128,7 +128,10 @@ impl Forwarder {
                     send: &mut *send,
                     commitment,
                 });
-                delivery.run(&mut sender, dispatch, request).await
+                let departure = delivery.departure_guard();
+                let outcome = delivery.run(&mut sender, dispatch, request).await;
+                departure.end(&outcome);
+                outcome
             }
         };
         // A failed write needs no handling here: the peer notices that the response is missing.
