@@ -1,13 +1,14 @@
 //! Upstream connection pool: per instance and worker, a LIFO stack of idle HTTP/1.1 connections and
-//! one multiplexed HTTP/2 connection if supported.
+//! as many multiplexed HTTP/2 connections as its streams need.
 //!
 //! A worker takes another's idle connection before it opens a new one. An instance thus never has more
 //! connections than it had concurrent requests, which servers with a thread per connection rely on.
 
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::sync::Arc;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 
 use crate::body::Payload;
 use crate::upstream::{ConnectError, Upstream, UpstreamAddress};
-use crate::upstream_tls;
+use crate::upstream_tls::{self, MaybeTlsStream};
 
 /// Maximum idle time for connection reuse. gunicorn closes idle connections after 2 s, Node.js and
 /// uvicorn after 5 s. A request that races with the close fails with an unknown outcome.
@@ -60,7 +61,26 @@ pub(crate) struct InstancePool {
 #[repr(align(128))]
 struct Shard {
     state: Mutex<PoolState>,
-    shared: tokio::sync::Mutex<Option<http2::SendRequest<Payload>>>,
+    shared: tokio::sync::Mutex<Vec<Arc<SharedConnection>>>,
+}
+
+/// An HTTP/2 connection. The pool holds one reference to it, and each of its streams another.
+#[derive(Debug)]
+pub(crate) struct SharedConnection {
+    pub(crate) sender: http2::SendRequest<Payload>,
+    /// Only this half knows the instance's stream limit. Its task owns it.
+    driver: Weak<Mutex<http2::Connection<TokioIo<MaybeTlsStream>, Payload, Http2Executor>>>,
+}
+
+impl SharedConnection {
+    fn streams(self: &Arc<Self>) -> usize {
+        Arc::strong_count(self) - 1
+    }
+
+    fn has_room(self: &Arc<Self>) -> bool {
+        let driver = self.driver.upgrade();
+        driver.is_some_and(|driver| self.streams() < driver.lock().current_max_send_streams())
+    }
 }
 
 #[derive(Debug, Default)]
@@ -200,7 +220,7 @@ impl Shard {
         drop(state);
         drop(idle);
         if let Ok(mut shared) = self.shared.try_lock() {
-            *shared = None;
+            shared.clear();
         }
     }
 
@@ -218,11 +238,12 @@ impl Shard {
         let empty = state.idle.is_empty();
         drop(state);
         drop(old);
-        let shared = self
-            .shared
-            .try_lock()
-            .is_ok_and(|shared| shared.as_ref().is_none_or(|sender| sender.is_closed()));
-        empty && shared
+        let Ok(mut shared) = self.shared.try_lock() else {
+            return false;
+        };
+        shared.retain(|connection| !connection.sender.is_closed());
+        while shared.len() > 1 && shared.pop_if(|last| last.streams() == 0).is_some() {}
+        empty && shared.is_empty()
     }
 }
 
@@ -308,35 +329,37 @@ impl InstancePool {
         in_use == 0 && Arc::strong_count(self) == 1
     }
 
-    /// The shared HTTP/2 connection, opened if there is none. Concurrent callers wait for the same
-    /// attempt.
+    /// Reserves a stream of an HTTP/2 connection, which is opened if all others are full.
     pub(crate) async fn shared(
         &self,
         to: UpstreamAddress,
         tls: Option<&HeaderValue>,
         limit: Duration,
-    ) -> Result<http2::SendRequest<Payload>, ConnectError> {
+    ) -> Result<Arc<SharedConnection>, ConnectError> {
         let mut shared = self.shard().shared.lock().await;
-        if let Some(sender) = shared.as_ref()
-            && !sender.is_closed()
-        {
-            return Ok(sender.clone());
+        if let Some(connection) = shared.iter().find(|connection| connection.has_room()) {
+            return Ok(Arc::clone(connection));
         }
         let stream = upstream_tls::connect(to, tls, "h2", limit).await?;
         let address = to.address();
         let (sender, connection) = http2::Builder::new(Http2Executor)
+            // Until the instance has stated its limit, it might refuse a second stream.
+            .initial_max_send_streams(1)
             .initial_stream_window_size(FLOW_CONTROL_WINDOWS.0)
             .initial_connection_window_size(FLOW_CONTROL_WINDOWS.1)
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| ConnectError::Handshake(address, error))?;
+        let connection = Arc::new(Mutex::new(connection));
+        let driver = Arc::downgrade(&connection);
         telemetry::spawn("upstream http2", async move {
-            if let Err(error) = connection.await {
+            if let Err(error) = poll_fn(|cx| Pin::new(&mut *connection.lock()).poll(cx)).await {
                 tracing::debug!(%address, %error, "HTTP/2 connection to an instance closed");
             }
         });
-        *shared = Some(sender.clone());
-        Ok(sender)
+        let connection = Arc::new(SharedConnection { sender, driver });
+        shared.push(Arc::clone(&connection));
+        Ok(connection)
     }
 }
 

@@ -25,7 +25,7 @@ use crate::body::Payload;
 use crate::forward::Invocation;
 use crate::headers::FIELDS_MAX;
 use crate::instance_stream::InstanceStream;
-use crate::pool::InstancePool;
+use crate::pool::{InstancePool, SharedConnection};
 use crate::upstream_tls::{self, MaybeTlsStream};
 
 /// Failure to connect to an instance. No request data was sent.
@@ -258,7 +258,8 @@ pub(crate) enum UpstreamHandle {
     /// response is not being read.
     Task(#[expect(dead_code, reason = "its drop ends the connection")] AbortOnDropHandle<()>),
     /// A stream of a shared HTTP/2 connection.
-    Stream,
+    Stream(#[expect(dead_code, reason = "its drop frees the stream")] Arc<SharedConnection>),
+    Released,
 }
 
 impl UpstreamHandle {
@@ -281,7 +282,7 @@ impl UpstreamHandle {
                 }
                 Pin::new(body).poll_frame(&mut noop)
             }
-            Self::Task(_) | Self::Stream => Pin::new(body).poll_frame(cx),
+            Self::Task(_) | Self::Stream(_) | Self::Released => Pin::new(body).poll_frame(cx),
         }
     }
 }
@@ -296,7 +297,7 @@ pub(crate) struct ResponseHold {
 impl ResponseHold {
     /// Releases both once the response is complete.
     pub(crate) fn end(mut self) {
-        let connection = std::mem::replace(&mut self.connection, UpstreamHandle::Stream);
+        let connection = std::mem::replace(&mut self.connection, UpstreamHandle::Released);
         if let UpstreamHandle::Own(mut upstream, pool) = connection {
             match upstream.invocation.take() {
                 Some(invocation) => invocation.responded(upstream, pool, &self.permit),

@@ -176,7 +176,7 @@ impl HttpSender<'_> {
             self.tls.as_deref(),
         );
         let started = admission.now();
-        let mut sender = match pool
+        let connection = match pool
             .shared(
                 to,
                 self.tls.as_deref(),
@@ -184,15 +184,15 @@ impl HttpSender<'_> {
             )
             .await
         {
-            Ok(sender) => sender,
+            Ok(connection) => connection,
             Err(error) => return Err(refused(admission, permit, request, &error)),
         };
         let connected = admission.now();
-        match sender.try_send_request(request).await {
+        match connection.sender.clone().try_send_request(request).await {
             Ok(response) => {
                 self.connect = connected.since(started);
                 self.first_byte = admission.now().since(connected);
-                Ok((response, UpstreamHandle::Stream))
+                Ok((response, UpstreamHandle::Stream(connection)))
             }
             Err(mut error) => {
                 let reason = format!(

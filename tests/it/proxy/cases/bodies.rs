@@ -310,3 +310,44 @@ async fn a_client_that_sends_all_of_a_body_that_is_too_long_before_it_reads_stil
     client.send(&body).await;
     has(&client.read_response().await, "HTTP/1.1 413");
 }
+
+#[tokio::test]
+async fn grpc_streams_beyond_the_limit_of_a_connection_get_another() {
+    let (opened, mut connections) = tokio::sync::watch::channel(0);
+    let instance = scripted(move |number, client: Client| {
+        opened.send_replace(number + 1);
+        async move {
+            let mut builder = h2::server::Builder::new();
+            let handshake = builder
+                .max_concurrent_streams(3)
+                .handshake::<_, Bytes>(client.stream);
+            let mut connection = handshake.await.expect("HTTP/2");
+            let mut subscriptions = Vec::new();
+            while let Some(Ok((_, mut reply))) = connection.accept().await {
+                subscriptions.push(reply.send_response(http::Response::new(()), false));
+            }
+        }
+    })
+    .await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let sender = harness.http2::<Empty<Bytes>>().await;
+    let subscribe = async || {
+        let request = Request::post("http://a/watch").header("content-type", "application/grpc");
+        let response = sender
+            .clone()
+            .send_request(request.body(Empty::new()).expect("a request"));
+        let response = tokio::time::timeout(STEP_TIMEOUT, response)
+            .await
+            .expect("a free stream")
+            .expect("an answer");
+        assert!(response.status() == 200 && !response.headers().contains_key("grpc-status"));
+        response
+    };
+    let mut subscriptions = Vec::new();
+    for _ in 0..12 {
+        subscriptions.push(subscribe().await);
+    }
+    // Each of the two workers may have one that is not full.
+    assert!(matches!(*connections.borrow_and_update(), 4 | 5));
+    futures_util::future::join_all((0..20).map(|_| subscribe())).await;
+}
