@@ -47,6 +47,8 @@ pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarde
 const CLIENT_IP: HeaderName = HeaderName::from_static("maelstrom-client-ip");
 /// The client's original scheme: `https` or `http`.
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+/// The part of the path that the route has removed.
+const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
 /// The template route that matched, such as `GET /todos/{id}`.
 const ROUTE: HeaderName = HeaderName::from_static("maelstrom-route");
@@ -198,8 +200,8 @@ pub(crate) fn set_client_ip(headers: &mut HeaderMap, proxies: &TrustedProxies) {
     }
 }
 
-/// Sets the headers that describe a route's template, probes and upstream TLS. Call after [`to_instance`],
-/// which removes the client's.
+/// Sets the headers that describe a route's template, prefix, probes and upstream TLS. Call after
+/// [`to_instance`], which removes the client's.
 pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
     if let Some(template) = &target.template {
         let route = format!("{} {}", template.method, template.path);
@@ -209,6 +211,9 @@ pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
                 parts.headers.insert(name, value);
             }
         }
+    }
+    if let Some(Ok(prefix)) = target.strip.as_ref().map(HeaderValue::try_from) {
+        parts.headers.insert(FORWARDED_PREFIX, prefix);
     }
     if target.is_probe(parts.method.as_str(), parts.uri.path()) {
         parts.headers.insert(PROBE, HeaderValue::from_static("1"));

@@ -156,6 +156,11 @@ async fn prefix_is_stripped_and_query_is_preserved() {
         .ask("GET http://cut.example/cut/x HTTP/1.1\r\nHost: other\r\n\r\n")
         .await;
     has(&absolute, "GET /x HTTP/1.1\nhost: cut.example");
+    let forged = harness
+        .ask("GET /cut/x HTTP/1.1\r\nHost: cut.example\r\nX-Forwarded-Prefix: /evil\r\n\r\n")
+        .await;
+    has(&forged, "x-forwarded-prefix: /cut\n");
+    lacks(&forged, "/evil");
 }
 
 #[tokio::test]
