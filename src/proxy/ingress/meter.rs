@@ -74,7 +74,11 @@ impl Meter {
 
     /// Whether an HTTP/1 connection should end with its response, to free its buffers.
     pub(super) fn should_end(&self) -> bool {
-        !self.state.lock().0.is_empty() && self.admitted.is_memory_scarce()
+        !self.state.lock().0.is_empty() && self.is_memory_scarce()
+    }
+
+    pub(super) fn is_memory_scarce(&self) -> bool {
+        self.is_charged && self.admitted.is_memory_scarce()
     }
 
     /// Records the next bytes of an HTTP/2 connection.

@@ -139,6 +139,9 @@ const DRAIN_MAX: u64 = 1024 * 1024;
 /// The size of hyper's first read buffer, in bytes.
 const INITIAL_BUFFER: usize = 8 << 10;
 
+/// The longest read while memory is scarce. It never fills hyper's second buffer, which so stops growing.
+const SHORT_READ: usize = 2 * INITIAL_BUFFER - 1;
+
 /// The further cost of each byte of a head beyond that, because buffers grow by doubling.
 const GROWTH_FACTOR: usize = 3;
 
@@ -338,6 +341,16 @@ impl<S: Stream> ClientStream<S> {
         }
     }
 
+    /// Whether a read of up to `length` bytes would raise the charge while memory is scarce.
+    fn must_read_less(&self, length: usize) -> bool {
+        length > SHORT_READ.max(self.charged / 2)
+            && self.activity.is_some()
+            && self
+                .meter
+                .upgrade()
+                .is_some_and(|meter| meter.is_memory_scarce())
+    }
+
     fn linger(&mut self) -> Pin<&mut Sleep> {
         self.linger
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)))
@@ -373,12 +386,17 @@ impl<S: Stream> AsyncRead for ClientStream<S> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        if self.first.is_empty() {
-            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
-        } else {
+        if !self.first.is_empty() {
             let count = self.first.len().min(buf.remaining());
             buf.put_slice(&self.first[..count]);
             self.first.drain(..count);
+        } else if self.must_read_less(buf.remaining()) {
+            let mut short = ReadBuf::new(buf.initialize_unfilled_to(SHORT_READ));
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut short))?;
+            let count = short.filled().len();
+            buf.advance(count);
+        } else {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         }
         let new = &buf.filled()[before..];
         if !new.is_empty() {

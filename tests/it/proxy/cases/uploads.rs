@@ -297,3 +297,27 @@ async fn an_upload_outlasts_the_request_timeout_unless_it_trickles() {
     assert_eq!(served, (true, true, false, false));
     harness.all_released().await;
 }
+
+#[tokio::test]
+async fn simultaneous_uploads_of_one_client_are_read_in_small_pieces_instead_of_being_reset() {
+    let (instance, _) = well_behaved().await;
+    let options = Options {
+        request_slots: 200,
+        trusted_proxies: "none".parse().expect("a list"),
+        ..Options::default()
+    };
+    let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
+    let mut clients = Vec::new();
+    for _ in 0..40 {
+        let mut client = harness.connect().await;
+        client
+            .send("POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: 400001\r\n\r\n")
+            .await;
+        client.send(vec![0; 400_000]).await;
+        clients.push(client);
+    }
+    for client in &mut clients {
+        client.send("x").await;
+        has(&client.read_response().await, "400001");
+    }
+}
