@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::builder::{ArgPredicate, ValueParser};
+use clap::builder::{ArgPredicate, PathBufValueParser, TypedValueParser as _, ValueParser};
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
@@ -71,6 +71,8 @@ pub struct Config {
     /// ~/.local/share/maelstrom]
     #[arg(long, env = "MAEL_DATA_DIR", value_name = "DIR")]
     #[arg(default_value_os_t = default_dir(), hide_default_value = true)]
+    // Docker and the instances have other working directories.
+    #[arg(value_parser = PathBufValueParser::new().try_map(std::path::absolute))]
     pub data_dir: PathBuf,
     /// Listen address for HTTP ingress
     #[arg(long, env = "MAEL_HTTP", value_name = "ADDR")]
@@ -652,6 +654,14 @@ mod tests {
     #[test]
     fn admin_api_has_no_tcp_port_by_default() {
         assert_eq!(resolve(&[], "").expect("valid").api, None);
+    }
+
+    #[test]
+    fn a_relative_data_directory_is_made_absolute() {
+        let expected = std::env::current_dir().expect("a directory").join("data");
+        for (flags, file) in [(&["--data-dir=data"][..], ""), (&[], "data_dir = 'data'")] {
+            assert_eq!(resolve(flags, file).expect("valid").data_dir, expected);
+        }
     }
 
     #[test]
