@@ -42,7 +42,8 @@ pub enum PermissionKind {
     VolumeDrivers,
     /// Publishing a well-known database port to other machines.
     DatabasePorts,
-    /// Using another project's volume, network, component or component name, or a shared secret.
+    /// Using another project's volume, network, hostname, component or component name, a shared
+    /// secret, or the nodes' identity.
     OtherProjects,
 }
 
@@ -73,6 +74,8 @@ impl fmt::Display for Permission {
             f.write_str(" (bind mount from the node)")?;
         } else if self.value.starts_with("component:") && !self.value.contains('@') {
             f.write_str(" (which does not exist)")?;
+        } else if self.value.starts_with("aws-credentials:") {
+            f.write_str(" (the nodes read this queue with their own AWS credentials)")?;
         }
         Ok(())
     }

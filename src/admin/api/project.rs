@@ -137,8 +137,9 @@ pub struct ProjectPlan {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// What the project newly gets from outside, as `KIND:NAME`, followed by `@PROJECT` if it has an
-    /// owner. The kinds are `volume`, `network`, `secret`, `component` for calls, and `name` for the
-    /// logs and image volumes of a removed component.
+    /// owner. The kinds are `volume`, `network`, `secret`, `hostname`, `component` for calls, `name`
+    /// for the logs and image volumes of a removed component, `aws-credentials` for a queue that is
+    /// read with those of the nodes, and `queue` for one on another server outside AWS.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outside: Vec<String>,
     /// Images not found in any image registry.

@@ -7,7 +7,7 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::Write;
 
-use super::references::{NODE_VOLUME_PREFIX, Reference};
+use super::references::{Holder, NODE_VOLUME_PREFIX, Reference};
 use super::{Change, Principal};
 use crate::edit::EditError;
 use crate::rows::Definitions;
@@ -139,31 +139,46 @@ impl Change<'_> {
         };
         let mut found = BTreeSet::new();
         for reference in self.new_references(project) {
-            let what = match reference {
-                _ if self.sole_owner(&reference) == Some(project) => continue,
+            // A missing setting may become a secret.
+            let is_plain = self
+                .shared_setting(&reference)
+                .is_some_and(|it| !it.is_secret());
+            let what = match &reference {
                 Reference::Volume { name, .. } => format!("volume:{name}"),
                 Reference::Network { name, .. } => format!("network:{name}"),
-                Reference::Setting { name, .. } => {
-                    // A missing setting may become a secret.
-                    if self
-                        .shared_setting(&reference)
-                        .is_none_or(|it| it.is_secret())
-                    {
-                        found.insert(format!("secret:{name}"));
+                Reference::Component(name) => format!("component:{name}"),
+                // The plan refuses a port that is in use on the same node.
+                Reference::Port(_) => continue,
+                Reference::Setting { .. } if is_plain => continue,
+                Reference::Setting { name, .. } => format!("secret:{name}"),
+                Reference::Queue(sqs) => {
+                    let kind = if sqs.uses_node_credentials() {
+                        "aws-credentials"
+                    } else {
+                        "queue"
+                    };
+                    match &sqs.endpoint {
+                        Some(endpoint) => format!("{kind}:{endpoint}/{}", sqs.queue),
+                        None => format!("{kind}:{}", sqs.queue),
                     }
+                }
+                // Consent is for the hostname, whatever its paths and policies.
+                Reference::Route(new)
+                    if self
+                        .route_owners(|old| old.host == new.host)
+                        .contains(project) =>
+                {
                     continue;
                 }
-                // The name could go to any project.
-                Reference::Component(ref name) if self.owners(&reference).is_empty() => {
-                    found.insert(format!("component:{name}"));
-                    continue;
-                }
-                Reference::Component(ref name) => format!("component:{name}"),
-                Reference::Port(_) | Reference::Queue(_) | Reference::Route(_) => continue,
+                Reference::Route(new) => format!("hostname:{}", new.host.as_deref().unwrap_or("*")),
             };
-            let others = self.owners(&reference).into_iter();
-            let others = others.filter(|owner| *owner != project);
-            found.extend(others.map(|owner| format!("{what}@{owner}")));
+            match self.holder(&reference) {
+                Holder::Cluster(_) => _ = found.insert(what),
+                Holder::Projects(owners) => {
+                    let others = owners.into_iter().filter(|owner| *owner != project);
+                    found.extend(others.map(|owner| format!("{what}@{owner}")));
+                }
+            }
         }
         for name in self.components.keys() {
             // Admins can read the old logs anyway.

@@ -1,5 +1,6 @@
 //! What a definition refers to, and whether that is within the projects of a token or a preview.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use maelstrom_base::id::ComponentName;
@@ -42,6 +43,15 @@ pub(super) enum Reference<'a> {
     /// A queue that needs the nodes' credentials or their network access.
     Queue(&'a Sqs),
     Route(&'a Http),
+}
+
+/// Whom a reference takes something from.
+#[derive(Debug)]
+pub(super) enum Holder<'a> {
+    /// These projects, which may include the one that has the reference.
+    Projects(BTreeSet<&'a str>),
+    /// The cluster or its nodes. The text completes "..., which ...".
+    Cluster(&'static str),
 }
 
 impl Reference<'_> {
@@ -131,8 +141,15 @@ impl Scope<'_> {
     ) -> Result<(), Denied> {
         let before = change.before;
         let deny = |reason: &str| Err(self.deny(&format!("use {reference}, which {reason}")));
-        let mut owners = change.owners(reference);
-        let users = match *reference {
+        let mut owners = match change.holder(reference) {
+            Holder::Projects(owners) => owners,
+            Holder::Cluster(_) if matches!(reference, Reference::Component(_)) && self.has("") => {
+                return Ok(());
+            }
+            Holder::Cluster(reason) => return deny(reason),
+        };
+        // These further rules do not apply to admins.
+        match *reference {
             Reference::Volume { name, .. } | Reference::Network { name, .. }
                 if owners.is_empty() =>
             {
@@ -150,30 +167,13 @@ impl Scope<'_> {
                     Ok(())
                 };
             }
-            // The name could go to any project.
-            Reference::Component(_) if owners.is_empty() && !self.has("") => {
-                return deny("does not exist");
-            }
             // What a project could not have created, such as a shared `proxy` network, an admin
             // can take from it for good.
             Reference::Volume { name, .. } | Reference::Network { name, .. } => {
-                if let Some(owner) = change
-                    .sole_owner(reference)
-                    .filter(|_| self.may_create(name))
-                {
-                    owners = [owner].into();
+                if !self.may_create(name) {
+                    owners = change.owners(reference);
                 }
-                Vec::new()
             }
-            Reference::Component(_) => Vec::new(),
-            Reference::Setting { .. } if change.shared_setting(reference).is_none() => {
-                return deny("does not exist");
-            }
-            Reference::Setting { .. } => return deny("belongs to no project"),
-            Reference::Queue(sqs) if sqs.uses_node_credentials() => {
-                return deny("would be read with the nodes' AWS credentials");
-            }
-            Reference::Queue(_) => return deny("is on a server outside AWS and the cluster"),
             Reference::Port(port) => {
                 if port < FIRST_UNPRIVILEGED_PORT
                     || RESERVED_PORTS.contains(&port)
@@ -181,11 +181,15 @@ impl Scope<'_> {
                 {
                     return deny("is reserved");
                 }
-                change.port_users(port)
+                owners = change.port_users(port);
             }
-            Reference::Route(http) => change.host_users(http, self),
-        };
-        owners.extend(users.iter().map(|name| change.project_of(name)));
+            // A route without a host serves unknown hostnames, which a preview does not guard.
+            Reference::Route(new) => {
+                let is_token = matches!(self, Self::Token(_));
+                owners = change.route_owners(|old| shares_host(old, new, is_token));
+            }
+            Reference::Component(_) | Reference::Setting { .. } | Reference::Queue(_) => {}
+        }
         let is_outside = |owner: &&str| match self {
             Self::Token(token) => token.may_change(before, owner).is_err(),
             Self::Preview(name) => *owner != name,
@@ -212,6 +216,39 @@ impl Scope<'_> {
 }
 
 impl Change<'_> {
+    /// What a reference takes from a project or from the nodes' identity. A token is refused that
+    /// outside its scope, and an admin consents to it.
+    pub(super) fn holder<'r>(&'r self, reference: &'r Reference<'_>) -> Holder<'r> {
+        let owners = self.owners(reference);
+        match reference {
+            // The name could go to any project.
+            Reference::Component(_) if owners.is_empty() => Holder::Cluster("does not exist"),
+            Reference::Setting { .. } if self.shared_setting(reference).is_none() => {
+                Holder::Cluster("does not exist")
+            }
+            Reference::Setting { .. } => Holder::Cluster("belongs to no project"),
+            Reference::Queue(sqs) if sqs.uses_node_credentials() => {
+                Holder::Cluster("would be read with the nodes' AWS credentials")
+            }
+            Reference::Queue(_) => Holder::Cluster("is on a server outside AWS and the cluster"),
+            Reference::Route(new) => {
+                let is_local = new
+                    .host
+                    .as_ref()
+                    .is_some_and(|host| host.ends_with(".localhost"));
+                let is_public = !is_local && !self.is_preview;
+                Holder::Projects(self.route_owners(|old| shares_host(old, new, is_public)))
+            }
+            Reference::Volume { .. }
+            | Reference::Network { .. }
+            | Reference::Component(_)
+            | Reference::Port(_) => Holder::Projects(
+                self.sole_owner(reference)
+                    .map_or(owners, |owner| [owner].into()),
+            ),
+        }
+    }
+
     /// Checks the references that the change adds to a project.
     pub(super) fn check_references(&self, scope: Scope<'_>, project: &str) -> Result<(), Denied> {
         let added = self.new_references(project);
@@ -356,7 +393,7 @@ impl Change<'_> {
         written.unwrap_or_else(|| self.before.settings.get(&key).is_some())
     }
 
-    fn port_users(&self, port: u16) -> Vec<ComponentName> {
+    fn port_users(&self, port: u16) -> BTreeSet<&str> {
         let listens = |source: &&Source| matches!(&source.trigger, Trigger::Tcp(tcp) if tcp.listen.is_some_and(|listen| listen.get() == port));
         let sources = self
             .old_sources()
@@ -366,25 +403,26 @@ impl Change<'_> {
         let programs = programs.filter(|program| host_ports(program).any(|used| used == port));
         sources
             .chain(programs.map(|program| &program.name))
-            .cloned()
+            .map(|name| self.project_of(name))
             .collect()
     }
 
-    /// The components whose routes, even disabled ones, match a hostname that `new` matches.
-    fn host_users(&self, new: &Http, scope: Scope<'_>) -> Vec<ComponentName> {
-        let overlaps = |source: &&Source| {
-            let Trigger::Http(old) = &source.trigger else {
-                return false;
-            };
-            match (&old.host, &new.host) {
-                (Some(old), Some(new)) => matches_host(old, new) || matches_host(new, old),
-                // A route without a host serves unknown hostnames, which a preview does not guard.
-                (None, Some(_)) => matches!(scope, Scope::Token(_)),
-                (_, None) => true,
-            }
-        };
-        let routes = self.old_sources().filter(overlaps);
-        routes.map(|route| route.component.clone()).collect()
+    /// The projects that have such a route, even a disabled one.
+    pub(super) fn route_owners(&self, is_match: impl Fn(&Http) -> bool) -> BTreeSet<&str> {
+        self.old_sources()
+            .filter(|source| matches!(&source.trigger, Trigger::Http(old) if is_match(old)))
+            .map(|route| self.project_of(&route.component))
+            .collect()
+    }
+}
+
+/// Whether `new` matches a hostname that `old` names, or with `counts_default`, that it serves
+/// because it names none.
+fn shares_host(old: &Http, new: &Http, counts_default: bool) -> bool {
+    match (&old.host, &new.host) {
+        (Some(old), Some(new)) => matches_host(old, new) || matches_host(new, old),
+        (None, Some(_)) => counts_default,
+        (_, None) => true,
     }
 }
 

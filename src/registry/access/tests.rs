@@ -776,3 +776,48 @@ fn random_edits_never_escalate_privileges_or_cross_projects() {
         "without authorization, the oracle finds only {found:?}"
     );
 }
+
+#[test]
+fn admin_consents_once_to_each_source_that_a_token_is_refused() {
+    let queue = json!({"queue": "q", "region": "us-east-1", "endpoint": "http://10.0.0.1"});
+    for (trigger, fields, expected) in [
+        ("http", json!({"host": "shop.test"}), None),
+        (
+            "http",
+            json!({"host": "bank.test", "path": "/login"}),
+            Some("hostname:bank.test@bank"),
+        ),
+        (
+            "http",
+            json!({"host": "*.test"}),
+            Some("hostname:*.test@bank"),
+        ),
+        ("http", json!({"path": "/login"}), Some("hostname:*@bank")),
+        ("sqs", queue, Some("aws-credentials:http://10.0.0.1/q")),
+    ] {
+        let mut model = Model::new();
+        model.allows("admin", put("bank", json!({})));
+        model.allows("admin", route("bank", &json!({"host": "bank.test"})));
+        model.allows("admin", put("shop", json!({})));
+        let outside = |model: &Model, project: &str, doc: &Value| {
+            let source = Source::parse(&"new".parse().unwrap(), doc).unwrap();
+            let mut change = Change::new(&model.definitions);
+            change.project = project.parse().ok();
+            change.sources.insert(source.name.clone(), Some(source));
+            change.outside_references(model.now).pop_first()
+        };
+        let doc = json!({"component": "shop", trigger: fields});
+        assert_eq!(outside(&model, "shop", &doc).as_deref(), expected);
+        let by_token = model.edit("shop", put_source("shop", &doc));
+        assert_eq!(by_token.is_err(), expected.is_some(), "{doc}");
+        model.allows("admin", put_source("shop", &doc));
+        assert_eq!(outside(&model, "shop", &doc), None);
+        let own = json!({"component": "bank", "http": {"host": "bank.test", "path": "/new"}});
+        assert_eq!(outside(&model, "bank", &own), None);
+        model.allows("admin", route("bank", &json!({"path": "/"})));
+        for (host, is_taken) in [("new.example", true), ("shop.localhost", false)] {
+            let doc = json!({"component": "shop", "http": {"host": host}});
+            assert_eq!(outside(&model, "shop", &doc).is_some(), is_taken);
+        }
+    }
+}
