@@ -7,8 +7,8 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-use maelstrom_model::Component;
-use maelstrom_model::component::{Privilege, PrivilegeKind, Workload};
+use maelstrom_model::component::{Privilege, PrivilegeKind};
+use maelstrom_model::{Component, Source};
 use serde::{Deserialize, Serialize};
 use strum::VariantNames as _;
 
@@ -82,8 +82,8 @@ impl fmt::Display for Permission {
 }
 
 impl Permission {
-    /// The permissions that a component needs on the nodes.
-    pub fn required_by(component: &Component) -> Vec<Self> {
+    /// The permissions that a component needs on the nodes, with those of `sources` that are its own.
+    pub fn required_by(component: &Component, sources: &[Source]) -> Vec<Self> {
         let new = |kind, value| Self {
             component: component.name.to_string(),
             kind,
@@ -110,9 +110,8 @@ impl Permission {
             new(kind, value)
         };
         let mut all: Vec<_> = component.privileges().into_iter().map(convert).collect();
-        if let Workload::Image(image) = &component.workload {
-            let ports = public_database_ports(image);
-            all.extend(ports.map(|port| new(PermissionKind::DatabasePorts, port.to_string())));
+        for port in public_database_ports(component, sources) {
+            all.push(new(PermissionKind::DatabasePorts, port.to_string()));
         }
         all
     }

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 
-use maelstrom_model::component::{Image, Kind, PortMapping};
+use maelstrom_model::component::{Kind, PortMapping, Workload};
+use maelstrom_model::source::Trigger;
+use maelstrom_model::{Component, Source};
 
 use super::service::{Service, image_name};
 use super::yaml::{Node, Value};
@@ -14,6 +16,7 @@ use super::yaml::{Node, Value};
 pub const OWN_PROXY_RECIPE: &str = "docs/guides/compose.md#a-projects-own-nginx-caddy-or-traefik";
 
 const IN_PREVIEW: &str = "this is a preview";
+const IS_DATABASE: &str = "it belongs to a database";
 
 const HTTPS_PORTS: [u16; 3] = [443, 8443, 9443];
 
@@ -65,9 +68,9 @@ impl PublishedPort {
             .map(str::to_ascii_lowercase)
     }
 
-    fn mapping(&self) -> Option<PortMapping> {
+    fn mapping(&self, host_port: u16) -> Option<PortMapping> {
         Some(PortMapping {
-            host_port: NonZeroU16::new(self.published?)?,
+            host_port: NonZeroU16::new(host_port)?,
             container_port: NonZeroU16::new(self.target)?,
             is_udp: self.is_udp,
             address: self.address,
@@ -84,13 +87,32 @@ fn is_datastore_port(port: u16, is_store: bool) -> bool {
     DATASTORE_PORTS.contains(&port) || (is_store && port != 15672)
 }
 
-/// The database ports that a container publishes to other machines.
-pub(super) fn public_database_ports(image: &Image) -> impl Iterator<Item = &PortMapping> {
-    let is_store = is_datastore_image(image_name(&image.reference));
-    image.container.publish.iter().filter(move |mapping| {
+/// The database ports of a component that it or one of `sources` opens to other machines.
+pub(super) fn public_database_ports(component: &Component, sources: &[Source]) -> Vec<PortMapping> {
+    let is_store = matches!(&component.workload, Workload::Image(image) if is_datastore_image(image_name(&image.reference)));
+    let mut ports = component.workload.published_ports().to_vec();
+    for source in sources {
+        if source.component == component.name
+            && let Trigger::Tcp(tcp) = &source.trigger
+            && let Some(listen) = tcp.listen
+            && (tcp.allow.is_empty() || tcp.allow.iter().any(|net| !net.network().is_loopback()))
+        {
+            ports.push(PortMapping {
+                host_port: listen,
+                container_port: tcp
+                    .port
+                    .or_else(|| component.named_port())
+                    .unwrap_or(listen),
+                is_udp: false,
+                address: None,
+            });
+        }
+    }
+    ports.retain(|mapping| {
         is_datastore_port(mapping.container_port.get(), is_store)
             && mapping.address.is_none_or(|address| !address.is_loopback())
-    })
+    });
+    ports
 }
 
 /// Parses a port or port range.
@@ -306,7 +328,7 @@ impl Service<'_> {
                 continue;
             }
             let reason = if is_datastore_port(port.target, self.is_store()) {
-                "it belongs to a database"
+                IS_DATABASE
             } else if kind == Kind::Job {
                 "it belongs to a job"
             } else if is_preview {
@@ -322,7 +344,7 @@ impl Service<'_> {
                 && HTTPS_PORTS.contains(&port.target)
             {
                 "it would bypass the access policy of the service's route"
-            } else if let Some(mapping) = port.mapping() {
+            } else if let Some(mapping) = port.published.and_then(|host| port.mapping(host)) {
                 self.push("publish", &port.node, mapping.to_string());
                 continue;
             } else {
@@ -337,15 +359,15 @@ impl Service<'_> {
         let component = &self.component;
         let target = port.target;
         let protocol = if port.is_udp { "/udp" } else { "" };
-        let mapping = port.mapping().map_or_else(
-            || format!("{target}:{target}{protocol}"),
-            |mapping| mapping.to_string(),
-        );
+        let listen = port.published.unwrap_or(target);
+        // A route or a TCP source would serve clients that the file's address keeps out.
+        let is_public = port.bound_address().is_none();
         let mut text = format!("port {target}{protocol} is not published, because {reason}");
-        if self
-            .http_candidates()
-            .iter()
-            .any(|candidate| candidate.target == target)
+        if is_public
+            && self
+                .http_candidates()
+                .iter()
+                .any(|candidate| candidate.target == target)
         {
             text += "; to route it, add `--host HOST` or `x-maelstrom: {http: {host: HOST}}`";
         } else if !port.is_udp {
@@ -353,13 +375,15 @@ impl Service<'_> {
         }
         if self.doc.get("sleep").is_some() {
             // The TCP sources of a preview are disabled.
-            if !port.is_udp && reason != IN_PREVIEW {
-                let listen = port.published.unwrap_or(target);
+            if is_public && !port.is_udp && ![IN_PREVIEW, IS_DATABASE].contains(&reason) {
                 text += &format!(
                     "; to open the port, add `x-maelstrom: {{tcp: {{listen: {listen}, port: {target}}}}}`"
                 );
             }
-        } else if self.doc.get("image").is_some() && !self.starts_first() {
+        } else if self.doc.get("image").is_some()
+            && !self.starts_first()
+            && let Some(mapping) = port.mapping(listen)
+        {
             text +=
                 &format!("; to publish the port, add `x-maelstrom: {{publish: ['{mapping}']}}`");
         }

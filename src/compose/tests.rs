@@ -582,6 +582,42 @@ fn a_host_takes_the_only_candidate_port_and_a_routed_port_is_not_published() {
 }
 
 #[test]
+fn a_tcp_source_for_a_database_needs_consent_unless_it_is_local() {
+    for (image, tcp, count) in [
+        ("own", "listen: 1, port: 5432", 1),
+        ("redis", "listen: 1", 1),
+        ("redis", "listen: 1, allow: [10.0.0.0/8]", 1),
+        ("redis", "listen: 1, allow: [127.0.0.1]", 0),
+        ("own", "listen: 1, port: 22", 0),
+    ] {
+        let file = format!("services: {{db: {{image: {image}, x-maelstrom: {{tcp: {{{tcp}}}}}}}}}");
+        assert_eq!(
+            good(&[("compose.yaml", &file)]).permissions.len(),
+            count,
+            "{file}"
+        );
+    }
+}
+
+#[test]
+fn no_advice_widens_who_can_connect() {
+    for top in ["", "x-maelstrom: {idle: 1m}"] {
+        for address in ["127.0.0.1", "10.0.0.1"] {
+            for ports in ["6379:6379", ":6379", "2222:22", "8000:80", ":80"] {
+                let file =
+                    format!("{top}\nservices: {{a: {{image: x, ports: ['{address}:{ports}']}}}}");
+                let (project, text) = read(&[("compose.yaml", &file)]);
+                assert!(project.is_some(), "{text}");
+                let advice = text.replace(&format!("publish: ['{address}:"), "");
+                for wider in ["listen:", "publish:", "to route it"] {
+                    assert!(!advice.contains(wider), "{file}\n{text}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
 fn publishing_a_database_port_needs_consent() {
     let file =
         "services: {db: {image: own, ports: ['5432:5432'], x-maelstrom: {publish: ['1:5432']}}}";

@@ -177,9 +177,17 @@ impl ComposeFiles {
             project.spec.sources.extend(sources);
             is_application.push(topology.is_application(service));
         }
+        // The TCP sources of a preview are disabled, and so need no permission.
+        let mut sources = Vec::new();
+        if self.preview.is_none() {
+            let docs = project.spec.sources.iter();
+            sources.extend(
+                docs.filter_map(|(name, doc)| Source::parse(&name.parse().ok()?, doc).ok()),
+            );
+        }
         for (index, mut service) in services.into_iter().enumerate() {
             service.read_failure_action(is_application[index]);
-            let (name, mut spec) = service.finish(&mut project.permissions);
+            let (name, mut spec) = service.finish(&sources, &mut project.permissions);
             spec.runs = runs[index];
             spec.depends_on = order.remove(&name).unwrap_or_default();
             project.spec.components.insert(name, spec);
@@ -562,7 +570,11 @@ impl Service<'_> {
 
     /// Applies the `x-maelstrom` overrides and validates the definition. Returns the component's
     /// name and spec.
-    fn finish(mut self, permissions: &mut BTreeSet<Permission>) -> (String, ComponentSpec) {
+    fn finish(
+        mut self,
+        sources: &[Source],
+        permissions: &mut BTreeSet<Permission>,
+    ) -> (String, ComponentSpec) {
         let own = self.node.get("x-maelstrom").cloned();
         for (field, node) in own.iter().flat_map(Node::entries) {
             if APPENDED_LIST_KEYS.contains(&&**field) {
@@ -589,7 +601,7 @@ impl Service<'_> {
             .map(|name| Component::parse(&name, &self.doc));
         permissions.append(&mut self.permissions);
         if let Ok(Ok(component)) = &parsed {
-            permissions.extend(Permission::required_by(component));
+            permissions.extend(Permission::required_by(component, sources));
         }
         for error in parsed
             .ok()

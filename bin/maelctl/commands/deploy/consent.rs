@@ -11,7 +11,7 @@ use maelstrom_admin::ErrorCode;
 use maelstrom_admin::api::ProjectPlan;
 use maelstrom_admin::client::ClientError;
 use maelstrom_compose::{Consent, Permission, PermissionKind};
-use maelstrom_model::Component;
+use maelstrom_model::{Component, Source};
 
 use crate::context::Context;
 use crate::exit::Failure;
@@ -72,7 +72,12 @@ async fn deployed(name: &str, context: &Context) -> Result<Vec<Permission>, Fail
         .parse()
         .ok()
         .and_then(|name| Component::parse(&name, &doc).ok());
-    Ok(component.iter().flat_map(Permission::required_by).collect())
+    let views = context.client.sources().await?.items;
+    let sources: Vec<_> = views
+        .iter()
+        .filter_map(|view| Source::parse(&view.name.parse().ok()?, &view.definition).ok())
+        .collect();
+    Ok(component.map_or_else(Vec::new, |it| Permission::required_by(&it, &sources)))
 }
 
 /// Extends `consent` to all of `requested`, or fails. Returns whether a local permission was added,

@@ -96,7 +96,11 @@ impl ReleasePlanner<'_> {
                 let port = mapping.host_port;
                 let message =
                     format!("component {name}: published port {port} is already used by {owner}");
-                let hint = if is_ingress {
+                // A route would serve clients that the port's address keeps out.
+                let is_public = mapping
+                    .address
+                    .is_none_or(|address| address.is_unspecified());
+                let hint = if is_ingress && is_public {
                     format!(
                         "publish a different port, or serve this one through the ingress: add `--host HOST`, or \
                          `x-maelstrom: {{http: {{host: HOST, port: {}}}}}` (with `upstream_tls: true` for an HTTPS port)",
