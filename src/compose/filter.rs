@@ -47,8 +47,11 @@ impl Filter {
         }
     }
 
+    /// Whether a file is kept out of code, previews and builds.
     pub(super) fn is_secret(&self, path: &Path) -> bool {
-        has_secret_name(path)
+        let is_harmless = path.ends_with(".npmrc")
+            && read_text(path).is_ok_and(|text| !text.lines().any(has_npm_credentials));
+        (has_secret_name(path) && !is_harmless)
             || path
                 .canonicalize()
                 .is_ok_and(|path| self.secrets.contains(&path))
@@ -72,11 +75,18 @@ impl Filter {
 /// Whether a file of this name usually holds secrets.
 pub(super) fn has_secret_name(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let is_template = [".example", ".sample", ".template"]
-        .iter()
-        .any(|end| name.ends_with(end));
+    let last_word = name.trim_end_matches(".env").rsplit(['.', '-', '_']).next();
+    let is_template = matches!(last_word, Some("example" | "sample" | "template" | "dist"));
     let is_env_file = name.ends_with(".env") || name.starts_with(".env.") || name == ".envrc";
     (is_env_file && !is_template) || name == ".npmrc"
+}
+
+/// Whether a line of an `.npmrc` has a token, a password or a key, other than from a variable.
+fn has_npm_credentials(line: &str) -> bool {
+    let (key, value) = line.split_once('=').unwrap_or_default();
+    let is_login = key.contains("_auth") || key.contains("_password") || key.trim() == "key";
+    let has_user_info = value.contains("://") && value.contains('@');
+    (is_login || has_user_info) && !value.contains("${")
 }
 
 /// The ignore files of one name that apply in a directory, outermost first.

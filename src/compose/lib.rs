@@ -13,6 +13,7 @@ use maelstrom_admin::api::ProjectSpec;
 use maelstrom_base::id::check_name;
 
 mod blob;
+mod build_context;
 mod build_options;
 mod diagnostics;
 mod docker;

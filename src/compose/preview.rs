@@ -4,16 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use ignore::gitignore::GitignoreBuilder;
 use maelstrom_base::hash::hash64;
 use maelstrom_model::Component;
 use serde_json::Value as Json;
 
 use super::diagnostics::Diagnostics;
 use super::mounts::is_external;
-use super::service::Service;
-use super::yaml::{Node, Value, read_text};
-use super::{ComposeFiles, Filter, Project};
+use super::yaml::{Node, Value};
+use super::{ComposeFiles, Project};
 
 /// The shell variables that a preview keeps, because they only locate the project.
 pub(super) const SHELL_VARIABLES: [&str; 5] = [
@@ -30,51 +28,6 @@ pub struct Preview {
     /// The name of the project that it copies.
     pub project: String,
     pub(super) name: String,
-}
-
-/// Refuses a preview whose build could copy secrets into its image. Docker reads the context itself, so
-/// the upload filter cannot omit them.
-pub(super) fn check_build(service: &Service<'_>, files: &ComposeFiles, filter: &Filter) {
-    let Some(build) = service.node.get("build").filter(|_| filter.is_preview) else {
-        return;
-    };
-    // The build that `deploy` generates copies only the list of dependencies.
-    if service.extension("code").is_some() && build.get("dockerfile_inline").is_some() {
-        return;
-    }
-    let context = build.text().or_else(|| build.get_text("context"));
-    let Ok(dir) = files.local_path(context.unwrap_or(".")).canonicalize() else {
-        return;
-    };
-    let mut rules = GitignoreBuilder::new(&dir);
-    for line in read_text(&dir.join(".dockerignore"))
-        .unwrap_or_default()
-        .lines()
-    {
-        // Unlike Git, Docker anchors every pattern at the root.
-        let (negation, pattern) = line
-            .strip_prefix('!')
-            .map_or(("", line), |rest| ("!", rest));
-        let pattern = pattern.trim().trim_start_matches("./").trim_matches('/');
-        if !pattern.is_empty() {
-            let _ = rules.add_line(None, &format!("{negation}/{pattern}"));
-        }
-    }
-    let rules = rules.build();
-    // The files of `--env-file` are the preview's own.
-    let secrets = filter.secrets.difference(&files.env_files);
-    for path in secrets.filter_map(|path| path.strip_prefix(&dir).ok()) {
-        if !rules
-            .as_ref()
-            .is_ok_and(|rules| rules.matched_path_or_any_parents(path, false).is_ignore())
-        {
-            let text = format!(
-                "the build could copy {} into the preview environment's image and leak any secrets that the file contains; add the file to .dockerignore",
-                path.display()
-            );
-            service.diagnostics.error(build, text);
-        }
-    }
 }
 
 /// The variable that provides a secret to a preview.

@@ -17,7 +17,7 @@ use super::service::Service;
 use super::topology::Topology;
 use super::yaml::{Node, Value};
 use super::{
-    ComposeFiles, Filter, Permission, Preview, Project, keys, loader, mounts, ports, preview,
+    ComposeFiles, Filter, Permission, Preview, Project, build_context, keys, loader, mounts, ports,
     snapshots,
 };
 
@@ -91,7 +91,7 @@ impl ComposeFiles {
         for service in &mut services {
             let build = service.read_image(self, &top, builds);
             if builds && build.is_some() {
-                preview::check_build(service, self, &project.filter);
+                build_context::check(service, self, &project.filter);
             }
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
             project.builds.extend(build.map(|build| (image, build)));

@@ -57,7 +57,7 @@ fn preview_inherits_no_local_secret_or_name() {
         "{text}"
     );
 
-    files.push((".dockerignore", ".env\n./settings\n*.txt"));
+    files.push((".dockerignore", "**/.env\n./settings\n*.txt"));
     let (project, text) = read_in(dir.path(), &files, options);
     let project = project.expect(&text);
     let mut sent = serde_json::to_vec(&project.spec).unwrap();
@@ -127,4 +127,56 @@ fn preview_is_a_subdomain_of_the_default_host_and_does_not_upload_its_env_file()
             .files()
             .is_empty()
     );
+}
+
+#[test]
+fn a_secret_in_a_build_context_fails_a_preview_and_warns_otherwise() {
+    for (name, content, ignored, is_reported) in [
+        ("prod.env", "", "", true),
+        ("example.com.env", "", "", true),
+        (".env.production", "", ".env", true),
+        (".env.production", "", "# secrets\n\n.env*", false),
+        ("app/.env", "", ".env", true),
+        ("app/.env", "", "app/", false),
+        ("app/.env", "", "**/.env\n!app", true),
+        ("app/.env", "", "*\n!app\n**/.env", false),
+        ("app/web/.env", "", "*\n!app/web", true),
+        (".env.example", "", "", false),
+        ("example.env", "", "", false),
+        ("node_modules/psl/.env", "", "", false),
+        (
+            ".npmrc",
+            "save-exact=true\n@a:registry=https://r.test",
+            "",
+            false,
+        ),
+        (".npmrc", "//r.test/:_authToken=${TOKEN}", "", false),
+        (".npmrc", "//r.test/:_authToken=abc", "", true),
+        (".npmrc", "registry=https://a:b@r.test", "", true),
+    ] {
+        for (preview, ignore_file) in [
+            (None, ".dockerignore"),
+            (Some("pr"), ".dockerignore"),
+            (Some("pr"), "Dockerfile.dockerignore"),
+        ] {
+            let files = [
+                ("compose.yaml", "services: {web: {build: .}}"),
+                ("Dockerfile", "FROM scratch"),
+                (ignore_file, ignored),
+                (name, content),
+            ];
+            let options = Options {
+                preview: preview.map(str::to_owned),
+                ..Options::default()
+            };
+            let dir = tempfile::tempdir().expect("a directory");
+            let (project, text) = read_in(dir.path(), &files, options);
+            assert_eq!(
+                text.contains(&format!("could copy {name}")),
+                is_reported,
+                "{files:?}: {text}"
+            );
+            assert_eq!(project.is_none(), is_reported && preview.is_some());
+        }
+    }
 }

@@ -97,7 +97,7 @@ fn code_and_previews_omit_the_same_secrets_and_mounts_keep_build_output() {
             (".gitignore", "built"),
             (".maelignore", maelignore),
             ("app/.env", ""),
-            ("app/.npmrc", ""),
+            ("app/.npmrc", "_authToken=abc"),
             ("app/built", ""),
             ("app/main", ""),
             ("app/password", ""),
