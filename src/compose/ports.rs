@@ -416,22 +416,30 @@ fn serves_root(source: &Node, host: &str) -> bool {
     let host = host.to_ascii_lowercase();
     let pattern = http.get_text("host").unwrap_or("*").to_ascii_lowercase();
     let domain = pattern.strip_prefix('*');
-    let path = http.get_text("path").unwrap_or_default();
-    (pattern == host || domain.is_some_and(|domain| host.ends_with(domain)))
-        && path.trim_matches('/').is_empty()
+    (pattern == host || domain.is_some_and(|domain| host.ends_with(domain))) && is_root(http)
 }
 
-/// Gives the project's `host` to the only port that could serve it, unless the file has a route for it.
+fn is_root(http: &Node) -> bool {
+    let path = http.get_text("path").unwrap_or_default();
+    path.trim_matches('/').is_empty()
+}
+
+/// Gives the project's `host` to the only port that could serve it, unless the file routes `/` on any
+/// hostname.
 pub(super) fn route_host(
     services: &mut [Service<'_>],
     kinds: &[Kind],
     host: &str,
     is_preview: bool,
 ) {
-    let mut sources = services.iter().flat_map(Service::own_sources);
-    if sources.any(|(_, source)| serves_root(&source, host)) {
+    let sources: Vec<_> = services.iter().flat_map(Service::own_sources).collect();
+    if sources.iter().any(|(_, source)| serves_root(source, host)) {
         return;
     }
+    let has_site = sources
+        .iter()
+        .filter_map(|(_, source)| source.get("http"))
+        .any(is_root);
     // A file with routes says what is public: the rest of a routed service and private ports are not.
     let has_routes = services.iter().any(|it| it.has_own_source("http"));
     let servers = (0..services.len())
@@ -446,7 +454,7 @@ pub(super) fn route_host(
     let candidates = preferred(candidates.collect(), |(_, port)| port);
     let remedy = "add `x-maelstrom: {http: {port: PORT}}` to the service that gets the requests";
     match (&candidates[..], services.first()) {
-        ([(index, port)], _) => {
+        ([(index, port)], _) if !has_site => {
             let field =
                 |name: &str, text: String| (name.to_owned(), port.node.with(Value::Text(text)));
             let mut http = vec![field("port", port.target.to_string())];

@@ -989,7 +989,9 @@ services:
                     .any(|line| !line.starts_with("note") && line.contains("a.test"));
                 assert!(site.is_some() != is_told, "{file}\n{text}");
                 let is_web = site.is_some_and(|site| site["component"] == "p-web");
-                if web.contains("443") && !route.contains("a.test") {
+                if route.contains("host") {
+                    assert!(!is_web, "{file}");
+                } else if web.contains("443") {
                     assert!(is_web && text.contains("TLS now ends"), "{file}\n{text}");
                     let web = doc(project.as_ref().expect("a project"), "web");
                     assert_eq!((&web["port"], &web["publish"]), (&json!(80), &Json::Null));

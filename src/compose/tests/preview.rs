@@ -180,3 +180,23 @@ fn a_secret_in_a_build_context_fails_a_preview_and_warns_otherwise() {
         }
     }
 }
+
+#[test]
+fn the_host_is_not_given_to_a_console_beside_a_routed_site() {
+    let file = "x-maelstrom: {host: other.example}
+services:
+  web: {image: web, expose: [80], x-maelstrom: {http: {host: shop.example}}}
+  console: {image: console, ports: ['8080:8080']}";
+    for (preview, host) in [(None, "shop.example"), (Some("pr"), "pr.other.example")] {
+        let options = Options {
+            preview: preview.map(str::to_owned),
+            ..Options::default()
+        };
+        let dir = tempfile::tempdir().expect("a directory");
+        let (project, text) = read_in(dir.path(), &[("compose.yaml", file)], options);
+        let sources = project.expect(&text).spec.sources;
+        let hosts: Vec<_> = sources.values().map(|it| &it["http"]["host"]).collect();
+        assert_eq!(hosts, [host]);
+        assert_eq!(text.contains("is not served"), preview.is_none(), "{text}");
+    }
+}
