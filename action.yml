@@ -42,6 +42,8 @@ runs:
         ACTION_HOST: ${{ inputs.host }}
         ACTION_DIRECTORY: ${{ inputs.directory }}
         ACTION_ARGS: ${{ inputs.args }}
+        ACTION_EVENT: ${{ github.event_name }}
+        ACTION_UPSTREAM_EVENT: ${{ github.event.workflow_run.event }}
         ACTION_PULL_REQUEST: ${{ github.event.pull_request.number }}
         ACTION_PULL_REQUEST_STATE: ${{ github.event.pull_request.state }}
       run: |
@@ -53,6 +55,18 @@ runs:
           # Exit code 5 means that the preview has expired, or was never deployed.
           maelctl project rm "$ACTION_PROJECT--pr-$ACTION_PULL_REQUEST" --yes || [ $? = 5 ]
           exit
+        fi
+
+        # Anybody can comment, and a merge queue runs code that may never be merged.
+        if [ -z "$ACTION_PULL_REQUEST" ]; then
+          event="${ACTION_UPSTREAM_EVENT:-$ACTION_EVENT}"
+          case "$event" in
+          push | release | schedule | deployment | workflow_dispatch | repository_dispatch) ;;
+          *)
+            echo "::error::$event events do not deploy production; use push, release, schedule, deployment or a dispatch"
+            exit 1
+            ;;
+          esac
         fi
 
         read -r -a flags <<<"${ACTION_ARGS//$'\n'/ }"

@@ -76,6 +76,8 @@ def github(event):
     (use,) = filter(is_our_action, job['steps'])
     context = {f'secrets.{name}': value for name, value in secrets().items()} | {
         'github.action_repository': use['uses'].split('@')[0],
+        'github.event_name': 'push' if event == 'push' else 'pull_request',
+        'github.event.workflow_run.event': '',
         'github.event.pull_request.number': '' if event == 'push' else REQUEST_NUMBER,
         'github.event.pull_request.state': {'push': '', 'opened': 'open', 'closed': 'closed'}[event],
     }
