@@ -34,10 +34,12 @@ class ShopTrial(Trial):
         report = super().run()
         # An engine gets slower with each image, and a node keeps unused ones for a day.
         for engine in [self.compose.engine, self.maelstrom.engine]:
-            for image in engine.list("/images/json"):
-                if f"{self.name}-" in f"{image['RepoTags']} {image['RepoDigests']}":
-                    with contextlib.suppress(EngineError):
-                        engine.call("DELETE", f"/images/{image['Id']}?force=1")
+            # The listing also fails if another sequence deletes an image meanwhile.
+            with contextlib.suppress(EngineError):
+                for image in engine.list("/images/json"):
+                    if f"{self.name}-" in f"{image['RepoTags']} {image['RepoDigests']}":
+                        with contextlib.suppress(EngineError):
+                            engine.call("DELETE", f"/images/{image['Id']}?force=1")
         return report
 
     def take(self, step):
