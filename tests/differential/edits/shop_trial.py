@@ -27,6 +27,7 @@ class ShopTrial(Trial):
         self.published = set()
         self.row_numbers = itertools.count()
         self.rows = set()  # Those whose write was acknowledged.
+        self.rows_lock = threading.Lock()  # The database has no transactions.
         self.events = []
         self.flags = []  # Further ones for `maelctl deploy`.
 
@@ -158,7 +159,8 @@ class ShopTrial(Trial):
         containers = running_containers(engine, self.deployed)
         servers = [it["Id"] for it in containers if it["Labels"][SERVICE_LABEL] == self.deployed.database]
         try:
-            lost = self.rows - set(engine.shell(servers[0], "cat /data/rows").split())
+            with self.rows_lock:
+                lost = self.rows - set(engine.shell(servers[0], "cat /data/rows").split())
         except (IndexError, EngineError):
             yield "the database is down"
             return
@@ -180,9 +182,10 @@ class ShopTrial(Trial):
 
     def write_row(self):
         row = f"row{next(self.row_numbers)}"
-        status, _ = self.get(self.maelstrom, row)
-        if status == 200:
-            self.rows.add(row)
+        with self.rows_lock:
+            status, _ = self.get(self.maelstrom, row)
+            if status == 200:
+                self.rows.add(row)
         return status
 
     @contextlib.contextmanager
