@@ -25,7 +25,7 @@ mod snapshot;
 mod view;
 mod volume_move;
 
-pub use access::{ApiToken, NodeChange, Role, RotationSpec, RotationView, TokenSpec, TokenView};
+pub use access::{ApiToken, RotationSpec, RotationView, TokenSpec, TokenView};
 pub use alert::{AlertSpec, AlertTestResult, AlertView};
 pub use certificate::{CertificateSpec, CertificateState, CertificateView};
 pub use definition::{ComponentDefinition, SourceDefinition};
@@ -34,6 +34,8 @@ pub use error::{ApiError, ErrorCode};
 pub(crate) use invoke::arguments;
 pub use invoke::{ARGUMENTS_HEADER, CALL_ID_HEADER, STATUS_HEADER, TIMING_HEADER, pack, unpack};
 pub use invoke::{CallView, EnqueueResponse, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
+pub use maelstrom_model::node_change::NodeChange;
+pub use maelstrom_model::role::Role;
 pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
 pub use overview::{
     ByteUsage, ComponentSummary, EventSummary, HealthView, HistoryPoint, HistoryQuery,

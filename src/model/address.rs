@@ -5,6 +5,10 @@ use std::num::NonZeroU16;
 
 use crate::validation::ValueError;
 
+/// Port on each mesh address that maps to the callee's main port. Above Linux's ephemeral range,
+/// which ends at 60999.
+pub const CALL_PORT: u16 = 61_000;
+
 const HOST_FORM: &str =
     "a hostname without a port, such as api.example.com, *.example.com, or an IP address";
 const PREFIX_FORM: &str = "a percent-encoded absolute path without a query string, such as /api/v1";

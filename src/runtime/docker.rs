@@ -15,6 +15,7 @@ use maelstrom_io::disk::on_disk;
 use maelstrom_model::component::{GPU_LABEL, Image, runtime_label};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::ResourceUsage;
+use maelstrom_model::volume_state::VolumeState;
 use maelstrom_session::Exec;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -26,7 +27,7 @@ use super::supervisor::SupervisorKey;
 use super::{
     AdoptedInstance, BlobFetcher, BoxFuture, ComposeMount, ImageDigest, InstanceOwner,
     InstanceSpec, LogStore, ProgressCallback, RetainedContainer, RunningInstance, Runtime,
-    RuntimeError, RuntimeEvent, VolumeState, VolumeWriter, listening,
+    RuntimeError, RuntimeEvent, VolumeWriter, listening,
 };
 use crate::{CheckError, ExecError};
 

@@ -22,6 +22,7 @@ use maelstrom_model::component::Image;
 use maelstrom_model::component::Workload;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::ResourceUsage;
+use maelstrom_model::volume_state::VolumeState;
 use maelstrom_session::Exec;
 use serde::{Deserialize, Serialize};
 
@@ -190,30 +191,6 @@ pub struct RetainedContainer {
     pub version: String,
     /// The container ID.
     pub handle: String,
-}
-
-/// State of a named volume on a node. Later variants are stronger evidence that the volume belongs
-/// to Maelstrom.
-#[derive(
-    Debug,
-    Default,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    serde::Serialize,
-    serde::Deserialize,
-)]
-#[serde(rename_all = "snake_case")]
-pub enum VolumeState {
-    Absent,
-    /// A volume that another program created.
-    #[default]
-    Unmarked,
-    /// A volume that Maelstrom created or adopted. The ownership marker is deleted with the volume.
-    Marked,
 }
 
 /// A running or paused container that mounts a volume read-write.

@@ -14,16 +14,13 @@ use std::{fs, io};
 
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::component::{Component, Kind, ServiceDependency, Workload};
 use maelstrom_supervisor::dns::{DnsTable, TABLE_FILE};
 use maelstrom_sys::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::InstanceSpec;
-
-/// Port on each mesh address that maps to the callee's main port. Above Linux's ephemeral range,
-/// which ends at 60999.
-pub const CALL_PORT: u16 = 61_000;
 
 /// Range of service addresses in containers with a private network namespace. The first 256 are for
 /// `uses`, and the rest for [`dynamic_address`].

@@ -12,6 +12,7 @@ use std::sync::OnceLock;
 
 use maelstrom_base::id::InstanceId;
 use maelstrom_model::Component;
+use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Phase;
 use maelstrom_sys::atomic_file::{self, Durability};
@@ -20,7 +21,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::{Value, json};
 
 use super::RuntimeError;
-use super::mesh_names::{CALL_PORT, MeshNames};
+use super::mesh_names::MeshNames;
 
 pub(super) use maelstrom_supervisor::VARIABLE;
 

@@ -1,40 +1,18 @@
-//! API types for tokens, cluster secret rotation, and node names and labels.
+//! API types for tokens and cluster secret rotation.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use maelstrom_model::authority::CaPublicKey;
+use maelstrom_model::role::Role;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::ApiError;
 
 const TOKEN_PREFIX: &str = "maelapi1-";
-
-/// The access level of a token. `deploy` includes `view`, and `admin` includes all roles.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-#[derive(strum::Display)]
-#[strum(serialize_all = "kebab-case")]
-pub enum Role {
-    /// Can only upload certificates.
-    Certificates,
-    /// Read-only access, excluding secrets.
-    View,
-    /// Can modify and run unprivileged components.
-    Deploy,
-    Admin,
-}
-
-impl Role {
-    /// Whether this role has all permissions of `other`.
-    pub fn includes(self, other: Self) -> bool {
-        self == other || matches!((self, other), (Self::Admin, _) | (Self::Deploy, Self::View))
-    }
-}
 
 /// A client-side token, containing everything needed to connect. `Display` includes the secret;
 /// `Debug` redacts it.
@@ -165,25 +143,4 @@ pub struct RotationView {
     /// Values stored before the rotation, and thus readable from an old copy of a data directory,
     /// such as `setting DB_PASSWORD`.
     pub exposed: Vec<String>,
-}
-
-/// A patch to a node's name or labels.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct NodeChange {
-    pub name: Option<String>,
-    /// Labels to set; `null` removes a label. Omitted labels are unchanged.
-    pub labels: BTreeMap<String, Option<String>>,
-}
-
-impl NodeChange {
-    pub fn apply(&self, name: &mut String, labels: &mut BTreeMap<String, String>) {
-        if let Some(new) = &self.name {
-            name.clone_from(new);
-        }
-        for (key, value) in &self.labels {
-            labels.remove(key);
-            labels.extend(value.clone().map(|value| (key.clone(), value)));
-        }
-    }
 }

@@ -11,8 +11,9 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_state::VolumeState;
 use maelstrom_registry::rows::volume_claims;
-use maelstrom_runtime::{RuntimeError, VolumeState};
+use maelstrom_runtime::RuntimeError;
 
 use crate::context::Context;
 

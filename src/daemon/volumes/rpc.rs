@@ -9,9 +9,10 @@ use maelstrom_admin::api::VolumeView;
 use maelstrom_base::id::ComponentName;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::component::VolumeKind;
+use maelstrom_model::volume_state::VolumeState;
 use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::node_bindings;
-use maelstrom_runtime::{ComposeMount, VolumeState};
+use maelstrom_runtime::ComposeMount;
 use serde::{Deserialize, Serialize};
 
 use super::is_stale;

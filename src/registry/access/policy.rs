@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom_admin::api::Role;
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_base::time::Wall;
 use maelstrom_model::Component;
 use maelstrom_model::component::Workload;
+use maelstrom_model::role::Role;
 
 use super::references::{Reference, Scope};
 use super::{Change, Denied, Principal, Token, covers};

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use maelstrom_base::id::ComponentName;
+use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::cfg::{CfgKey, CfgName};
 use maelstrom_model::component::VolumeKind;
 use maelstrom_model::source::{Http, Sqs, Trigger};
 use maelstrom_model::{Component, Source};
-use maelstrom_runtime::mesh_names::CALL_PORT;
 
 use super::{Change, Denied, Token, covers};
 use crate::rows::settings::Setting;

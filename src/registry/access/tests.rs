@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use maelstrom_admin::api::Role;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::Wall;
@@ -13,6 +12,7 @@ use maelstrom_crdt::{Hlc, Registry};
 use maelstrom_deploy::release::{Release, Stage};
 use maelstrom_deploy::{ChangeReason, Outcome};
 use maelstrom_model::cfg::CfgKey;
+use maelstrom_model::role::Role;
 use maelstrom_model::{Component, Source};
 use serde_json::{Value, json};
 

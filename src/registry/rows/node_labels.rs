@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use maelstrom_admin::api::NodeChange;
 use maelstrom_base::id::NodeId;
 use maelstrom_crdt::{Kind, Register, Registry};
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::node_change::NodeChange;
 use maelstrom_observe::events::Subject;
 
 use super::{Definitions, Rows, json_row};

@@ -9,12 +9,12 @@ use maelstrom_base::id::{ComponentName, SourceName};
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register, Write, WritePrecondition};
 use maelstrom_model::Source;
+use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::component::Kind as ComponentKind;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::source::{Http, Sqs, Tcp, Trigger};
 use maelstrom_observe::events::Subject;
 use maelstrom_router::table::conflict;
-use maelstrom_runtime::mesh_names::CALL_PORT;
 
 use super::{Definitions, Entry, Rows, entry, json_row, runs};
 use crate::audit::{AuditEntry, changed_fields, verb};

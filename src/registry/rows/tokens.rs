@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use maelstrom_admin::api::Role;
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register};
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::role::Role;
 use maelstrom_observe::events::Subject;
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,7 @@ use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_crdt::{Kind, Register, Write};
 use maelstrom_model::Component;
 use maelstrom_model::volume_move::VolumeAccess;
-use maelstrom_runtime::VolumeState;
+use maelstrom_model::volume_state::VolumeState;
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, json_row};

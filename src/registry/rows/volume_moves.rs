@@ -14,7 +14,7 @@ use maelstrom_crdt::{Kind, Register, Write};
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
 use maelstrom_model::volume_move::{Stage, VolumeAccess, VolumeMove};
-use maelstrom_runtime::VolumeState;
+use maelstrom_model::volume_state::VolumeState;
 
 use super::node_bindings::{self, VolumeGroup};
 use super::{Definitions, Rows, json_row, project_nodes, values, volume_claims};

@@ -8,7 +8,7 @@ use maelstrom_base::id::NodeId;
 use maelstrom_crdt::{Kind, Register};
 use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_model::volume_restore::{Epochs, VolumeEpochs, VolumeRestore, read_proposal};
-use maelstrom_runtime::VolumeState;
+use maelstrom_model::volume_state::VolumeState;
 
 use super::{Definitions, Rows, json_row, node_bindings, values, volume_claims, volume_moves};
 use crate::edit::{Edit, EditError, EditOutcome};

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 
 use bollard::models::{MountVolumeOptions, Volume};
 use maelstrom_io::disk::on_disk;
+use maelstrom_model::volume_state::VolumeState;
 
 use super::client::{CallError, Client};
-use crate::VolumeState;
 
 /// The name of both the label and the file.
 const MARKER: &str = "maelstrom.claimed";

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse};
 use bollard::query_parameters::{CreateContainerOptionsBuilder, RenameContainerOptionsBuilder};
 use maelstrom_io::disk::on_disk;
+use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::blob::{Artifact, Digest};
 use maelstrom_model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
 use maelstrom_model::failure::Phase;
@@ -25,7 +26,7 @@ use super::{
     Shared, VolumeCopier, capture, create, events, local_image, parking, pull, retention, volumes,
 };
 use crate::files::{FileAccess, SettingsFiles};
-use crate::mesh_names::{CALL_PORT, MeshNames};
+use crate::mesh_names::MeshNames;
 use crate::{
     InstanceSpec, Progress, ProgressCallback, RetainedContainer, RunningInstance, RuntimeError,
     supervisor,

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body_util::{BodyExt as _, Limited};
 use maelstrom_base::id::ComponentName;
+use maelstrom_model::address::CALL_PORT;
 use maelstrom_proxy::components::ComponentLookup;
 use maelstrom_proxy::{EVENT, Forwarder, Payload};
 use maelstrom_router::RouteTarget;
-use maelstrom_runtime::mesh_names::CALL_PORT;
 
 use super::client::LONG_POLL_TIMEOUT;
 

@@ -15,11 +15,10 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use maelstrom_base::id::InstanceId;
 use maelstrom_io::telemetry;
+use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::component::{PORT, Workload};
 use maelstrom_proxy::components::ComponentLookup as _;
-use maelstrom_runtime::mesh_names::{
-    CALL_PORT, Callee, MeshNames, REDIRECT_TARGET, write_dns_table,
-};
+use maelstrom_runtime::mesh_names::{Callee, MeshNames, REDIRECT_TARGET, write_dns_table};
 use maelstrom_supervisor::dns::DnsTable;
 use rustix::net::{self, Shutdown, sockopt};
 use tokio::net::TcpListener;

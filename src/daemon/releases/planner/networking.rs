@@ -4,12 +4,12 @@
 use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan};
 use maelstrom_base::id::NodeId;
 use maelstrom_deploy::plan::Operation;
+use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::component::PortMapping;
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
-use maelstrom_runtime::mesh_names::CALL_PORT;
 
 use super::ReleasePlanner;
 

@@ -8,8 +8,8 @@ use maelstrom_deploy::plan::Scope;
 use maelstrom_deploy::release::SnapshotState;
 use maelstrom_model::Component;
 use maelstrom_model::snapshot::SnapshotPolicy;
+use maelstrom_model::volume_state::VolumeState;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
-use maelstrom_runtime::VolumeState;
 
 use super::{ReleasePlanner, json_hash, planned};
 use crate::volumes::snapshots;
