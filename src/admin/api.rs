@@ -11,6 +11,8 @@ mod alert;
 mod certificate;
 mod definition;
 mod doctor;
+#[cfg(feature = "server")]
+mod edit_error;
 mod error;
 mod invoke;
 mod offsite;

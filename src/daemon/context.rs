@@ -9,16 +9,16 @@ pub(crate) mod http_client;
 use std::sync::Arc;
 
 use maelstrom_base::id::NodeName;
+use maelstrom_catalog::Catalog;
+use maelstrom_catalog::writer::RegistryWriter;
 use maelstrom_gossip::Peer;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::ClusterView;
 use maelstrom_observe::events::Subject;
 use maelstrom_registry::audit::{AuditEntry, fingerprint};
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rows::revisions;
-use maelstrom_registry::writer::RegistryWriter;
 use maelstrom_runtime::Runtime;
 
 use crate::cluster::Cluster;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use maelstrom_base::id::ClusterId;
-use maelstrom_registry::store::StoreError;
+use maelstrom_catalog::store::StoreError;
 use maelstrom_runtime::RuntimeError;
 use maelstrom_transport::join::JoinError;
 

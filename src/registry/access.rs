@@ -58,8 +58,8 @@ pub struct Token {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}; {hint}")]
 pub struct Denied {
-    pub(crate) message: String,
-    pub(crate) hint: String,
+    pub message: String,
+    pub hint: String,
 }
 
 /// Whether any pattern, a name or `prefix*`, matches `name`. An empty list matches all names.

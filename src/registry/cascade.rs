@@ -28,11 +28,11 @@ struct DeletedRow {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct CascadeDeletes(VecDeque<DeletedRow>);
+pub struct CascadeDeletes(VecDeque<DeletedRow>);
 
 impl CascadeDeletes {
     /// Records the deletions among `keys`. `definitions` is the state before the change.
-    pub(super) fn note(&mut self, registry: &Registry, definitions: &Definitions, keys: &[Key]) {
+    pub fn note(&mut self, registry: &Registry, definitions: &Definitions, keys: &[Key]) {
         for key in keys {
             let Some(register) = registry.register(key) else {
                 continue;
@@ -56,7 +56,7 @@ impl CascadeDeletes {
     }
 
     /// Returns the surviving components and the edits that restore their dependent rows.
-    pub(super) fn restore(&mut self, registry: &Registry) -> Vec<(ComponentName, Edit)> {
+    pub fn restore(&mut self, registry: &Registry) -> Vec<(ComponentName, Edit)> {
         let has_survived = |removed: &DeletedRow| {
             let key = Key::new(Kind::COMPONENT, removed.component.as_str()).ok();
             let register = key.and_then(|key| registry.register(&key));

@@ -39,7 +39,7 @@ impl Edit {
     }
 
     /// Validates and authorizes the edit, and adds the owners of what it takes into use. Only the result of this may be written.
-    pub(super) fn authorized(
+    pub fn authorized(
         self,
         definitions: &Definitions,
         now: Wall,

@@ -1,20 +1,13 @@
-//! The local registry: its writer thread, edits and typed row views.
+//! The cluster state without IO: typed views of its rows, the edits to them, and their authorization.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
 
 pub mod access;
-mod api_error;
 pub mod audit;
-mod cascade;
-pub mod catalog;
+pub mod cascade;
 pub mod edit;
-mod image_credentials;
-pub mod image_digest;
-pub mod rollout_view;
 pub mod rows;
 pub mod secrets;
 mod start_order;
-mod stop_order;
-pub mod store;
+pub mod stop_order;
 pub mod workers;
-pub mod writer;

@@ -17,7 +17,6 @@ use maelstrom_crdt::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::catalog::{Catalog, parallel_map};
 use super::edit::{Edit, EditError};
 
 pub mod alerts;
@@ -76,7 +75,12 @@ pub trait Rows: Default {
 
     /// Called when a change is committed or rolled back. Adds the components that need reconciling
     /// to `changed`.
-    fn announce(_catalog: &Catalog, _name: Self::Name, _changed: &mut Vec<ComponentName>) {}
+    fn announce(
+        _definitions: &mut Definitions,
+        _name: Self::Name,
+        _changed: &mut Vec<ComponentName>,
+    ) {
+    }
 
     /// For rows that [`components::remove`] cascade-deletes, returns the owning component and an
     /// edit restoring the current value. See the `cascade` module.
@@ -118,15 +122,15 @@ macro_rules! kinds {
         }
 
         /// A parsed row that has not been applied to its view yet.
-        #[expect(clippy::enum_variant_names, reason = "each has the name of its kind")]
-        pub(crate) enum ParsedRow {
+        #[derive(Debug)]
+        pub enum ParsedRow {
             $($rows(<$rows as Rows>::Name, Option<<$rows as Rows>::Value>),)+
         }
 
         impl ParsedRow {
             /// Parses a row. `None` for an unknown kind or invalid name.
             #[deny(unreachable_patterns)]
-            pub(crate) fn read(key: &Key, register: Option<&Register>) -> Option<Self> {
+            pub fn read(key: &Key, register: Option<&Register>) -> Option<Self> {
                 match key.kind() {
                     $($rows::KIND => {
                         let name = key.name().parse().ok()?;
@@ -146,7 +150,7 @@ macro_rules! kinds {
         }
 
         impl Definitions {
-            pub(crate) fn set(&mut self, definition: ParsedRow) {
+            pub fn set(&mut self, definition: ParsedRow) {
                 match definition {
                     $(ParsedRow::$rows(name, value) => $rows::set(self, name, value),)+
                 }
@@ -159,16 +163,20 @@ macro_rules! kinds {
                     _ => None,
                 }
             }
-        }
 
-        /// Dispatches to [`Rows::announce`] for the key's row kind.
-        pub(super) fn announce(catalog: &Catalog, key: &Key, changed: &mut Vec<ComponentName>) {
-            match key.kind() {
-                $($rows::KIND => {
-                    let name = key.name().parse().into_iter();
-                    name.for_each(|name| $rows::announce(catalog, name, changed));
-                })+
-                _ => {}
+            /// Returns the components to reconcile once these rows are committed or rolled back.
+            pub fn announce(&mut self, keys: &[Key]) -> Vec<ComponentName> {
+                let mut changed = Vec::new();
+                for key in keys {
+                    match key.kind() {
+                        $($rows::KIND => {
+                            let name = key.name().parse().into_iter();
+                            name.for_each(|name| $rows::announce(self, name, &mut changed));
+                        })+
+                        _ => {}
+                    }
+                }
+                changed
             }
         }
     };
@@ -212,12 +220,17 @@ impl Definitions {
     /// Reads the whole registry. A row that this version cannot read is left out with a warning and
     /// stays stored.
     pub fn of(registry: &Registry) -> Self {
+        registry
+            .registers()
+            .filter_map(|(key, register)| ParsedRow::read(key, Some(register)))
+            .collect()
+    }
+}
+
+impl FromIterator<ParsedRow> for Definitions {
+    fn from_iter<I: IntoIterator<Item = ParsedRow>>(rows: I) -> Self {
         let mut all = Self::default();
-        let rows: Vec<(&Key, &Register)> = registry.registers().collect();
-        let read = parallel_map(&rows, |(key, register)| {
-            ParsedRow::read(key, Some(register))
-        });
-        read.into_iter().flatten().for_each(|row| all.set(row));
+        rows.into_iter().for_each(|row| all.set(row));
         // Discard the change set: all components are reconciled at startup anyway.
         all.node_bindings.take_changed();
         all

@@ -81,7 +81,7 @@ impl Definitions {
     }
 
     /// See [`maelstrom_node::ComponentDefinitions::is_outgoing`].
-    pub(crate) fn is_outgoing(&self, name: &ComponentName) -> bool {
+    pub fn is_outgoing(&self, name: &ComponentName) -> bool {
         let mut names = self.all_dependencies(name);
         names.insert(name.clone());
         self.projects.open().any(|(owner, row)| {

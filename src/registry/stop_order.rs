@@ -8,7 +8,7 @@ use maelstrom_model::component::Kind;
 use crate::rows::Definitions;
 
 /// See [`maelstrom_node::ComponentDefinitions::stop_order`].
-pub(crate) fn stop_order(
+pub fn stop_order(
     definitions: &Definitions,
     running: &[ComponentName],
 ) -> BTreeMap<ComponentName, Vec<ComponentName>> {

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::store::Store;
 use maelstrom_crdt::{Kind, Registry, Row, WritePrecondition};
 use maelstrom_model::Component;
-use maelstrom_registry::store::Store;
 
 #[path = "../support/bench.rs"]
 mod bench;

@@ -9,7 +9,7 @@ pub mod rust_source;
 use std::path::Path;
 
 /// The crates in `src/` that do no IO and need no async runtime.
-pub const SANS_IO_CRATES: [&str; 13] = [
+pub const SANS_IO_CRATES: [&str; 14] = [
     "activation",
     "base",
     "consumer",
@@ -22,6 +22,7 @@ pub const SANS_IO_CRATES: [&str; 13] = [
     "observe",
     "pki",
     "placement",
+    "registry",
     "router",
 ];
 

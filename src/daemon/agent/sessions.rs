@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use maelstrom_activation::InstanceView;
 use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_catalog::SettingError;
 use maelstrom_io::telemetry;
 use maelstrom_model::component::Kind;
 use maelstrom_model::event_kind::EventKind;
@@ -18,7 +19,6 @@ use maelstrom_model::volume_move::VolumeAccess;
 use maelstrom_model::volume_restore::BootGate;
 use maelstrom_proxy::admission::{AdmissionOutcome, Permit, PermitRequest, Purpose, Use};
 use maelstrom_proxy::components::{ComponentLookup as _, LiveComponent};
-use maelstrom_registry::catalog::SettingError;
 use maelstrom_runtime::exec::Pipes;
 use maelstrom_runtime::{
     AdoptedInstance, ExecError, InstanceSpec, ProgressCallback, Runtime, RuntimeError,

@@ -10,12 +10,12 @@ use maelstrom_admin::api::{
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::AlertName;
 use maelstrom_base::time::millis;
+use maelstrom_catalog::Catalog;
 use maelstrom_crdt::Row;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{Alert, AlertFormat};
 use maelstrom_model::units::format_duration;
 use maelstrom_observe::alerts::AlertMessage;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::edit::EditOutcome;
 use maelstrom_registry::rows::alerts::{self, AlertRows};
 use maelstrom_registry::rows::{Entry, Rows as _};

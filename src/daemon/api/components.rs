@@ -15,6 +15,7 @@ use maelstrom_admin::api::{
 use maelstrom_admin::server::{Json, JsonBody, Name, Query, etag};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::image_digest::pin;
 use maelstrom_crdt::Sibling;
 use maelstrom_deploy::release::{Presence, Release};
 use maelstrom_model::Component;
@@ -22,7 +23,6 @@ use maelstrom_model::alert::ProblemKind;
 use maelstrom_model::component::RESTART_LABEL;
 use maelstrom_model::failure::Phase;
 use maelstrom_node::status::StatusView;
-use maelstrom_registry::image_digest::pin;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 use maelstrom_registry::rows::{Definitions, Entry, overrides};

@@ -16,12 +16,12 @@ use maelstrom_admin::server::{
 };
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
+use maelstrom_catalog::Catalog;
 use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Failure;
 use maelstrom_proxy::EVENT;
 use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_proxy::deferred::DeferredRequest;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_source::event_sender::Event;
 
 use super::{ApiState, calls, queues, stopping};

@@ -5,10 +5,10 @@ use maelstrom_admin::api::{ApiError, ErrorCode, List, ModeQuery, NodeChange, Nod
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{NodeId, NodeName};
 use maelstrom_base::time::millis;
+use maelstrom_catalog::Catalog;
 use maelstrom_crdt::replica::ReplicationLag;
 use maelstrom_gossip::{Member, State as MemberState};
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::{node_labels, nodes, project_nodes};
 
 use super::{ApiContext, ApiResult, ApiState, stopping};

@@ -11,11 +11,11 @@ use maelstrom_admin::api::{
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_catalog::rollout_view;
 use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, RestartPolicy};
 use maelstrom_registry::edit::EditError;
-use maelstrom_registry::rollout_view;
 use maelstrom_registry::rows::previews;
 use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{SnapshotKind, set_field};

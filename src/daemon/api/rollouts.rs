@@ -7,7 +7,7 @@ use axum::extract::State;
 use maelstrom_admin::api::RolloutView;
 use maelstrom_admin::server::{Json, Name, Query};
 use maelstrom_base::id::ComponentName;
-use maelstrom_registry::rollout_view;
+use maelstrom_catalog::rollout_view;
 
 use super::{ApiContext, ApiResult, ApiState};
 use crate::agent::warm_up::PREWARM_TIMEOUT;

@@ -1,6 +1,5 @@
 //! Starts a rotation of the cluster secret, and reports its progress.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -50,7 +49,11 @@ pub(super) async fn rotate(
     }
     let secret = Secret::generate().map_err(ApiError::internal)?;
     context
-        .edit(keyring::rotate(Arc::clone(&context.catalog), secret, grace))
+        .edit(keyring::rotate(
+            context.catalog.cluster_key.own,
+            *secret.as_bytes(),
+            grace,
+        ))
         .await?;
     rotation_view(&context).await
 }

@@ -6,6 +6,7 @@ use axum::extract::State;
 use maelstrom_admin::api::{ApiError, ErrorCode, List, RunView, rfc3339};
 use maelstrom_admin::server::{Json, Name, Query};
 use maelstrom_base::id::SourceName;
+use maelstrom_catalog::Catalog;
 use maelstrom_cron::FireTimes;
 use maelstrom_cron::history::{
     FinishedAttempt, Run, RunHistory, RunId, RunState, RunTrigger, Status,
@@ -16,7 +17,6 @@ use maelstrom_model::instance::InstanceState;
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
 use maelstrom_node::ClusterView;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::runs;
 use tokio::sync::oneshot;
 

@@ -7,9 +7,9 @@ use maelstrom_admin::api::{
     PutResponse, PutSettingQuery, SettingView, VersionPrecondition, rfc3339,
 };
 use maelstrom_admin::server::{Json, LimitedBody, Name, Query, etag};
+use maelstrom_catalog::Catalog;
 use maelstrom_crdt::Row;
 use maelstrom_model::cfg::{CfgKey, CfgName, VALUE_MAX};
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::edit::EditOutcome;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::settings::{self, Setting};

@@ -10,10 +10,10 @@ use maelstrom_admin::api::{
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query, etag};
 use maelstrom_base::id::{NodeId, SourceName};
+use maelstrom_catalog::Catalog;
 use maelstrom_model::Source;
 use maelstrom_model::component::Kind;
 use maelstrom_model::source::Trigger;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::releases::{PAUSE_FIELDS, PROTECTION_FIELDS, set_field};
 use maelstrom_registry::rows::{Definitions, Entry, sources};
 

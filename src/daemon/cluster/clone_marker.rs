@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use maelstrom_registry::store::Store;
+use maelstrom_catalog::store::Store;
 
 use super::join_token;
 use crate::error::DaemonError;

@@ -7,10 +7,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use maelstrom_base::id::{ClusterId, NodeId};
 use maelstrom_base::wire;
+use maelstrom_catalog::store::{LoadedState, Store, StoreError};
 use maelstrom_crdt::Kind;
 use maelstrom_io::clock::Clock;
 use maelstrom_pki::keyring::{Keyring, SecretGeneration};
-use maelstrom_registry::store::{LoadedState, Store, StoreError};
 use maelstrom_transport::token::{Secret, Token};
 use maelstrom_transport::trust::{TlsIdentity, TrustError};
 use serde::de::DeserializeOwned;

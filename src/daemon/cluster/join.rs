@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::ClusterId;
 use maelstrom_base::time::Backoff;
-use maelstrom_registry::store::Store;
+use maelstrom_catalog::store::Store;
 use maelstrom_transport::join::{AnyToken, JoinError, JoinToken};
 use maelstrom_transport::token::{Secret, Token};
 use rustix::io::Errno;

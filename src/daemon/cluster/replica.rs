@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_base::rng::Rng;
+use maelstrom_catalog::Catalog;
+use maelstrom_catalog::ClusterKey;
+use maelstrom_catalog::writer::RegistryWriter;
 use maelstrom_crdt::replica::{Options, Replica};
 use maelstrom_io::clock::Clock;
-use maelstrom_registry::catalog::Catalog;
-use maelstrom_registry::rows::Definitions;
-use maelstrom_registry::secrets::ClusterKey;
-use maelstrom_registry::writer::RegistryWriter;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -40,7 +39,7 @@ pub(crate) fn start(
     rng: Rng,
 ) -> RegistryHandle {
     let key = ClusterKey::new(saved.cluster, &saved.secret);
-    let catalog = Arc::new(Catalog::new(Definitions::of(&saved.registry), key));
+    let catalog = Arc::new(Catalog::load(&saved.registry, key));
     let options = Options::default();
     let now = clock.now();
     let mut replica = Replica::new(saved.registry, saved.node, saved.synced, options, rng, now);

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 
 use maelstrom_base::id::{ClusterId, NodeId};
 use maelstrom_base::rng::Rng;
+use maelstrom_catalog::store::{SYNC_WATERMARK_KEY, Store, StoreError};
 use maelstrom_crdt::replica::SyncState;
 use maelstrom_crdt::{Kind, Registry};
 use maelstrom_io::clock::Clock;
 use maelstrom_node::KnownNodes;
 use maelstrom_pki::keyring::{self, Keyring};
 use maelstrom_registry::rows::keyring::{demote, generations};
-use maelstrom_registry::store::{SYNC_WATERMARK_KEY, Store, StoreError};
 use maelstrom_runtime::ballast::BallastFile;
 use maelstrom_transport::join::AnyToken;
 use maelstrom_transport::token::{Secret, Token};
@@ -147,7 +147,7 @@ impl SavedState {
             None => SyncState::default(),
         };
         let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
-        let demoted = demote(&mut registry, &secret, Clock::wall())
+        let demoted = demote(&mut registry, *secret.as_bytes(), Clock::wall())
             .map_err(std::io::Error::other)
             .map_err(DaemonError::io("update the keyring"))?;
         if !demoted.is_empty() {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::NodeId;
+use maelstrom_catalog::Catalog;
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
 use maelstrom_node::ClusterView;
 use maelstrom_node::binding::{NodeDirectory, VolumeNodeConflict};
-use maelstrom_registry::catalog::Catalog;
 
 use crate::cluster::Members;
 

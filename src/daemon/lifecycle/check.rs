@@ -4,8 +4,8 @@
 use std::io::Write as _;
 use std::path::Path;
 
+use maelstrom_catalog::store::Store;
 use maelstrom_io::telemetry;
-use maelstrom_registry::store::Store;
 use maelstrom_runtime::docker::DockerRuntime;
 
 use super::serve::ServeError;

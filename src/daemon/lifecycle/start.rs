@@ -7,10 +7,10 @@ use maelstrom_admin::server as admin;
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::NodeId;
 use maelstrom_base::rng::Rng;
+use maelstrom_catalog::store::Store;
 use maelstrom_io::clock::{self, Clock};
 use maelstrom_io::telemetry;
 use maelstrom_registry::rows::node_labels;
-use maelstrom_registry::store::Store;
 use maelstrom_runtime::InstanceOwner;
 
 use super::servers::{self, ServerSockets};

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::Catalog;
 use maelstrom_io::clock::Clock;
 use maelstrom_observe::metrics::blocks::MetricsRange;
 use maelstrom_observe::metrics::paths::PathSummary;
 use maelstrom_observe::metrics::{MetricCounters, MetricsWindow};
-use maelstrom_registry::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 
 use super::{Monitor, NodeSample};

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::{Backoff, Now};
+use maelstrom_catalog::certificate_keys::is_exposed;
+use maelstrom_catalog::tls_keys::{TicketKeys, TlsKey as _};
 use maelstrom_io::clock::Clock;
 use maelstrom_node::ClusterView;
 use maelstrom_node::status::NodeInfo;
@@ -15,8 +17,7 @@ use maelstrom_pki::certificates::{
 use maelstrom_placement::controller::Scope;
 use maelstrom_placement::rendezvous::Key;
 use maelstrom_registry::edit::EditError;
-use maelstrom_registry::rows::certificates::{is_exposed, save};
-use maelstrom_registry::rows::tls_keys::{TicketKeys, TlsKey as _};
+use maelstrom_registry::rows::certificates::save;
 use ring::rand::SystemRandom;
 use tokio::sync::watch;
 

@@ -1,10 +1,11 @@
 //! Finds the secrets that were stored before the latest rotation of the cluster key.
 
-use maelstrom_registry::catalog::Catalog;
+use maelstrom_catalog::Catalog;
+use maelstrom_catalog::certificate_keys;
+use maelstrom_registry::rows::Rows as _;
 use maelstrom_registry::rows::alerts::AlertRows;
 use maelstrom_registry::rows::offsite::{OffsiteRows, RowName};
 use maelstrom_registry::rows::settings::SettingRows;
-use maelstrom_registry::rows::{Rows as _, certificates};
 use maelstrom_registry::secrets::row_of;
 
 /// Describes each secret that the holder of an earlier key may know.
@@ -20,7 +21,7 @@ pub(crate) fn secrets(catalog: &Catalog) -> Vec<String> {
         .0
         .iter()
         .filter(|(name, certificate)| {
-            certificate.is_own() && certificates::is_exposed(key, name, certificate)
+            certificate.is_own() && certificate_keys::is_exposed(key, name, certificate)
         });
     let alerts = definitions.alerts.0.iter().filter(|(name, alert)| {
         AlertRows::key(name).is_ok_and(|row_key| key.is_exposed(&row_key, &alert.value))

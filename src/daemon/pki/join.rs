@@ -21,7 +21,11 @@ pub(crate) async fn serve(context: Arc<Context>) {
             Secret::from_bytes(context.catalog.cluster_key.keyring.borrow().newest().secret);
         let response = if ticket.is_signed(&secret) {
             context
-                .audited_edit(used_tickets::redeem(ticket))
+                .audited_edit(used_tickets::redeem(
+                    ticket.id,
+                    ticket.issued..ticket.expires,
+                    ticket.is_single_use,
+                ))
                 .await
                 .map(|_| secret)
         } else {

@@ -130,7 +130,7 @@ impl Controller for RotationController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        let edit = keyring::complete(Arc::clone(&self.0.catalog), self.holders());
+        let edit = keyring::complete(self.0.catalog.cluster_key.own, self.holders());
         self.0.audited_edit(edit).await?;
         Ok(())
     }

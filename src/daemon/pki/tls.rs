@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use maelstrom_catalog::Catalog;
+use maelstrom_catalog::certificate_keys::{CertificateError, unseal};
+use maelstrom_catalog::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
 use maelstrom_io::telemetry;
 use maelstrom_pki::certificates::Certificate;
 use maelstrom_proxy::ingress::{Tls, TlsKeys};
-use maelstrom_registry::catalog::Catalog;
-use maelstrom_registry::rows::certificates::{CertificateError, unseal};
-use maelstrom_registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
 use maelstrom_registry::secrets::SecretError;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
+use maelstrom_catalog::rollout_view;
 use maelstrom_crdt::WritePrecondition;
 use maelstrom_deploy::ChangeReason;
 use maelstrom_deploy::plan::{self, Operation};
@@ -24,7 +25,6 @@ use maelstrom_model::{Component, Source};
 use maelstrom_node::sleep::SleepPhase;
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
-use maelstrom_registry::rollout_view;
 use maelstrom_registry::rows::components::PutComponent;
 use maelstrom_registry::rows::projects::{self, ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{

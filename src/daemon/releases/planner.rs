@@ -27,6 +27,7 @@ use maelstrom_admin::api::{
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::Catalog;
 use maelstrom_deploy::plan::{self, Facts, Operation, Refusal, Request, Scope, Service};
 use maelstrom_deploy::release::{Project, ProjectResources};
 use maelstrom_io::clock::Clock;
@@ -36,7 +37,6 @@ use maelstrom_model::component::{
 };
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::ClusterView;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectSnapshot;
 use serde::Serialize;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
+use maelstrom_catalog::Catalog;
 use maelstrom_model::Component;
 use maelstrom_model::component::Workload;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_runtime::docker::Inventory;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

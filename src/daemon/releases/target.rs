@@ -10,12 +10,12 @@ use futures_util::future::try_join_all;
 use maelstrom_admin::api::{ApiError, ComponentSpec, ErrorCode, ProjectSpec};
 use maelstrom_base::id::{ComponentName, ProjectName, SourceName};
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::Catalog;
+use maelstrom_catalog::image_digest::{UnresolvedDigest, pin};
 use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::{Kind, RESTART_LABEL};
 use maelstrom_model::{Component, Source};
-use maelstrom_registry::catalog::Catalog;
-use maelstrom_registry::image_digest::{UnresolvedDigest, pin};
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{
     DesiredComponent, ProjectSnapshot, SettingRow, SnapshotKind,

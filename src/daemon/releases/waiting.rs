@@ -1,6 +1,7 @@
 //! Explains what a release is waiting for. Uses only replicated state, so every node can respond.
 
 use maelstrom_base::id::ComponentName;
+use maelstrom_catalog::Catalog;
 use maelstrom_deploy::release::{Project, SnapshotState, Stage};
 use maelstrom_deploy::{Revision, progress};
 use maelstrom_model::Component;
@@ -9,7 +10,6 @@ use maelstrom_model::instance::InstanceState;
 use maelstrom_node::ClusterView;
 use maelstrom_node::status::StatusView;
 use maelstrom_placement::scheduler::needs;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::SnapshotKind;
 use maelstrom_registry::rows::revisions;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_catalog::Catalog;
 use maelstrom_cron::RunHistory;
 use maelstrom_cron::history::RunId;
 use maelstrom_cron::worker::{AsyncOperation, Input, WorkerContext};
@@ -13,7 +14,6 @@ use maelstrom_io::clock::Clock;
 use maelstrom_model::Source;
 use maelstrom_model::component::Kind;
 use maelstrom_proxy::deferred::DeferredRequest;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::runs::{self, RunClaim};
 use maelstrom_source::cron::{BoxFuture, CronBackend};
 use serde::{Deserialize, Serialize};

@@ -9,14 +9,14 @@ use std::path::Path;
 
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::ClusterKey;
+use maelstrom_catalog::store::{SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
 use maelstrom_crdt::{Registry, Write};
 use maelstrom_io::clock;
 use maelstrom_model::component::Kind;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::offsite::{self, Lineage};
 use maelstrom_registry::rows::{Definitions, node_bindings, overrides, runs};
-use maelstrom_registry::secrets::ClusterKey;
-use maelstrom_registry::store::{SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
 
 use super::offsite::seal;
 use super::snapshots::restic::Repository;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_catalog::Catalog;
 use maelstrom_model::volume_restore::{BootGate, VolumeEpochs};
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::{volume_moves, volume_restores};
 use serde::{Deserialize, Serialize};
 

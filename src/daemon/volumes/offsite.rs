@@ -19,19 +19,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_base::time::{Backoff, Mono, Wall};
+use maelstrom_catalog::Catalog;
+use maelstrom_catalog::ClusterKey;
+use maelstrom_catalog::store::StoreError;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::snapshot::Location;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_placement::controller::Scope;
 use maelstrom_placement::rendezvous::Key;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::Rows as _;
 use maelstrom_registry::rows::offsite::{
     Lineage, OffsiteConfig, OffsiteRows, OffsiteStatus, RowName,
 };
-use maelstrom_registry::secrets::{ClusterKey, SecretError, row_of};
-use maelstrom_registry::store::StoreError;
+use maelstrom_registry::secrets::{SecretError, row_of};
 use maelstrom_runtime::volume::ByteCounter;
 use serde::{Deserialize, Serialize};
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use maelstrom_admin::api::VolumeView;
 use maelstrom_base::id::ComponentName;
+use maelstrom_catalog::Catalog;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::component::VolumeKind;
 use maelstrom_model::volume_state::VolumeState;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::node_bindings;
 use maelstrom_runtime::ComposeMount;
 use serde::{Deserialize, Serialize};

@@ -132,7 +132,7 @@ impl Change<'_> {
     }
 
     /// What a release newly gets from outside its project, for which `deploy` needs consent. See
-    /// [`maelstrom_admin::api::ProjectPlan::outside`].
+    /// `ProjectPlan::outside` of the admin API.
     pub fn outside_references(&self, now: Wall) -> BTreeSet<String> {
         let Some(project) = self.project.as_ref().map(|name| name.as_str()) else {
             return BTreeSet::new();

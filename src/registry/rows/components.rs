@@ -15,7 +15,6 @@ use maelstrom_model::{Component, ValidationErrors};
 use serde::Deserialize;
 
 use super::{Definitions, Entry, Rows, entry};
-use crate::catalog::Catalog;
 use crate::edit::{EditError, not_found};
 
 mod edits;
@@ -68,7 +67,7 @@ impl Rows for ComponentRows {
         super::set(all, name, lazy);
     }
 
-    fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
+    fn announce(_: &mut Definitions, name: ComponentName, changed: &mut Vec<ComponentName>) {
         tracing::debug!(component = name.as_str(), "applied a component change");
         changed.push(name);
     }
@@ -84,7 +83,7 @@ impl ComponentRows {
     }
 
     /// Whether the component has a nonzero minimum instance count, or sleeps with its project.
-    pub(crate) fn has_minimum(&self, name: &ComponentName) -> bool {
+    pub fn has_minimum(&self, name: &ComponentName) -> bool {
         self.0.get(name).is_some_and(|lazy| lazy.has_minimum)
     }
 }

@@ -13,7 +13,6 @@ use maelstrom_model::component::{Volume, VolumeKind};
 use super::owners::{self, Resource};
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Image-declared volumes by component. Each row maps container paths to volume names.
@@ -35,7 +34,7 @@ impl Rows for ImageVolumeRows {
         super::set(&mut definitions.image_volumes.0, name, volumes);
     }
 
-    fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
+    fn announce(_: &mut Definitions, name: ComponentName, changed: &mut Vec<ComponentName>) {
         changed.push(name);
     }
 }

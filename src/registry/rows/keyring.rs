@@ -1,20 +1,16 @@
 //! Registry row for the cluster keyring, created by the first rotation. Unencrypted, since any file
 //! containing it also contains the node's secret.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Change, Kind, Register, Registry};
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_observe::events::Subject;
 use maelstrom_pki::keyring::{Keyring, ROW, SecretGeneration, demoted};
-use maelstrom_transport::token::Secret;
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Secret generations from all siblings of the row.
@@ -33,18 +29,12 @@ impl Rows for KeyringRows {
     fn set(definitions: &mut Definitions, _: String, all: Option<Vec<SecretGeneration>>) {
         definitions.keyring.0 = all.unwrap_or_default();
     }
-
-    fn announce(catalog: &Catalog, _: String, _: &mut Vec<ComponentName>) {
-        let keyring = catalog.cluster_key.keyring_with(&catalog.read().keyring.0);
-        catalog.cluster_key.keyring.send_replace(keyring);
-    }
 }
 
-/// Starts a rotation. Previous secrets expire after at most `grace`.
-pub fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> Edit {
+/// Starts a rotation. Previous secrets expire after at most `grace`. This node has joined with `own`.
+pub fn rotate(own: [u8; 32], secret: [u8; 32], grace: Duration) -> Edit {
     Edit::new(move |definitions, now| {
-        let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
-        let keyring = keyring.rotated(*secret.as_bytes(), now, grace);
+        let keyring = Keyring::new(own, definitions.keyring.0.clone()).rotated(secret, now, grace);
         let text = format!(
             "cluster key rotated; previous keys expire once all nodes have the new key, or at {}, whichever comes first",
             now.after(grace)
@@ -54,9 +44,9 @@ pub fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> Edit {
 }
 
 /// Expires previous secrets as determined by [`Keyring::completed`].
-pub fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> Edit {
+pub fn complete(own: [u8; 32], holders: Vec<Option<String>>) -> Edit {
     Edit::new(move |definitions, now| {
-        let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
+        let keyring = Keyring::new(own, definitions.keyring.0.clone());
         match keyring.completed(&holders, now) {
             Some(keyring) => save(
                 &keyring,
@@ -70,9 +60,9 @@ pub fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> Edit {
 }
 
 /// Applies [`demoted`] to a registry that does not replicate yet. Returns the changes to persist.
-pub fn demote(registry: &mut Registry, own: &Secret, now: Wall) -> Result<Vec<Change>, EditError> {
+pub fn demote(registry: &mut Registry, own: [u8; 32], now: Wall) -> Result<Vec<Change>, EditError> {
     let stored = registry.get(Kind::KEYRING, ROW).map(generations);
-    let Some(row) = stored.and_then(|stored| demoted(*own.as_bytes(), &stored)) else {
+    let Some(row) = stored.and_then(|stored| demoted(own, &stored)) else {
         return Ok(Vec::new());
     };
     let write = KeyringRows::write(&ROW.to_owned(), Some(json_row(&row)))?;

@@ -14,7 +14,6 @@ use maelstrom_model::component::NodeBinding;
 
 use super::{Definitions, Rows, json_row, values, volume_claims};
 use crate::audit::AuditEntry;
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 mod group;
@@ -54,8 +53,8 @@ impl Rows for NodeBindingRows {
         }
     }
 
-    fn announce(catalog: &Catalog, _: ComponentName, changed: &mut Vec<ComponentName>) {
-        catalog.note(|definitions| changed.extend(definitions.node_bindings.take_changed()));
+    fn announce(definitions: &mut Definitions, _: ComponentName, changed: &mut Vec<ComponentName>) {
+        changed.extend(definitions.node_bindings.take_changed());
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register, Row};
 use maelstrom_model::event_kind::EventKind;
@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Operator-set modes of cordoned and draining nodes.
@@ -60,15 +59,6 @@ impl Rows for NodeRows {
     fn set(definitions: &mut Definitions, node: NodeId, row: Option<NodeRow>) {
         super::set(&mut definitions.nodes.0, node, row);
     }
-
-    fn announce(catalog: &Catalog, _: NodeId, _: &mut Vec<ComponentName>) {
-        let (removed, modes) = {
-            let nodes = &catalog.read().nodes;
-            (nodes.removed(), nodes.modes())
-        };
-        catalog.removed.send_replace(removed);
-        catalog.modes.send_replace(modes);
-    }
 }
 
 impl NodeRows {
@@ -88,7 +78,7 @@ impl NodeRows {
     }
 
     /// The modes of all nodes that are not active.
-    pub(crate) fn modes(&self) -> NodeModes {
+    pub fn modes(&self) -> NodeModes {
         let all = self.0.iter().map(|(node, row)| (*node, *row));
         all.filter(|(_, row)| row.mode != NodeMode::Active)
             .collect()

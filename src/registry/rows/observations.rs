@@ -8,7 +8,6 @@ use maelstrom_model::Component;
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, json_row, values};
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Default)]
@@ -44,7 +43,7 @@ impl Rows for ObservationRows {
         super::set(&mut definitions.observations.0, name, value);
     }
 
-    fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
+    fn announce(_: &mut Definitions, name: ComponentName, changed: &mut Vec<ComponentName>) {
         changed.push(name);
     }
 }

@@ -9,7 +9,6 @@ use maelstrom_model::overrides::OperatorOverrides;
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Operator overrides by component, where present.
@@ -35,7 +34,7 @@ impl Rows for OverrideRows {
         super::set(&mut definitions.overrides.0, name, overrides);
     }
 
-    fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
+    fn announce(_: &mut Definitions, name: ComponentName, changed: &mut Vec<ComponentName>) {
         changed.push(name);
     }
 

@@ -16,7 +16,6 @@ use maelstrom_placement::PlacementSnapshot;
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 /// A binding without data for each project that has direct services.
@@ -40,8 +39,8 @@ impl Rows for ProjectNodeRows {
         super::set(&mut definitions.project_nodes.0, project, node);
     }
 
-    fn announce(catalog: &Catalog, _: ProjectName, changed: &mut Vec<ComponentName>) {
-        catalog.note(|definitions| changed.extend(definitions.node_bindings.take_changed()));
+    fn announce(definitions: &mut Definitions, _: ProjectName, changed: &mut Vec<ComponentName>) {
+        changed.extend(definitions.node_bindings.take_changed());
     }
 }
 

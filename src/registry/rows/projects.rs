@@ -31,7 +31,6 @@ use super::{
 };
 use crate::access::Principal;
 use crate::audit::AuditEntry;
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// The owner of a release: a project or a single component.
@@ -145,9 +144,13 @@ impl Rows for ProjectRows {
         };
     }
 
-    fn announce(catalog: &Catalog, owner: ReleaseOwner, changed: &mut Vec<ComponentName>) {
+    fn announce(
+        definitions: &mut Definitions,
+        owner: ReleaseOwner,
+        changed: &mut Vec<ComponentName>,
+    ) {
         // A release wakes its project.
-        let sleeper = catalog.read().first_sleeper(&owner);
+        let sleeper = definitions.first_sleeper(&owner);
         changed.extend(sleeper.map(|member| member.name.clone()));
     }
 }
@@ -289,7 +292,7 @@ impl Definitions {
     }
 
     /// Returns the artifacts needed to apply or roll back releases.
-    pub(crate) fn project_artifacts(&self) -> BTreeSet<Artifact> {
+    pub fn project_artifacts(&self) -> BTreeSet<Artifact> {
         self.releases
             .all()
             .flat_map(|content| content.artifacts())

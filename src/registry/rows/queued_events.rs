@@ -19,7 +19,6 @@ use maelstrom_crdt::{Kind, Register, Row, Write};
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows};
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -150,10 +149,6 @@ impl Rows for QueuedEventRows {
             *usage = (usage.0 + 1, usage.1 + event.size());
             backlog.events.insert(event.position(), event);
         }
-    }
-
-    fn announce(catalog: &Catalog, _: Slot, _: &mut Vec<ComponentName>) {
-        catalog.queue_changed.notify_one();
     }
 }
 

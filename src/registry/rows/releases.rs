@@ -76,7 +76,7 @@ pub struct ProjectSnapshot {
     /// Whether to remove project components absent from this snapshot.
     pub prune: bool,
     pub host: Option<String>,
-    /// See [`maelstrom_admin::api::ProjectSpec::idle`].
+    /// See `ProjectSpec::idle` of the admin API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
     /// Set in the targets of a preview. Its row is written when the release begins.

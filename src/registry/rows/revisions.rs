@@ -146,7 +146,7 @@ pub fn current_revision(definitions: &Definitions, name: &ComponentName) -> Opti
 
 /// The number of the release that wrote a component's latest definition. For a project's component,
 /// that is known only while the release rolls it out.
-pub(crate) fn release_number(definitions: &Definitions, name: &ComponentName) -> Option<u32> {
+pub fn release_number(definitions: &Definitions, name: &ComponentName) -> Option<u32> {
     let Some((_, project)) = definitions.projects.containing(name) else {
         let history = definitions.history(&ReleaseOwner::Component(name.clone()))?;
         let mut releases = history.releases();

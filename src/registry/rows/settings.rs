@@ -16,7 +16,6 @@ use maelstrom_observe::events::Subject;
 
 use super::{Definitions, Rows};
 use crate::audit::{AuditEntry, verb};
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome, not_found};
 use crate::secrets;
 
@@ -71,7 +70,7 @@ pub struct SettingRows {
 /// A setting resolved for a component.
 #[derive(Debug)]
 pub struct ResolvedSetting<'a> {
-    pub(crate) to: SettingRef,
+    pub to: SettingRef,
     /// The matching key, or the global key if the setting is missing.
     pub key: CfgKey,
     pub setting: Option<&'a Setting>,
@@ -99,9 +98,9 @@ impl Rows for SettingRows {
         }
     }
 
-    fn announce(catalog: &Catalog, name: String, changed: &mut Vec<ComponentName>) {
+    fn announce(definitions: &mut Definitions, name: String, changed: &mut Vec<ComponentName>) {
         if let Some(key) = CfgKey::from_row_name(&name) {
-            changed.extend(catalog.read().settings.users(&key).cloned());
+            changed.extend(definitions.settings.users(&key).cloned());
         }
     }
 
@@ -319,7 +318,7 @@ impl SettingRows {
     }
 
     /// Looks up the component's own setting of this name or, if it has none, the global one.
-    pub(crate) fn effective(
+    pub fn effective(
         &self,
         component: &ComponentName,
         name: &CfgName,

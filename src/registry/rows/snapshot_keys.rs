@@ -4,17 +4,15 @@
 //! nodes that create the first one concurrently cannot overwrite each other.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use maelstrom_crdt::{Kind, Register, Row};
-use maelstrom_transport::token::Secret;
+use maelstrom_crdt::{Key, Kind, Register, Row};
 
 use super::{Definitions, Rows};
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
+use crate::secrets::SecretError;
 
 #[derive(Debug, Default)]
-pub struct SnapshotKeyRows(BTreeMap<String, Row>);
+pub struct SnapshotKeyRows(pub BTreeMap<String, Row>);
 
 impl Rows for SnapshotKeyRows {
     const KIND: Kind = Kind(29);
@@ -37,25 +35,17 @@ impl SnapshotKeyRows {
     }
 }
 
-/// Decrypts a key's password. `None` if the key is unknown or unreadable.
-pub fn password(catalog: &Catalog, id: &String) -> Option<String> {
-    let row = catalog.read().snapshot_keys.0.get(id)?.clone();
-    let row_key = SnapshotKeyRows::key(id).ok()?;
-    Some(hex::encode(
-        catalog.cluster_key.decrypt(&row_key, &row).ok()?,
-    ))
-}
-
-/// Creates a key unless one exists.
-pub fn ensure(catalog: Arc<Catalog>, id: u64, secret: Secret) -> Edit {
+/// Creates a key unless one exists. `encrypt` binds its password to its row.
+pub fn ensure(
+    id: u64,
+    encrypt: impl FnOnce(&Key) -> Result<Row, SecretError> + Send + Sync + 'static,
+) -> Edit {
     Edit::new(move |definitions, _| {
         if definitions.snapshot_keys.current().is_some() {
             return Ok(EditOutcome::default());
         }
         let id = format!("{id:016x}");
-        let row = catalog
-            .cluster_key
-            .encrypt(&SnapshotKeyRows::key(&id)?, secret.as_bytes())
+        let row = encrypt(&SnapshotKeyRows::key(&id)?)
             .map_err(|error| EditError::Rejected(format!("the snapshot encryption key {error}")))?;
         Ok(EditOutcome::of([SnapshotKeyRows::write(&id, Some(row))?]))
     })

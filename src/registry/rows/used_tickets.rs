@@ -1,11 +1,11 @@
 //! Join token validation, and registry rows for redeemed single-use tokens.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register};
-use maelstrom_transport::join::JoinTicket;
 
 use super::{Definitions, Rows, json_row};
 use crate::edit::{Edit, EditError, EditOutcome};
@@ -32,24 +32,23 @@ impl Rows for UsedTicketRows {
 }
 
 /// Redeems a signed ticket. Fails with [`EditError::Rejected`] if it is no longer valid.
-pub fn redeem(ticket: JoinTicket) -> Edit {
+pub fn redeem(id: u64, validity: Range<Wall>, is_single_use: bool) -> Edit {
     Edit::new(move |definitions, now| {
         let used = &definitions.used_tickets.0;
-        let problem = if ticket.expires <= now {
-            format!("the join token expired at {}", ticket.expires)
-        } else if ticket.issued < definitions.nodes.last_removal() {
+        let problem = if validity.end <= now {
+            format!("the join token expired at {}", validity.end)
+        } else if validity.start < definitions.nodes.last_removal() {
             "the join token was revoked because a node was removed after the token was issued"
                 .to_owned()
-        } else if used.contains_key(&ticket.id) {
+        } else if used.contains_key(&id) {
             "the single-use join token has already been used".to_owned()
         } else {
             let expired = used
                 .iter()
-                .filter(|(_, expires)| expires.after(RETENTION) < now);
-            let expired = expired.map(|(id, _)| UsedTicketRows::write(id, None));
-            let new = ticket
-                .is_single_use
-                .then(|| UsedTicketRows::write(&ticket.id, Some(json_row(&ticket.expires))));
+                .filter(|(_, expires)| expires.after(RETENTION) < now)
+                .map(|(id, _)| UsedTicketRows::write(id, None));
+            let new =
+                is_single_use.then(|| UsedTicketRows::write(&id, Some(json_row(&validity.end))));
             return Ok(EditOutcome::of(
                 expired.chain(new).collect::<Result<Vec<_>, _>>()?,
             ));

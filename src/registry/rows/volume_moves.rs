@@ -18,7 +18,6 @@ use maelstrom_model::volume_state::VolumeState;
 
 use super::node_bindings::{self, VolumeGroup};
 use super::{Definitions, Rows, json_row, project_nodes, values, volume_claims};
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Time allowed for a change of a volume's owner to take effect on all nodes. The new owner's disk
@@ -53,8 +52,8 @@ impl Rows for VolumeMoveRows {
         super::set(&mut definitions.volume_moves.0, volume, last);
     }
 
-    fn announce(catalog: &Catalog, _: String, changed: &mut Vec<ComponentName>) {
-        catalog.note(|definitions| changed.extend(definitions.node_bindings.take_changed()));
+    fn announce(definitions: &mut Definitions, _: String, changed: &mut Vec<ComponentName>) {
+        changed.extend(definitions.node_bindings.take_changed());
     }
 }
 

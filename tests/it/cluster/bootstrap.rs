@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Command;
 
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::store::Store;
 use maelstrom_crdt::Kind;
 use maelstrom_proxy::ingress::HEALTH;
-use maelstrom_registry::store::Store;
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, dir};

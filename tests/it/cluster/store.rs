@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use maelstrom_base::id::ClusterId;
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::store::{LoadedState, SYNC_WATERMARK_KEY, Store, StoreError};
 use maelstrom_crdt::clock::Hlc;
 use maelstrom_crdt::{Change, Key, Kind, Registry, Row, WritePrecondition};
-use maelstrom_registry::store::{LoadedState, SYNC_WATERMARK_KEY, Store, StoreError};
 use redb::{Database, ReadableTable as _, TableDefinition};
 
 use crate::support::disk::SmallDisk;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
+use maelstrom_catalog::Catalog;
 use maelstrom_model::component::Workload;
 use maelstrom_model::image::ImageRef;
 use maelstrom_node::status::image_hash;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_runtime::Runtime;
 use tokio::sync::watch;
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use maelstrom_activation::{ActivationInput, EffectError};
 use maelstrom_base::id::InstanceId;
+use maelstrom_catalog::SettingError;
 use maelstrom_deploy::ChangeReason;
 use maelstrom_deploy::release::Stage;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
-use maelstrom_registry::catalog::SettingError;
 use maelstrom_registry::rows::{observations, revisions};
 use maelstrom_runtime::probe::ProbeTarget;
 use maelstrom_runtime::{CheckError, InstanceSpec, probe};

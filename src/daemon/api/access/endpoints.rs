@@ -8,9 +8,9 @@ use http::{Method, Uri};
 use maelstrom_admin::api::ApiError;
 use maelstrom_admin::api::Role::{Admin, Certificates, Deploy, View};
 use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_catalog::Catalog;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_observe::events::Subject;
-use maelstrom_registry::catalog::Catalog;
 use percent_encoding::percent_decode_str;
 
 use super::Caller;

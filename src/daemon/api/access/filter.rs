@@ -11,7 +11,7 @@ use futures_util::TryStreamExt as _;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use maelstrom_admin::api::{ApiError, Role};
 use maelstrom_admin::server::Json;
-use maelstrom_registry::catalog::Catalog;
+use maelstrom_catalog::Catalog;
 use maelstrom_registry::rows::Definitions;
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use maelstrom_registry::catalog::Catalog;
+use maelstrom_catalog::Catalog;
 use maelstrom_transport::token::Secret;
 use maelstrom_transport::trust::api_certificate;
 use parking_lot::Mutex;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_catalog::Catalog;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::blob::{Artifact, Digest};
 use maelstrom_registry::access::{Principal, Token};
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_runtime::BlobFetcher as _;
 use maelstrom_runtime::blobs::BlobStore;
 

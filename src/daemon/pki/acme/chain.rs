@@ -1,11 +1,11 @@
 //! Validates certificate chains, whether issued by a CA or uploaded by an operator.
 
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::Catalog;
+use maelstrom_catalog::certificate_keys::{CertificateError, seal};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::terminal::sanitized;
 use maelstrom_pki::certificates::{CaId, Certificate};
-use maelstrom_registry::catalog::Catalog;
-use maelstrom_registry::rows::certificates::{self, CertificateError};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -53,7 +53,7 @@ pub(crate) fn parse(
         let name = name.to_owned();
         return Err(CertificateError::WrongName { name, names });
     }
-    let sealed = certificates::seal(&catalog.cluster_key, name, key.secret_der())?;
+    let sealed = seal(&catalog.cluster_key, name, key.secret_der())?;
     let pair = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
     pair.map_err(CertificateError::KeyMismatch)?;
     let wall = |seconds: i64| Wall(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000));

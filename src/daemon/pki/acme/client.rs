@@ -12,12 +12,12 @@ use instant_acme::{
     Identifier, Key, NewOrder, Order, OrderStatus, Problem,
 };
 use maelstrom_base::time::Backoff;
+use maelstrom_catalog::certificate_keys::{seal, unseal};
+use maelstrom_catalog::tls_keys::{AccountKey, TlsKey as _};
 use maelstrom_model::terminal::sanitized;
 use maelstrom_pki::certificates::OrderErrorKind::{ForcedRejected, OrderLost, Rejected, Transient};
 use maelstrom_pki::certificates::{AcmeOutcome, OrderErrorKind};
 use maelstrom_proxy::ingress::CHALLENGE;
-use maelstrom_registry::rows::certificates::{seal, unseal};
-use maelstrom_registry::rows::tls_keys::{AccountKey, TlsKey as _};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde::{Deserialize, Serialize};

@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 
 use arc_swap::ArcSwap;
 use maelstrom_base::id::{ClusterId, ProjectName};
+use maelstrom_catalog::ClusterKey;
 use maelstrom_crdt::{Hlc, Registry, Write};
 use maelstrom_deploy::plan::Dependency;
 use maelstrom_deploy::release::{Release, ReleaseFailure, SnapshotState, Stage};
@@ -13,7 +14,6 @@ use maelstrom_registry::rows::projects::ProjectRows;
 use maelstrom_registry::rows::releases::{ReleaseRows, SnapshotKind};
 use maelstrom_registry::rows::snapshots::SnapshotRows;
 use maelstrom_registry::rows::{Definitions, Rows as _, json_row};
-use maelstrom_registry::secrets::ClusterKey;
 use maelstrom_transport::token::Secret;
 
 use super::*;

@@ -9,13 +9,13 @@ use std::time::Duration;
 use maelstrom_admin::api::{OperationState, OperationView};
 use maelstrom_base::hash::Hash64;
 use maelstrom_base::id::NodeId;
+use maelstrom_catalog::store::Snapshot;
 use maelstrom_io::disk::try_on_disk;
 use maelstrom_model::blob::{Artifact, Digest};
 use maelstrom_model::snapshot::{Location, Trigger};
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::Rows as _;
 use maelstrom_registry::rows::offsite::{OffsiteRows, SavedState, update_status};
-use maelstrom_registry::store::Snapshot;
 use maelstrom_runtime::BlobFetcher as _;
 
 use super::{

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use maelstrom_admin::api::RecoveryFile;
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::store::{Store, StoreError};
 use maelstrom_model::blob::Digest;
-use maelstrom_registry::store::{Store, StoreError};
 use maelstrom_runtime::blobs::BlobStore;
 use maelstrom_runtime::volume::ByteCounter;
 use tempfile::TempDir;

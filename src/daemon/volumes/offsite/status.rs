@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use maelstrom_admin::api::{OffsiteTaskView, OffsiteView, rfc3339};
 use maelstrom_base::time::Wall;
+use maelstrom_catalog::Catalog;
 use maelstrom_model::snapshot::Location;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::offsite::TaskStatus;
 

@@ -187,7 +187,10 @@ async fn capture(
     let context = &manager.context;
     manager.snapshots.restic().await?;
     let catalog = Arc::clone(&context.catalog);
-    let ensure_key = snapshot_keys::ensure(catalog, fastrand::u64(..), Secret::generate()?);
+    let password = Secret::generate()?;
+    let ensure_key = snapshot_keys::ensure(fastrand::u64(..), move |key| {
+        catalog.cluster_key.encrypt(key, password.as_bytes())
+    });
     context.registry_writer.edit(ensure_key).await?;
     // Read the epochs first: if a restore elsewhere wins meanwhile, this snapshot must rank as stale.
     let mut epochs = BTreeMap::new();

@@ -19,7 +19,6 @@ use maelstrom_base::id::NodeId;
 use maelstrom_io::telemetry;
 use maelstrom_model::snapshot::Snapshot;
 use maelstrom_proxy::PeerStream;
-use maelstrom_registry::rows::snapshot_keys;
 use maelstrom_transport::token::Secret;
 use ring::digest::{Digest, SHA256, digest};
 use tokio::net::{TcpListener, TcpStream};
@@ -66,7 +65,7 @@ impl Gateway {
         let volume = volume.to_owned();
         let key = snapshot.key.clone();
         let request = SessionRequest { volume, key, mode };
-        let password = snapshot_keys::password(&context.catalog, &request.key);
+        let password = context.catalog.snapshot_password(&request.key);
         let password = password.ok_or(SnapshotError::Key)?;
         let stream = if node == context.me.node {
             let (client, server) = local_streams();

@@ -18,7 +18,7 @@ use maelstrom_io::disk::try_on_disk;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::snapshot::Location;
 use maelstrom_observe::events::Subject;
-use maelstrom_registry::rows::{snapshot_keys, snapshots};
+use maelstrom_registry::rows::snapshots;
 use maelstrom_runtime::volume::disk_space;
 
 use super::SnapshotError;
@@ -60,7 +60,7 @@ impl LocalRepository {
 
     fn open(&self, context: &Context) -> Result<Repository, SnapshotError> {
         let key = self.dir.file_name().unwrap_or_default().to_string_lossy();
-        let password = snapshot_keys::password(&context.catalog, &key.into_owned());
+        let password = context.catalog.snapshot_password(&key.into_owned());
         Ok(Repository {
             url: format!("local:{}", self.dir.display()),
             password: password.ok_or(SnapshotError::Key)?,

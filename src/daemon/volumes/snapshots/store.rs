@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use maelstrom_catalog::Catalog;
 use maelstrom_io::disk::try_on_disk;
 use maelstrom_proxy::PeerStream;
-use maelstrom_registry::catalog::Catalog;
 use maelstrom_runtime::volume::disk_space;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};

@@ -1,21 +1,17 @@
 //! How this version treats components that a newer one wrote.
 
-use maelstrom_base::id::{ClusterId, ComponentName, NodeId};
+use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Hlc, Registry, Write, WritePrecondition};
 use maelstrom_deploy::release::{Project, ProjectResources, Release};
-use maelstrom_model::blob::{Artifact, Digest};
-use maelstrom_transport::token::Secret;
+use maelstrom_model::blob::Digest;
 use serde_json::{Value, json};
 
 use super::{ComponentRows, remove};
-use crate::catalog::Catalog;
 use crate::edit::{Edit, EditError, EditOutcome};
 use crate::rows::projects::{BeginRelease, ProjectRows, ReleaseOwner};
 use crate::rows::releases::{ProjectSnapshot, ReleaseRows, SnapshotKind};
-use crate::rows::revisions::RevisionRows;
 use crate::rows::{Definitions, Rows as _, json_row};
-use crate::secrets::ClusterKey;
 
 const RELEASE: u64 = 7;
 
@@ -61,18 +57,6 @@ fn stored(writes: Vec<Write>) -> Definitions {
 fn is_refused(edit: Edit, definitions: &Definitions) -> bool {
     let result = edit.authorized(definitions, Wall(2));
     matches!(result, Err(EditError::Unreadable(_)))
-}
-
-#[test]
-fn uploads_of_unreadable_definitions_revisions_and_releases_stay_referenced() {
-    let revision = json!({"number": 1, "fingerprint": "a", "at": 1, "why": "put", "doc": newer(2)});
-    let history = json_row(&json!({"revisions": [revision]}));
-    let history = RevisionRows::write(&name(), Some(history)).unwrap();
-    let definitions = stored(vec![component(&newer(1)), history, target(&newer(3))]);
-    let key = ClusterKey::new(ClusterId(1), &Secret::from_bytes([1; 32]));
-    let found = Catalog::new(definitions, key).artifacts();
-    let expected = [1, 2, 3].map(|upload| Artifact::Archive(Digest([upload; 32])));
-    assert_eq!(found.into_iter().collect::<Vec<_>>(), expected);
 }
 
 #[test]

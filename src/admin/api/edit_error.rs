@@ -1,10 +1,10 @@
 //! Converts rejected edits to errors of the admin API.
 
-use maelstrom_admin::api::{ApiError, ErrorCode};
 use maelstrom_crdt::PutError;
+use maelstrom_registry::access::Denied;
+use maelstrom_registry::edit::EditError;
 
-use super::access::Denied;
-use super::edit::EditError;
+use super::{ApiError, ErrorCode};
 
 impl From<Denied> for ApiError {
     fn from(denied: Denied) -> Self {

@@ -1,5 +1,17 @@
-//! Shared registry views, the derived routing table, and change notifications. Mutated only by the
-//! registry writer.
+//! A node's copy of the cluster state: the [`writer`] thread, the [`store`] on disk, and the [`Catalog`],
+//! which shares the rows, the routing table and change notifications. Only the writer changes it.
+
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
+
+pub mod certificate_keys;
+mod cluster_key;
+mod image_credentials;
+pub mod image_digest;
+pub mod rollout_view;
+mod run_grants;
+pub mod store;
+pub mod tls_keys;
+pub mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,23 +20,25 @@ use arc_swap::ArcSwap;
 use maelstrom_activation::endpoints::{EndpointSet, EndpointSets};
 use maelstrom_admin::api::{ApiError, ErrorCode};
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName, SourceName};
-use maelstrom_crdt::{Key, Row};
+use maelstrom_crdt::{Key, Kind, Registry, Row};
 use maelstrom_model::Component;
 use maelstrom_model::blob::Artifact;
 use maelstrom_model::cfg::{CfgKey, CfgName, NotTextError, SettingValue, VALUE_MAX};
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_node::ComponentDefinitions;
 use maelstrom_proxy::components::ComponentLookup;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::nodes::NodeModes;
+use maelstrom_registry::rows::settings::{Setting, SettingRows};
+use maelstrom_registry::rows::snapshot_keys::SnapshotKeyRows;
+use maelstrom_registry::rows::{Definitions, ParsedRow, Rows as _};
+use maelstrom_registry::secrets::{self, SecretError};
 use maelstrom_router::Table;
 use maelstrom_runtime::InstanceSpec;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
-use super::edit::EditError;
-use super::rows::nodes::NodeModes;
-use super::rows::settings::{Setting, SettingRows};
-use super::rows::{self, Definitions, Rows as _};
-use super::secrets::{self, ClusterKey, SecretError};
+pub use cluster_key::ClusterKey;
 
 /// An error that prevents a setting from being delivered to an instance.
 #[derive(Debug, thiserror::Error)]
@@ -95,18 +109,27 @@ impl Catalog {
         catalog
     }
 
+    /// Parses all rows on all CPUs.
+    pub fn load(registry: &Registry, cluster_key: ClusterKey) -> Self {
+        let rows: Vec<_> = registry.registers().collect();
+        let parsed = parallel_map(&rows, |(key, register)| {
+            ParsedRow::read(key, Some(register))
+        });
+        Self::new(parsed.into_iter().flatten().collect(), cluster_key)
+    }
+
     pub fn read(&self) -> RwLockReadGuard<'_, Definitions> {
         self.definitions.read()
     }
 
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Definitions)) {
+    fn change(&self, change: impl FnOnce(&mut Definitions)) {
         self.note(change);
         self.changes.send_modify(|count| *count += 1);
     }
 
     /// Like [`Self::change`], but without notifying definition watchers. Used for rows that are not
     /// definitions, such as run history.
-    pub(crate) fn note(&self, change: impl FnOnce(&mut Definitions)) {
+    fn note(&self, change: impl FnOnce(&mut Definitions)) {
         change(&mut self.definitions.write());
     }
 
@@ -120,7 +143,7 @@ impl Catalog {
     }
 
     /// Notifies subscribers to a schedule's run history.
-    pub(crate) fn notify_runs(&self, name: &SourceName) {
+    fn notify_runs(&self, name: &SourceName) {
         let mut senders = self.run_updates.lock();
         if let Some(sender) = senders.get(name) {
             if sender.receiver_count() == 0 {
@@ -132,11 +155,29 @@ impl Catalog {
     }
 
     /// Notifies subscribers that changes to these rows were committed or rolled back.
-    pub(crate) fn announce(&self, keys: &[Key]) {
-        let mut components = Vec::new();
+    fn announce(&self, keys: &[Key]) {
         for key in keys {
-            rows::announce(self, key, &mut components);
+            match key.kind() {
+                Kind::KEYRING => {
+                    let keyring = self.cluster_key.keyring_with(&self.read().keyring.0);
+                    self.cluster_key.keyring.send_replace(keyring);
+                }
+                Kind::NODE => {
+                    let removed = self.read().nodes.removed();
+                    let modes = self.read().nodes.modes();
+                    self.removed.send_replace(removed);
+                    self.modes.send_replace(modes);
+                }
+                Kind::QUEUED_EVENT => self.queue_changed.notify_one(),
+                Kind::RUNS => {
+                    if let Ok(name) = key.name().parse() {
+                        self.notify_runs(&name);
+                    }
+                }
+                _ => {}
+            }
         }
+        let components = self.definitions.write().announce(keys);
         if !components.is_empty() {
             self.changed.lock().extend(components);
             self.has_changed.notify_one();
@@ -220,6 +261,13 @@ impl Catalog {
         Ok(values)
     }
 
+    /// Decrypts the password of a snapshot key. `None` if the key is unknown or unreadable.
+    pub fn snapshot_password(&self, id: &String) -> Option<String> {
+        let row = self.read().snapshot_keys.0.get(id)?.clone();
+        let row_key = SnapshotKeyRows::key(id).ok()?;
+        Some(hex::encode(self.cluster_key.decrypt(&row_key, &row).ok()?))
+    }
+
     /// Builds the spec of a new instance.
     ///
     /// # Errors
@@ -274,7 +322,7 @@ impl Catalog {
     }
 
     /// Builds a new routing table and publishes it to the data plane.
-    pub(crate) fn route(&self) {
+    fn route(&self) {
         let definitions = self.read();
         let table = Table::build(definitions.sources.values().map(|source| {
             let component = definitions.component(&source.value.component);
@@ -321,7 +369,7 @@ impl ComponentDefinitions for Catalog {
     }
 
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
-        super::stop_order::stop_order(&self.read(), running)
+        maelstrom_registry::stop_order::stop_order(&self.read(), running)
     }
 }
 
@@ -345,10 +393,10 @@ impl ComponentLookup for Catalog {
 
 /// Maximum item count for single-threaded processing. At 2 µs per item, this takes about 0.25 ms,
 /// less than spawning threads.
-pub(crate) const PARALLEL_THRESHOLD: usize = 128;
+const PARALLEL_THRESHOLD: usize = 128;
 
 /// Order-preserving map that runs in parallel on all CPUs for large inputs.
-pub(crate) fn parallel_map<I: Sync, O: Send>(items: &[I], act: impl Fn(&I) -> O + Sync) -> Vec<O> {
+fn parallel_map<I: Sync, O: Send>(items: &[I], act: impl Fn(&I) -> O + Sync) -> Vec<O> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     if items.len() <= PARALLEL_THRESHOLD || cores == 1 {
         return items.iter().map(act).collect();
@@ -372,11 +420,7 @@ pub(crate) fn parallel_map<I: Sync, O: Send>(items: &[I], act: impl Fn(&I) -> O 
 
 /// Runs both closures and returns the result of the first. If `is_long`, the first runs on its own
 /// thread at the same time.
-pub(crate) fn run_both<O: Send>(
-    is_long: bool,
-    first: impl FnOnce() -> O + Send,
-    second: impl FnOnce(),
-) -> O {
+fn run_both<O: Send>(is_long: bool, first: impl FnOnce() -> O + Send, second: impl FnOnce()) -> O {
     if !is_long {
         second();
         return first();
@@ -392,6 +436,16 @@ pub(crate) fn run_both<O: Send>(
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::ClusterId;
+    use maelstrom_base::time::Wall;
+    use maelstrom_crdt::{Hlc, WritePrecondition};
+    use maelstrom_model::blob::Digest;
+    use maelstrom_registry::rows::json_row;
+    use maelstrom_registry::rows::projects::ReleaseOwner;
+    use maelstrom_registry::rows::releases::{ReleaseRows, SnapshotKind};
+    use maelstrom_transport::token::Secret;
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -403,5 +457,35 @@ mod tests {
                 items.iter().map(|item| item * 2).collect::<Vec<_>>()
             );
         }
+    }
+
+    #[test]
+    fn uploads_of_unreadable_definitions_revisions_and_releases_stay_referenced() {
+        let newer = |upload| json!({"command": ["serve"], "files": Digest([upload; 32]), "brand_new": true});
+        let revision =
+            json!({"number": 1, "fingerprint": "a", "at": 1, "why": "put", "doc": newer(2)});
+        let target = SnapshotKind::Target.row_name(&"shop".parse::<ReleaseOwner>().unwrap(), 7);
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        for (kind, name, doc) in [
+            (Kind::COMPONENT, "shop-web", newer(1)),
+            (
+                Kind::REVISIONS,
+                "shop-web",
+                json!({"revisions": [revision]}),
+            ),
+            (
+                ReleaseRows::KIND,
+                &target,
+                json!({"components": {"shop-web": {"doc": newer(3)}}}),
+            ),
+        ] {
+            registry
+                .put(kind, name, json_row(&doc), WritePrecondition::Any, Wall(1))
+                .unwrap();
+        }
+        let key = ClusterKey::new(ClusterId(1), &Secret::from_bytes([1; 32]));
+        let found = Catalog::load(&registry, key).artifacts();
+        let expected = [1, 2, 3].map(|upload| Artifact::Archive(Digest([upload; 32])));
+        assert_eq!(found.into_iter().collect::<Vec<_>>(), expected);
     }
 }

@@ -17,14 +17,14 @@ use maelstrom_crdt::writer::{BATCH_MAX, Commit, Output};
 use maelstrom_crdt::{Key, Kind, PeerChange, Registry, WriteReceipt, Writer};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
+use maelstrom_registry::cascade::CascadeDeletes;
+use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
+use maelstrom_registry::rows::runs::RunClaim;
+use maelstrom_registry::rows::{Definitions, ParsedRow};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::cascade::CascadeDeletes;
-use super::catalog::{Catalog, PARALLEL_THRESHOLD, parallel_map, run_both};
-use super::edit::{Edit, EditError, EditOutcome};
-use super::rows::{Definitions, ParsedRow, runs};
-use crate::rows::runs::RunClaim;
 use crate::store::{Snapshot, Store, StoreError};
+use crate::{Catalog, PARALLEL_THRESHOLD, parallel_map, run_both, run_grants};
 
 /// Disk stall threshold: slower writes count as failed until they return, which may take minutes.
 /// The slowest healthy disks (SD cards) take half a second.
@@ -449,7 +449,7 @@ impl WriterThread {
         let Some(history) = self.catalog.read().run_history(&claim.source) else {
             return false;
         };
-        runs::grant(&mut self.store, &history, claim, Clock::wall()).unwrap_or_else(|error| {
+        run_grants::grant(&mut self.store, &history, claim, Clock::wall()).unwrap_or_else(|error| {
             tracing::warn!(
                 %error, source = %claim.source,
                 "cannot persist the lock for a scheduled run; denying the lock request"
@@ -465,7 +465,7 @@ impl WriterThread {
         let sources = keys.iter().filter(|key| key.kind() == Kind::SOURCE);
         for name in sources.filter_map(|key| key.name().parse::<SourceName>().ok()) {
             if !self.catalog.read().sources.contains_key(&name)
-                && let Err(error) = runs::forget(&mut self.store, &name)
+                && let Err(error) = run_grants::forget(&mut self.store, &name)
             {
                 tracing::warn!(
                     %error, source = %name,

@@ -7,12 +7,12 @@ use maelstrom_crdt::{Key, PutError};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Credentials, Image, Workload};
 use maelstrom_model::image::ImageRef;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::Rows as _;
+use maelstrom_registry::rows::components::ComponentRows;
+use maelstrom_registry::secrets::row_of;
 
-use super::catalog::Catalog;
-use super::edit::EditError;
-use super::rows::Rows as _;
-use super::rows::components::ComponentRows;
-use super::secrets::row_of;
+use crate::Catalog;
 
 /// Prefix that distinguishes an encrypted password from the plaintext that a client submits.
 const SEALED: &str = "sealed:";

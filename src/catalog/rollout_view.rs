@@ -14,10 +14,10 @@ use maelstrom_io::clock::Clock;
 use maelstrom_model::bake::BakeReport;
 use maelstrom_node::ClusterView;
 use maelstrom_node::status::ComponentCounters;
+use maelstrom_registry::rows::projects::ReleaseOwner;
+use maelstrom_registry::rows::{Definitions, revisions};
 
-use super::catalog::Catalog;
-use super::rows::projects::ReleaseOwner;
-use super::rows::{Definitions, revisions};
+use crate::Catalog;
 
 /// The state of the rollout of a component. `None` if there is no such component.
 pub fn status(

@@ -9,7 +9,7 @@ use maelstrom_model::component::{Image, PullPolicy, Workload};
 use maelstrom_runtime::{ImageDigest, Runtime};
 use serde_json::Value;
 
-use super::catalog::Catalog;
+use crate::Catalog;
 
 /// An image digest could not be resolved from a registry.
 #[derive(Debug)]
@@ -122,7 +122,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::rows::{Definitions, json_row};
+    use maelstrom_registry::rows::{Definitions, json_row};
 
     const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
 
@@ -200,7 +200,7 @@ mod tests {
                 .expect("written");
         }
         let secret = maelstrom_transport::token::Secret::from_bytes([1; 32]);
-        let seal = crate::secrets::ClusterKey::new(maelstrom_base::id::ClusterId(1), &secret);
+        let seal = crate::ClusterKey::new(maelstrom_base::id::ClusterId(1), &secret);
         Catalog::new(Definitions::of(&registry), seal)
     }
 
