@@ -163,6 +163,11 @@ impl<M: Clone> Net<M> {
         );
     }
 
+    /// Drops the scheduled messages that are obsolete.
+    pub fn cancel(&mut self, is_obsolete: impl Fn(&M) -> bool) {
+        self.queue.retain(|scheduled| !matches!(&scheduled.event, NetEvent::Deliver { message, .. } if is_obsolete(message)));
+    }
+
     /// Sends a datagram, which may be lost, duplicated or reordered.
     pub fn send(&mut self, from: Host, to: Host, message: M) {
         if self.is_cut(from, to) || self.rng.below(1000) < self.conditions.loss {

@@ -29,21 +29,19 @@ pub struct PendingWrite {
 /// The writer of a simulated node. The receipt of an edit lists its writes.
 pub type Writer = crdt::Writer<Vec<PendingWrite>>;
 
-/// Makes an edit in memory, as the daemon does for an operator.
-pub fn edit(
-    writer: &mut Writer,
-    rows: Vec<(Key, Option<Row>)>,
-    now: Now,
-) -> Result<(), WriteError> {
-    let registry = writer.replica().registry();
-    let mut before: BTreeMap<Key, Register> = rows
-        .iter()
-        .filter_map(|(key, _)| Some((key.clone(), registry.register(key)?.clone())))
-        .collect();
+/// An unconditional write of a row that no edit knows.
+pub fn opaque_write(key: Key, row: Option<Row>) -> Write {
     let expect = WritePrecondition::Any;
-    let writes = rows
-        .into_iter()
-        .map(|(key, row)| Write { key, row, expect });
+    Write { key, row, expect }
+}
+
+/// Makes an edit in memory, as the daemon does for an operator.
+pub fn edit(writer: &mut Writer, writes: Vec<Write>, now: Now) -> Result<(), WriteError> {
+    let registry = writer.replica().registry();
+    let mut before: BTreeMap<Key, Register> = writes
+        .iter()
+        .filter_map(|Write { key, .. }| Some((key.clone(), registry.register(key)?.clone())))
+        .collect();
     let receipt = |written: &WriteReceipt, replica: &Replica| {
         // Exclude cron run history rows: they change too often for the reference model and are
         // checked separately.
@@ -63,7 +61,7 @@ pub fn edit(
         });
         pending.collect()
     };
-    writer.write(writes.collect(), now, receipt).map(drop)
+    writer.write(writes, now, receipt).map(drop)
 }
 
 /// All durable writes of a simulation.

@@ -412,7 +412,7 @@ impl Simulation {
         });
         let now = self.now(host);
         let writer = self.machines[host].writer.as_mut();
-        match writer.map(|writer| model::edit(writer, vec![(key, row)], now)) {
+        match writer.map(|writer| model::edit(writer, vec![model::opaque_write(key, row)], now)) {
             Some(Err(WriteError::Put(error))) => Err(error.to_string()),
             Some(Ok(()) | Err(WriteError::Blocked)) | None => Ok(()),
         }

@@ -319,7 +319,7 @@ impl Simulation {
             let is_stopped = self
                 .process(host)
                 .is_some_and(|process| process.is_stopped(&name));
-            if is_stopped && self.order(host, 0, |overrides| overrides.stop(false)) {
+            if is_stopped && self.set_stopped(host, 0, false) {
                 return;
             }
         }

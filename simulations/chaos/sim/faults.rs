@@ -5,19 +5,22 @@ use std::time::Duration;
 
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Mono;
-use maelstrom_crdt::{Key, Kind, Row};
+use maelstrom_crdt::WritePrecondition::Any;
+use maelstrom_crdt::{Key, Kind};
 use maelstrom_deploy::ChangeReason;
 use maelstrom_gossip::is_different_process;
-use maelstrom_model::Component;
-use maelstrom_model::component::Kind as ComponentKind;
+use maelstrom_model::component::{Kind as ComponentKind, NodeBinding};
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_model::overrides::OperatorOverrides;
+use maelstrom_model::{Component, Source};
+use maelstrom_node::ComponentDefinitions as _;
 use maelstrom_node::binding::NodeDirectory;
+use maelstrom_registry::rows::components::{self, PutComponent};
+use maelstrom_registry::rows::{json_row, nodes, overrides, sources};
 use serde_json::{Value, json};
 
 use super::bake::BAKE_TIME;
-use super::machine::{Instance, NodeRow, REJOIN_GRACE};
-use super::project::PROJECT;
+use super::machine::{Instance, REJOIN_GRACE};
+use super::project::project;
 use super::request::RequestKind;
 use super::rollout::DEADLINE;
 use super::script::{HOUR_MS, NetworkProfile, ScriptAction, StartupDefect};
@@ -25,6 +28,7 @@ use super::simulation::{MIB, Machine, SimTask, Simulation, address, host_name, l
 use super::sleep::Sender;
 use super::wire::Message;
 use crate::net::Host;
+use crate::registry::model::opaque_write;
 
 /// A row kind known only to the next release, and an opaque kind that no code interprets.
 pub const FUTURE_KIND: Kind = Kind(200);
@@ -37,7 +41,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// discovery needs 10 s of uptime.
 pub const RELAY_FALLBACK_MS: u64 = 20_000;
 
-/// Timeout after which a disk write counts as failed, as in `src/daemon/registry`.
+/// Timeout after which a disk write counts as failed, as in `src/catalog/writer.rs`.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lower bound when shrinking a machine's memory: enough for the largest instance.
@@ -46,10 +50,15 @@ const MEMORY_MIN: u64 = 128 * MIB;
 /// Time a node takes to announce its leave.
 const LEAVE_DELAY: Duration = Duration::from_millis(50);
 
-pub fn row(doc: &Value) -> Row {
-    Row {
-        format: 1,
-        bytes: doc.to_string().into_bytes().into(),
+fn put_component(component: Component) -> PutComponent {
+    PutComponent {
+        component,
+        has_explicit_kind: true,
+        precondition: Any,
+        ends_instances: false,
+        node_binding: None,
+        is_serving: false,
+        reason: ChangeReason::Put,
     }
 }
 
@@ -200,12 +209,12 @@ impl Simulation {
             ScriptAction::Copy { host, of } => self.start_copy(host, of),
             ScriptAction::Upgrade { host } => {
                 self.machines[host].is_next_release = true;
-                let future_row = row(&json!({"says": "what only the next release knows"}));
+                let future_row = json_row(&json!({"says": "what only the next release knows"}));
                 let key = Key::new(FUTURE_KIND, &host.to_string()).expect("a name");
                 if let Some(process) = self.process(host) {
                     process.node.publish_row(key.clone(), future_row.clone());
                 }
-                self.write(host, vec![(key, Some(future_row))]);
+                self.write_all(host, vec![vec![opaque_write(key, Some(future_row))]]);
                 self.tick(host);
             }
             ScriptAction::Put { host, component } => self.put(host, component, None),
@@ -215,7 +224,7 @@ impl Simulation {
                 defect,
             } => self.put(host, component, Some(defect)),
             ScriptAction::PutErring { host, component } => {
-                self.erring = Some(format!("v{}", self.versions + 1));
+                self.erring = Some(self.next_definition(component).fingerprint(None));
                 self.put(host, component, None);
             }
             ScriptAction::Clash {
@@ -231,27 +240,22 @@ impl Simulation {
                 host,
                 component: index,
             } if index > 0 => {
-                let key = |kind| Key::new(kind, component(index).as_str()).expect("a name");
-                let keys = [key(Kind::OVERRIDES), key(Kind::COMPONENT)];
-                if self.write(host, keys.map(|key| (key, None)).into()) {
+                if self.edit(host, components::remove(component(index), Any)) {
                     self.coverage.note("component removed");
                 }
                 self.tick(host);
             }
             ScriptAction::Delete { .. } => {}
             ScriptAction::Rest { host, component } => {
-                if self.order(host, component, |overrides| overrides.stop(true)) {
+                if self.set_stopped(host, component, true) {
                     self.coverage.note("component stopped");
                     self.complete_instance(host, component);
                 }
             }
             ScriptAction::Wake { host, component } => {
-                _ = self.order(host, component, |overrides| overrides.stop(false));
+                _ = self.set_stopped(host, component, false);
             }
-            ScriptAction::End { host, component } => {
-                let now = self.now(host).wall;
-                _ = self.order(host, component, |overrides| overrides.end(now));
-            }
+            ScriptAction::End { host, component } => self.end_instances(host, component),
             ScriptAction::MoveVolume {
                 component: index,
                 to,
@@ -270,7 +274,10 @@ impl Simulation {
                 let key = Key::new(OPAQUE_KIND, &key.to_string()).expect("a name");
                 let edits = (0..1 + self.rng.below(3)).map(|_| {
                     self.count += 1;
-                    vec![(key.clone(), is_put.then(|| row(&json!(self.count))))]
+                    vec![opaque_write(
+                        key.clone(),
+                        is_put.then(|| json_row(&json!(self.count))),
+                    )]
                 });
                 let edits = edits.collect();
                 self.write_all(host, edits);
@@ -687,38 +694,30 @@ impl Simulation {
         }
     }
 
-    /// Updates a component's operator overrides, if it exists.
-    pub fn order(
-        &mut self,
-        host: Host,
-        index: usize,
-        change: impl FnOnce(OperatorOverrides) -> OperatorOverrides,
-    ) -> bool {
-        let name = component(index);
-        let known = self.process(host).and_then(|process| {
-            let components = process.components.all();
-            Some(components.get(&name)?.0.overrides)
-        });
-        let Some(before) = known else {
-            return false;
-        };
-        let doc = serde_json::to_value(change(before)).expect("plain data");
-        let key = Key::new(Kind::OVERRIDES, name.as_str()).expect("a name");
-        let is_written = self.write(host, vec![(key, Some(row(&doc)))]);
+    /// Stops or starts a component, if it exists.
+    pub fn set_stopped(&mut self, host: Host, index: usize, is_stopped: bool) -> bool {
+        let is_written = self.edit(host, overrides::stop(component(index), is_stopped));
         self.tick(host);
         is_written
     }
 
-    pub fn put(&mut self, host: Host, index: usize, defect: Option<StartupDefect>) {
-        self.versions += 1;
-        let version = format!("v{}", self.versions);
-        self.put_at.insert(version.clone(), self.net.now());
-        self.defects
-            .extend(defect.map(|defect| (version.clone(), defect)));
-        let profile = self.script.mix.components[index].clone();
+    fn end_instances(&mut self, host: Host, index: usize) {
+        if let Some(process) = self.process(host)
+            && let Some((current, _)) = process.components.component(&component(index))
+        {
+            let mut put = put_component(Component::clone(&current));
+            put.ends_instances = true;
+            self.edit(host, put.into());
+            self.tick(host);
+        }
+    }
+
+    /// What the next [`Self::put`] of a component writes.
+    pub fn next_definition(&self, index: usize) -> Component {
+        let profile = &self.script.mix.components[index];
         let mut doc = json!({
             "kind": profile.kind,
-            "command": ["serve", version],
+            "image": format!("app:{}", self.versions + 1),
             "memory": format!("{}MiB", profile.memory_mib),
             "concurrency": profile.slots,
             "instances": {"min": profile.min, "max": profile.max},
@@ -733,7 +732,7 @@ impl Simulation {
         }
         if profile.sleep_tier.is_some() {
             let after = format!("{}s", self.script.mix.sleep_after_s);
-            doc["sleep"] = json!({"project": PROJECT, "after": after});
+            doc["sleep"] = json!({"project": project(), "after": after});
         }
         if profile.strict {
             doc["singleton"] = "strict".into();
@@ -742,20 +741,39 @@ impl Simulation {
             doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs()), "bake_time": format!("{}s", BAKE_TIME.as_secs())});
         }
         let name = component(index);
-        let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
-        let mut rows = vec![(key.clone(), Some(row(&doc)))];
-        if profile.rolls_back {
-            rows.extend(self.next_revision(host, &name, &doc, ChangeReason::Put));
+        if profile.direct {
+            doc["project"] = json!(project());
         }
-        if let Some(binding) = profile.home {
-            doc["constraints"] = json!([format!("node={}", host_name(binding))]);
-            rows = vec![(key.clone(), Some(row(&doc)))];
-            match self.resolve_binding(host, &name, &doc) {
-                Some(binding) => rows.extend(binding),
+        if let Some(home) = profile.home {
+            doc["constraints"] = json!([format!("node={}", host_name(home))]);
+            doc["volumes"] = json!([format!("{name}:/data")]);
+        }
+        Component::parse(&name, &doc).expect("a component")
+    }
+
+    pub fn put(&mut self, host: Host, index: usize, defect: Option<StartupDefect>) {
+        let mut put = put_component(self.next_definition(index));
+        self.versions += 1;
+        let version = put.component.fingerprint(None);
+        self.put_at.insert(version.clone(), self.net.now());
+        self.defects.extend(defect.map(|defect| (version, defect)));
+        let name = component(index);
+        if put.component.named_node().is_some() {
+            match self.resolve_binding(host, &put.component) {
+                Some(binding) => put.node_binding = binding,
                 // Skip the put: the node name to bind to is unknown or ambiguous.
                 None => return,
             }
         }
+        if put.component.home_project().is_some() {
+            self.create_project(host);
+        }
+        if let Some(process) = self.process(host)
+            && let Some((_, current)) = process.components.component(&name)
+        {
+            put.is_serving = process.node.view().status().serves(&name, &current);
+        }
+        let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
         let has_conflict = |sim: &Self| {
             let process = sim.machines[host].process.as_ref();
             process
@@ -763,7 +781,7 @@ impl Simulation {
                 .is_some_and(|register| register.siblings().len() > 1)
         };
         let had_conflict = has_conflict(self);
-        if self.write(host, rows) {
+        if self.edit(host, put.into()) {
             self.coverage.count(
                 "conflict settled",
                 u64::from(had_conflict && !has_conflict(self)),
@@ -776,14 +794,14 @@ impl Simulation {
         self.tick(host);
     }
 
-    /// Returns the node binding row to write, if the component has none yet. The outer `None` means
+    /// Returns the node binding to write, if the component has none yet. The outer `None` means
     /// that no node could be resolved.
     fn resolve_binding(
         &mut self,
         host: Host,
-        name: &ComponentName,
-        doc: &Value,
-    ) -> Option<Option<(Key, Option<Row>)>> {
+        component: &Component,
+    ) -> Option<Option<NodeBinding>> {
+        let name = &component.name;
         // Resolve names against all machines, because a real daemon also stores the names of nodes
         // that are down.
         let machines = self.machines.iter();
@@ -792,7 +810,7 @@ impl Simulation {
             .collect();
         let may_have_forgotten = self.has_disk_rollbacks && self.volumes.contains_key(name);
         let process = self.process(host)?;
-        if process.bindings.contains_key(name) {
+        if process.volume_owner(name).is_some() {
             return Some(None);
         }
         // Skip the put if a disk rollback may have lost the node binding: while partitioned, the
@@ -800,18 +818,20 @@ impl Simulation {
         if may_have_forgotten {
             return None;
         }
-        let component = Component::parse(name, doc).expect("a component");
         let view = process.node.view();
         let directory = NodeDirectory {
             status: &view.status(),
             names: &names,
             removed: &BTreeSet::new(),
         };
-        let mut binding = directory.initial_binding(&component)?;
+        let mut binding = directory.initial_binding(component)?;
         binding.volumes.insert(name.to_string());
-        let binding = serde_json::to_value(binding).expect("plain data");
-        let key = Key::new(Kind::NODE_BINDING, name.as_str()).expect("a name");
-        Some(Some((key, Some(row(&binding)))))
+        Some(Some(binding))
+    }
+
+    fn put_source(&mut self, host: Host, name: &str, doc: &Value) -> bool {
+        let source = Source::parse(&name.parse().expect("a name"), doc).expect("a source");
+        self.edit(host, sources::put(source, Any))
     }
 
     /// Creates all event sources. They use the first component.
@@ -834,40 +854,18 @@ impl Simulation {
                     .at_most_once
                     .insert(name.parse().expect("a name"));
             }
-            let history = maelstrom_cron::RunHistory::starting_at(now);
-            let rows = vec![
-                (
-                    Key::new(Kind::SOURCE, &name).expect("a name"),
-                    Some(row(&doc)),
-                ),
-                (
-                    Key::new(Kind::RUNS, &name).expect("a name"),
-                    Some(Row {
-                        format: 1,
-                        bytes: history.encode().into(),
-                    }),
-                ),
-            ];
-            self.has_schedules |= self.write(host, rows);
+            self.has_schedules |= self.put_source(host, &name, &doc);
         }
         for index in 0..mix.queues.len() {
             let doc = json!({"component": component(0), "sqs": {"queue": "jobs", "path": "/"}});
-            let key = Key::new(Kind::SOURCE, &format!("queue-{index}")).expect("a name");
-            self.has_queues |= self.write(host, vec![(key, Some(row(&doc)))]);
+            self.has_queues |= self.put_source(host, &format!("queue-{index}"), &doc);
         }
         self.began = now;
     }
 
     pub fn set_mode(&mut self, host: Host, of: Host, mode: NodeMode) {
         let node = self.machines[of].id;
-        self.write_node(
-            host,
-            node,
-            &NodeRow {
-                mode,
-                ..NodeRow::default()
-            },
-        );
+        self.edit(host, nodes::set_mode(node, host_name(of), mode, false));
         if mode == NodeMode::Draining {
             self.coverage.note("drained");
         }
@@ -879,24 +877,9 @@ impl Simulation {
         let may_remove = self.process(host).is_some_and(|process| {
             !process.node.known().is_joining && !process.node.membership().is_banned(node)
         });
-        let removed = NodeRow {
-            removed: true,
-            ..NodeRow::default()
-        };
-        if may_remove && self.write_node(host, node, &removed) {
+        if may_remove && self.edit(host, nodes::remove(node, node.to_string())) {
             self.coverage.note("node removed");
             self.tick(host);
         }
-    }
-
-    fn write_node(&mut self, host: Host, node: NodeId, of: &NodeRow) -> bool {
-        let key = Key::new(Kind::NODE, &node.to_string()).expect("a name");
-        self.write(
-            host,
-            vec![(
-                key,
-                Some(row(&serde_json::to_value(of).expect("plain data"))),
-            )],
-        )
     }
 }

@@ -6,22 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_activation::ActivationInput;
-use maelstrom_base::hash::hash64;
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom_base::id::{ComponentName, InstanceId, SourceName};
 use maelstrom_base::time::{Mono, Wall};
-use maelstrom_crdt::{Key, Kind, Register, Row};
+use maelstrom_crdt::{Key, Kind};
 use maelstrom_gossip::Peer;
-use maelstrom_model::component::{Kind as ComponentKind, NodeBinding};
-use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::Source;
+use maelstrom_model::component::Kind as ComponentKind;
 use maelstrom_model::overrides::OperatorOverrides;
-use maelstrom_model::volume_move::VolumeMove;
-use maelstrom_model::{Component, Source};
 use maelstrom_node::{ComponentDefinitions as _, KnownNodes};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use maelstrom_registry::rows::ParsedRow;
 
 use super::process::Process;
-use super::project::PROJECT;
 use super::script::ComponentProfile;
 use super::simulation::{SimTask, Simulation};
 use super::wire::Message;
@@ -86,44 +81,6 @@ pub struct Instance {
 /// elsewhere.
 const IDLE_THAWS_MAX: u32 = 8;
 
-/// The registry row of a node, in the format of `src/registry/rows/nodes.rs`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct NodeRow {
-    #[serde(default)]
-    pub removed: bool,
-    #[serde(default)]
-    pub mode: NodeMode,
-    #[serde(default)]
-    pub keeps_bound: bool,
-}
-
-/// Merges operator overrides, node binding and volume move into a component.
-fn with_overrides(
-    process: &Process,
-    (component, version): (Arc<Component>, String),
-) -> (Arc<Component>, String) {
-    let name = &component.name;
-    let overrides = process.overrides.get(name).copied().unwrap_or_default();
-    let binding = process.bindings.get(name);
-    let binding = binding
-        .filter(|binding| component.matches_binding(binding))
-        .or_else(|| {
-            let follows_project =
-                component.home_project().is_some() && component.named_node().is_none();
-            process.project_node.as_ref().filter(|_| follows_project)
-        })
-        .cloned();
-    let moves: Vec<_> = process.moves.get(name).cloned().into_iter().collect();
-    if component.overrides == overrides && component.home == binding && component.moves == moves {
-        return (component, version);
-    }
-    let mut component = Component::clone(&component);
-    component.overrides = overrides;
-    component.home = binding;
-    component.moves = moves;
-    (component.into(), version)
-}
-
 impl Simulation {
     pub fn shape(&self, name: &ComponentName) -> Option<&ComponentProfile> {
         let index: usize = name.as_str().strip_prefix("c-")?.parse().ok()?;
@@ -134,138 +91,88 @@ impl Simulation {
 
     pub fn define_all(&mut self, host: Host) {
         let keys: Vec<Key> = self.machines[host].disk.rows.rows.keys().cloned().collect();
-        keys.iter().for_each(|key| self.define(host, key));
+        self.define(host, &keys);
     }
 
-    /// Passes a row's current value to the node's state machines.
-    pub fn define(&mut self, host: Host, key: &Key) {
+    /// Parses changed rows and passes them to the node's state machines, as the daemon's catalog does.
+    pub fn define(&mut self, host: Host, keys: &[Key]) {
         let now = self.now(host);
         let Some(process) = self.process(host) else {
             return;
         };
-        let register = process.writer.replica().registry().register(key).cloned();
-        let row = register.as_ref().and_then(Register::winner).cloned();
-        let name = key.name();
-        match key.kind() {
-            Kind::COMPONENT => {
-                let Ok(name) = name.parse::<ComponentName>() else {
-                    return;
-                };
-                let is_direct = self.shape(&name).is_some_and(|profile| profile.direct);
-                let new = row.map(|row| {
-                    // Parse each value once, because many nodes read the same row.
-                    let known = self
-                        .components
-                        .entry(hash64(&row.bytes))
-                        .or_insert_with(|| {
-                            let doc: Value =
-                                serde_json::from_slice(&row.bytes).expect("our own document");
-                            let version = doc["command"][1].as_str().unwrap_or_default().to_owned();
-                            let mut component = Component::parse(&name, &doc).expect("a component");
-                            // Only a container may name a project, and simulated components are processes.
-                            component.project = PROJECT.parse().ok().filter(|_| is_direct);
-                            (component.into(), version)
-                        });
-                    known.clone()
-                });
-                if let Some(process) = self.process(host) {
-                    match new {
-                        Some(new) => {
-                            let new = with_overrides(process, new);
-                            process.components.all().insert(name.clone(), new);
-                        }
-                        None => drop(process.components.all().remove(&name)),
-                    }
-                    process.node.handle_changed(vec![name], now);
-                    process.update_sources();
-                }
+        let definitions = &mut process.definitions;
+        let registry = process.writer.replica().registry();
+        for row in keys
+            .iter()
+            .filter_map(|key| ParsedRow::read(key, registry.register(key)))
+        {
+            definitions.set(row);
+        }
+        let changed = definitions.announce(keys);
+        for name in &changed {
+            let mut all = process.components.all();
+            all.remove(name);
+            if let Some(entry) = definitions.component(name) {
+                let fingerprint = definitions.fingerprint(&entry.value);
+                all.insert(name.clone(), (Arc::clone(&entry.value), fingerprint));
             }
-            Kind::OVERRIDES | Kind::NODE_BINDING | Kind::MOVE => {
-                let Ok(name) = name.parse::<ComponentName>() else {
-                    return;
-                };
-                let siblings = register.iter().flat_map(Register::siblings);
-                let values = siblings.filter_map(|sibling| Some(&sibling.row.as_ref()?.bytes[..]));
-                if key.kind() == Kind::NODE_BINDING {
-                    let binding = row.and_then(|_| NodeBinding::read(values));
-                    process
-                        .bindings
-                        .extend(binding.map(|binding| (name.clone(), binding.into())));
-                } else if key.kind() == Kind::MOVE {
-                    let last = VolumeMove::read(values).map(|last| (name.clone(), last.into()));
-                    process.moves.extend(last);
-                } else {
-                    let siblings = register.iter().flat_map(Register::siblings);
-                    let siblings =
-                        siblings.map(|sibling| sibling.row.as_ref().map(|row| &row.bytes[..]));
-                    let overrides = OperatorOverrides::read(siblings).unwrap_or_default();
-                    process.overrides.insert(name.clone(), overrides);
-                }
-                let known = process.components.all().get(&name).cloned();
-                if let Some(known) = known {
-                    let new = with_overrides(process, known);
-                    process.components.all().insert(name.clone(), new);
-                }
-                process.node.handle_changed(vec![name], now);
-                process.update_sources();
+        }
+        let of_kind = |kind| keys.iter().filter(move |key| key.kind() == kind);
+        if of_kind(Kind::NODE).next().is_some() {
+            process
+                .node
+                .handle_removed(&definitions.nodes.removed(), now);
+            let own = definitions
+                .nodes
+                .modes()
+                .remove(&process.id)
+                .unwrap_or_default();
+            if !process.stops {
+                process.node.set_mode(own.mode, own.keeps_bound);
             }
-            Kind::PROJECT_NODE => {
-                process.project_node = row.and_then(|row| serde_json::from_slice(&row.bytes).ok());
-                let mut direct: Vec<_> = process.components.all().values().cloned().collect();
-                direct.retain(|(component, _)| component.home_project().is_some());
-                let names: Vec<_> = direct
-                    .iter()
-                    .map(|(component, _)| component.name.clone())
-                    .collect();
-                for (name, known) in names.iter().zip(direct) {
-                    let new = with_overrides(process, known);
-                    process.components.all().insert(name.clone(), new);
-                }
-                process.node.handle_changed(names, now);
+        }
+        if !changed.is_empty() || of_kind(Kind::SOURCE).next().is_some() {
+            let sources = definitions.sources.iter();
+            process.sources = sources
+                .map(|(name, entry)| (name.clone(), Source::clone(&entry.value)))
+                .collect();
+            process.node.handle_changed(changed, now);
+            process.update_sources();
+        }
+        let mut schedules = Vec::new();
+        for name in of_kind(Kind::RUNS).filter_map(|key| key.name().parse::<SourceName>().ok()) {
+            process.invalidate_run_history(name.clone());
+            if process.schedule_workers.contains_key(&name) {
+                schedules.push(name);
             }
-            Kind::SOURCE => {
-                let Ok(name) = name.parse::<SourceName>() else {
-                    return;
-                };
-                match row.and_then(|row| serde_json::from_slice(&row.bytes).ok()) {
-                    Some(doc) => {
-                        let source = Source::parse(&name, &doc).expect("a source");
-                        process.sources.insert(name, source);
-                    }
-                    None => drop(process.sources.remove(&name)),
-                }
-                process.update_sources();
-            }
-            Kind::NODE => {
-                let Ok(node) = name.parse::<NodeId>() else {
-                    return;
-                };
-                let parse = |row: &Row| serde_json::from_slice::<NodeRow>(&row.bytes).ok();
-                let row = row.as_ref().and_then(parse).unwrap_or_default();
-                // A removal wins over a concurrent change of the mode.
-                let siblings = register.iter().flat_map(Register::siblings);
-                let mut rows = siblings.filter_map(|sibling| parse(sibling.row.as_ref()?));
-                if rows.any(|row| row.removed) {
-                    process.node.handle_removed(&[node].into(), now);
-                } else if node == process.id && !process.stops {
-                    process.node.set_mode(row.mode, row.keeps_bound);
-                }
-            }
-            Kind::RUNS => {
-                let Ok(name) = name.parse::<SourceName>() else {
-                    return;
-                };
-                process
-                    .set_run_history(&name, register.filter(|register| !register.is_tombstone()));
-                if process.schedule_workers.contains_key(&name) {
-                    self.later(host, now.mono, SimTask::ScheduleTick(name));
-                }
-            }
-            _ => {}
+        }
+        for name in schedules {
+            self.later(host, now.mono, SimTask::ScheduleTick(name));
         }
     }
 
     // ---- instances ----
+
+    /// Ends what is left of the previous run of a container that starts again. The daemon's instance
+    /// worker likewise keeps one run from ending the next.
+    pub fn end_previous_run(&mut self, host: Host, id: &InstanceId) {
+        self.instance_gone(host, id);
+        self.net.cancel(|message| {
+            let Message::SimTask(_, task) = message else {
+                return false;
+            };
+            matches!(&**task,
+                SimTask::InstanceStopped(other, _)
+                | SimTask::InstanceExit(other, _)
+                | SimTask::Runtime(_,
+                    ActivationInput::Started(other, ..)
+                    | ActivationInput::Ready(other)
+                    | ActivationInput::Stopped(other, _)
+                    | ActivationInput::StartFailed { id: other, .. }
+                    | ActivationInput::Exited { id: other, .. }
+                ) if other == id)
+        });
+    }
 
     pub fn started(&mut self, host: Host, instance: Instance) {
         self.count_cold(host, &instance.component);

@@ -13,15 +13,11 @@ use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName, SourceN
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_crdt::replica::Replica;
-use maelstrom_crdt::{Register, Row};
 use maelstrom_cron::RunHistory;
 use maelstrom_deploy::RolloutTracker;
 use maelstrom_gossip::Peer;
 use maelstrom_gossip::relay_policy::RelayPolicy;
-use maelstrom_model::component::NodeBinding;
 use maelstrom_model::instance::InstanceState;
-use maelstrom_model::overrides::OperatorOverrides;
-use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_model::{Component, Source};
 use maelstrom_node::sleep::SleepStatus;
 use maelstrom_node::status::{ComponentLoad, NodeInfo};
@@ -31,6 +27,7 @@ use maelstrom_placement::assignments::PartitionClaim;
 use maelstrom_placement::controller::{DEFAULT_BACKOFF, WorkQueue};
 use maelstrom_placement::forwarding::Destination;
 use maelstrom_placement::scheduler::DesiredCount;
+use maelstrom_registry::rows::Definitions;
 
 use super::queue::Poller;
 use super::request::{ForwardedRequest, Permit, Request};
@@ -40,7 +37,7 @@ use super::sleep::SleepOracle;
 use super::volume::VolumeTransfer;
 use crate::registry::model::Writer;
 
-/// The components in the registry, each with the version of its instances.
+/// The components of [`Process::definitions`] with their fingerprints, which are slow to compute.
 #[derive(Debug)]
 pub struct ComponentCatalog {
     components: Mutex<BTreeMap<ComponentName, (Arc<Component>, String)>>,
@@ -112,12 +109,9 @@ pub struct Process {
     /// Additional live members needed for the failures in `losses` not to count as a mass failure.
     pub shortfall: usize,
     pub components: Arc<ComponentCatalog>,
-    pub overrides: BTreeMap<ComponentName, OperatorOverrides>,
-    pub bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
-    pub project_node: Option<Arc<NodeBinding>>,
+    pub definitions: Definitions,
     pub sleep: SleepOracle,
     pub relocations: WorkQueue<ComponentName>,
-    pub moves: BTreeMap<ComponentName, Arc<VolumeMove>>,
     pub sending: BTreeMap<ComponentName, VolumeTransfer>,
     pub restoring: BTreeMap<ComponentName, Restore>,
     /// The size of the cluster as this process knew it when it started.
@@ -125,7 +119,7 @@ pub struct Process {
     pub rollout_tracker: RolloutTracker,
     pub rollouts: WorkQueue<ComponentName>,
     pub sources: BTreeMap<SourceName, Source>,
-    run_histories: BTreeMap<SourceName, (Register, OnceCell<RunHistory>)>,
+    run_histories: BTreeMap<SourceName, OnceCell<Option<RunHistory>>>,
     pub endpoint_sets: Arc<EndpointSets>,
     pub schedule_workers: BTreeMap<SourceName, ScheduleWorker>,
     pub pollers: BTreeMap<SourceName, Poller>,
@@ -176,7 +170,7 @@ impl Process {
             me,
             info: NodeInfo {
                 name,
-                runtime: Engine::Process.to_string(),
+                runtime: Engine::Docker.to_string(),
                 memory,
                 ..NodeInfo::default()
             },
@@ -201,12 +195,9 @@ impl Process {
             losses: BTreeMap::new(),
             shortfall: 0,
             components,
-            overrides: BTreeMap::new(),
-            bindings: BTreeMap::new(),
-            project_node: None,
+            definitions: Definitions::default(),
             sleep: SleepOracle::default(),
             relocations: WorkQueue::new(DEFAULT_BACKOFF),
-            moves: BTreeMap::new(),
             sending: BTreeMap::new(),
             restoring: BTreeMap::new(),
             initial_members,
@@ -267,27 +258,27 @@ impl Process {
         self.node.handle_sources(wanted);
     }
 
-    pub fn set_run_history(&mut self, name: &SourceName, register: Option<Register>) {
-        match register {
-            Some(register) => drop(
-                self.run_histories
-                    .insert(name.clone(), (register, OnceCell::new())),
-            ),
-            None => drop(self.run_histories.remove(name)),
-        }
+    /// The node to which the volume of a component is bound.
+    pub fn volume_owner(&self, name: &ComponentName) -> Option<NodeId> {
+        let (_, binding) = self
+            .definitions
+            .node_bindings
+            .having(name.as_str())
+            .next()?;
+        Some(binding.node)
+    }
+
+    pub fn invalidate_run_history(&mut self, name: SourceName) {
+        self.run_histories.insert(name, OnceCell::new());
     }
 
     /// Returns a schedule's run history. Parsed lazily, as in the daemon, because most nodes never
     /// need it.
     pub fn run_history(&self, name: &SourceName) -> Option<&RunHistory> {
-        let (register, read) = self.run_histories.get(name)?;
-        Some(read.get_or_init(|| {
-            let rows = register
-                .siblings()
-                .iter()
-                .filter_map(|sibling| sibling.row.as_ref());
-            RunHistory::merge(rows.filter_map(|row: &Row| RunHistory::parse(&row.bytes)))
-        }))
+        let history = self.run_histories.get(name)?;
+        history
+            .get_or_init(|| self.definitions.run_history(name))
+            .as_ref()
     }
 
     // ---- for checks ----

@@ -3,20 +3,61 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom_base::id::ComponentName;
-use maelstrom_crdt::{Key, Kind};
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_deploy::release::{Release, Stage};
 use maelstrom_node::binding::relocate;
 use maelstrom_placement::controller::Scope;
-use serde_json::json;
+use maelstrom_registry::rows::project_nodes;
+use maelstrom_registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
-use super::faults::row;
 use super::simulation::Simulation;
 use crate::net::Host;
 
 /// The project's name, which is the prefix of all simulated components.
-pub const PROJECT: &str = "c";
+pub fn project() -> ProjectName {
+    "c".parse().expect("a name")
+}
 
 impl Simulation {
+    /// Gives the project its members, unless this host knows it. The release ends without steps,
+    /// because the script puts each member.
+    pub fn create_project(&mut self, host: Host) {
+        let name = ReleaseOwner::Project(project());
+        let mut target = ProjectSnapshot::default();
+        for index in 0..self.script.mix.components.len() {
+            let member = self.next_definition(index);
+            if member.home_project().is_some() {
+                let desired = DesiredComponent {
+                    doc: member.to_doc(),
+                    ..DesiredComponent::default()
+                };
+                target.components.insert(member.name, desired);
+            }
+        }
+        let now = self.now(host).wall;
+        let Some(process) = self.process(host) else {
+            return;
+        };
+        let definitions = &process.definitions;
+        if definitions.projects.of(&name).is_some() {
+            return;
+        }
+        let members = target.members();
+        let begin = BeginRelease {
+            name: name.clone(),
+            release: Release::new(None, now.0, now, process.id),
+            base: (None, definitions.snapshot(&members, &[])),
+            target,
+        };
+        if self.edit(host, begin.into())
+            && let Some(process) = self.process(host)
+            && let Some(project) = process.definitions.projects.of(&name).cloned()
+        {
+            self.edit(host, ObservedRelease { name, project }.enter(Stage::Done));
+        }
+    }
+
     /// One pass of the daemon's `ProjectNodeController`.
     pub fn relocate_project(&mut self, host: Host) {
         let now = self.now(host);
@@ -49,7 +90,7 @@ impl Simulation {
             .members()
             .filter(|member| member.state.is_live());
         let live: BTreeSet<_> = live.map(|member| member.peer.node).collect();
-        let current = process.project_node.as_ref().map(|binding| binding.node);
+        let current = process.definitions.project_nodes.node(&project());
         let members: Vec<_> = members.iter().map(|component| &**component).collect();
         let Some(to) = relocate(&members, current, &view.placement(), &live, &[]) else {
             return;
@@ -57,9 +98,8 @@ impl Simulation {
         self.note(host, || {
             format!("moves the project from {current:?} to {to}")
         });
-        let key = Key::new(Kind::PROJECT_NODE, PROJECT).expect("a name");
-        let binding = row(&json!({"node": to, "name": ""}));
-        if self.write(host, vec![(key, Some(binding))]) && current.is_some() {
+        let edit = project_nodes::relocate(project(), current, to, to.to_string());
+        if self.edit(host, edit) && current.is_some() {
             self.coverage.note("project moved");
         }
     }

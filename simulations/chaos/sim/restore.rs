@@ -14,9 +14,9 @@ use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_model::volume_restore::{
     BootGate, Epochs, ProtocolError, Step, VolumeEpochs, VolumeRestore, read_proposal,
 };
-use serde_json::json;
+use maelstrom_registry::rows::volume_moves::ownership_digest;
+use maelstrom_registry::rows::volume_restores;
 
-use super::faults::row;
 use super::simulation::{SimTask, Simulation};
 use super::volume::{POLL_INTERVAL, VolumeCopy};
 use crate::net::Host;
@@ -164,17 +164,14 @@ impl Simulation {
         step: Step,
     ) -> Option<()> {
         match step {
-            Step::Propose => {
-                let key = Key::new(Kind::RESTORE_PROPOSAL, name.as_str()).expect("a name");
-                let proposal = row(&json!(restore.protocol.epoch()));
-                self.write(host, vec![(key, Some(proposal))]).then_some(())
-            }
+            Step::Propose => self
+                .edit(host, volume_restores::propose(&restore.protocol))
+                .then_some(()),
             Step::Confirm => Some(()),
             Step::Pause => {
-                let process = self.process(host)?;
-                let last = process.moves.get(name).map(|last| &**last);
-                let paused = VolumeMove::pause(last, process.id).ok()?;
-                self.write_move(host, name, &paused).then_some(())
+                let edit =
+                    volume_restores::pause(restore.protocol.volumes(), self.machines[host].id);
+                self.edit(host, edit).then_some(())
             }
             Step::Commit => self.commit_restore(host, name, restore),
         }
@@ -191,7 +188,12 @@ impl Simulation {
     ) -> Option<bool> {
         if step == Step::Pause {
             let writers = self.writers(host, name);
-            let is_unused = self.process(host)?.moves.get(name)?.may_read(writers);
+            let is_unused = self
+                .process(host)?
+                .definitions
+                .volume_moves
+                .get(name.as_str())?
+                .may_read(writers);
             return (!is_late).then_some(is_unused);
         }
         let responses = (0..self.machines.len())
@@ -225,9 +227,9 @@ impl Simulation {
         let peers = process.node.membership().live_members();
         let peers = peers.map(|member| member.peer.node);
         let live = peers.chain([process.id]).collect();
-        let last = process.moves.get(name);
+        let last = process.definitions.volume_moves.get(name.as_str());
         let is_blocked = last.is_some_and(|last| last.blocks_restore(&live));
-        let owner = process.bindings.get(name)?.node;
+        let owner = process.volume_owner(name)?;
         (!is_blocked).then(|| [(name.to_string(), owner)].into())
     }
 
@@ -252,17 +254,19 @@ impl Simulation {
         let epoch = restore.protocol.epoch();
         let download = restore.is_safe.then_some(restore.download);
         let process = self.machines[host].process.as_ref()?;
-        let from = process.bindings.get(name)?.node;
-        let last = process.moves.get(name).map(|last| &**last);
-        let next = restore.protocol.record(name.as_str(), last, from).ok()?;
+        let from = process.volume_owner(name)?;
+        let me = process.id;
         // The disk decides, because the power may fail between the write and its acknowledgment.
-        self.write_move(host, name, &next);
+        self.edit(
+            host,
+            volume_restores::commit(&restore.protocol, me, me.to_string()),
+        );
         if self.epochs(host, name)[name.as_str()].committed != epoch {
             return None;
         }
         restore.protocol.commit();
         self.coverage
-            .count("volume restored in place", u64::from(from == next.to));
+            .count("volume restored in place", u64::from(from == me));
         let volume = self.volume(name)?;
         let mut others = volume.restores.values().filter_map(|other| other.download);
         let overlaps =
@@ -287,7 +291,9 @@ impl Simulation {
             .filter(|peer| self.machines[*peer].paused.is_none())
             .filter(|peer| !self.responds(host, *peer) && self.find_relay(host, *peer).is_some())
             .filter_map(|peer| self.machines[peer].process.as_ref())
-            .filter(|peer| peer.bindings == own.bindings && peer.moves == own.moves)
+            .filter(|peer| {
+                ownership_digest(&peer.definitions) == ownership_digest(&own.definitions)
+            })
             .map(|peer| peer.id)
             .collect()
     }

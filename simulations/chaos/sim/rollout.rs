@@ -1,4 +1,4 @@
-//! Simulates revisions that never start, and their rollback. Writes the rows for the decisions of
+//! Simulates revisions that never start, and their rollback. Records the decisions of
 //! `ClusterView::evaluate_rollout`, and checks the guarantees in
 //! `docs/guides/deploy-and-roll-back.md`.
 
@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use maelstrom_activation::ActivationInput;
 use maelstrom_base::id::{ComponentName, InstanceId};
-use maelstrom_crdt::row::ROW_MAX;
-use maelstrom_crdt::{Key, Kind, Register, Row};
 use maelstrom_deploy::{
-    CHECK_INTERVAL, ChangeReason, Outcome, Revision, Revisions, RolloutDecision, START_WINDOW,
+    CHECK_INTERVAL, Outcome, Revision, Revisions, RolloutDecision, START_WINDOW,
 };
 use maelstrom_model::failure::Phase;
 use maelstrom_node::ComponentDefinitions as _;
 use maelstrom_placement::controller::Scope;
-use serde_json::Value;
+use maelstrom_registry::rows::components::record_outcome;
 
-use super::faults::{component, row};
+use super::faults::component;
 use super::machine::REJOIN_GRACE;
 use super::process::Process;
 use super::simulation::{Machine, SimTask, Simulation};
@@ -33,26 +31,10 @@ const FAILED_STARTS: u32 = 3;
 
 /// The revisions of a component on one node, and the current one.
 pub fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, Revision)> {
-    let registry = process.writer.replica().registry();
     let (_, version) = process.components.component(name)?;
-    let updated = registry
-        .get(Kind::COMPONENT, name.as_str())?
-        .latest()
-        .wall();
-    let siblings = registry
-        .get(Kind::REVISIONS, name.as_str())
-        .into_iter()
-        .flat_map(Register::siblings);
-    let siblings = siblings.filter_map(|copy| Some(&copy.row.as_ref()?.bytes[..]));
-    let all = Revisions::read(siblings).with(version.clone(), updated);
+    let all = process.definitions.revisions(name)?;
     let current = all.newest_of(&version)?.clone();
     Some((all, current))
-}
-
-fn revisions_row(name: &ComponentName, all: &Revisions) -> (Key, Option<Row>) {
-    let key = Key::new(Kind::REVISIONS, name.as_str()).expect("a name");
-    let bytes = all.encode(ROW_MAX).into();
-    (key, Some(Row { format: 1, bytes }))
 }
 
 impl Simulation {
@@ -63,41 +45,6 @@ impl Simulation {
             .components
             .iter()
             .position(|profile| profile.rolls_back)
-    }
-
-    /// Builds the revision history row to write with a new definition. Returns `None` for a
-    /// component's first definition.
-    pub fn next_revision(
-        &self,
-        host: Host,
-        name: &ComponentName,
-        doc: &Value,
-        reason: ChangeReason,
-    ) -> Option<(Key, Option<Row>)> {
-        let process = self.machines[host].process.as_ref()?;
-        let (mut all, current) = revisions(process, name)?;
-        let before = process
-            .writer
-            .replica()
-            .registry()
-            .get(Kind::COMPONENT, name.as_str())?
-            .winner()?;
-        let before: Value = serde_json::from_slice(&before.bytes).expect("our own document");
-        let serves = process
-            .node
-            .view()
-            .status()
-            .serves(name, &current.fingerprint);
-        all.conclude(&current.fingerprint, &reason, serves);
-        let version = doc["command"][1].as_str()?.to_owned();
-        all.push(
-            (&current.fingerprint, &before),
-            version,
-            self.now(host).wall,
-            reason,
-            doc.clone(),
-        );
-        Some(revisions_row(name, &all))
     }
 
     /// Simulates an instance that never becomes ready.
@@ -126,7 +73,7 @@ impl Simulation {
             SimTask::Rollouts,
         );
         let name = component(index);
-        let Some((mut all, current, decision)) = self.decide_rollout(host, &name) else {
+        let Some((all, current, decision)) = self.decide_rollout(host, &name) else {
             return;
         };
         self.note(host, || {
@@ -134,40 +81,20 @@ impl Simulation {
         });
         self.check_decision(host, &name, &all, &current, &decision);
         self.check_bake_decision(host, &current, &decision);
-        let back_to = decision.back_to.and_then(|to| all.get(to));
-        let (coverage_point, rows) = match (decision.outcome, back_to) {
-            (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(good)) => {
-                let coverage_point = match () {
-                    () if problem.starts_with("not ready") => "rolled back at the deadline",
-                    () if problem.contains("5xx") => "rolled back for its answers",
-                    () => "rolled back",
-                };
-                let doc = good
-                    .doc
-                    .as_ref()
-                    .expect("a revision to go back to has its document");
-                let reason = ChangeReason::Rollback {
-                    of: current.number,
-                    to: good.number,
-                    problem,
-                };
-                let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
-                let history = self.next_revision(host, &name, doc, reason);
-                (
-                    coverage_point,
-                    history.into_iter().chain([(key, Some(row(doc)))]).collect(),
-                )
-            }
-            (outcome, _) => {
-                let coverage_point = match outcome {
-                    Outcome::Healthy => "revision found healthy",
-                    Outcome::Failed { .. } | Outcome::Errors { .. } => "no revision to go back to",
-                };
-                all.mark(current.number, outcome);
-                (coverage_point, vec![revisions_row(&name, &all)])
-            }
+        let coverage_point = match (decision.outcome.problem(), decision.back_to) {
+            (None, _) => "revision found healthy",
+            (Some(_), None) => "no revision to go back to",
+            (Some(problem), _) if problem.starts_with("not ready") => "rolled back at the deadline",
+            (Some(problem), _) if problem.contains("5xx") => "rolled back for its answers",
+            (Some(_), _) => "rolled back",
         };
-        let is_written = self.write(host, rows);
+        let edit = record_outcome(
+            name.clone(),
+            current.number,
+            decision.outcome,
+            decision.back_to,
+        );
+        let is_written = self.edit(host, edit);
         let now = self.net.now();
         if is_written {
             self.coverage.note(coverage_point);

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use maelstrom_base::id::{InstanceId, SourceName};
 use maelstrom_base::time::Mono;
-use maelstrom_crdt::{Key, Kind as RowKind, Row};
 use maelstrom_cron::claim::may_grant;
 use maelstrom_cron::history::{
     FinishedAttempt, HISTORY_LIMIT, NodeIncarnation, OPEN_MAX, Outcome, Run, RunHistory, RunId,
@@ -15,6 +14,7 @@ use maelstrom_cron::{SchedulePolicy, Worker};
 use maelstrom_model::component::Kind as ComponentKind;
 use maelstrom_model::source::Trigger;
 use maelstrom_node::ComponentDefinitions as _;
+use maelstrom_registry::rows::runs;
 
 use super::oracle::OWNERSHIP_OVERLAP_MAX;
 use super::request::{RequestKind, RequestOutcome};
@@ -369,11 +369,6 @@ impl Simulation {
     }
 
     fn write_run_history(&mut self, host: Host, name: &SourceName, history: &RunHistory) -> bool {
-        let key = Key::new(RowKind::RUNS, name.as_str()).expect("a name");
-        let row = Row {
-            format: 1,
-            bytes: history.encode().into(),
-        };
         // Also count runs that drop out of the history as finished: it retains only the latest
         // outcomes, and many runs may finish at once.
         let before = self
@@ -401,7 +396,8 @@ impl Simulation {
             .filter(|end| end.outcome.status == Status::Skipped && open.len() >= OPEN_MAX)
             .map(|end| (name.clone(), end.id()))
             .collect();
-        let is_written = self.write(host, vec![(key, Some(row))]);
+        let history = history.clone();
+        let is_written = self.edit(host, runs::change(name.clone(), |stored| *stored = history));
         if is_written {
             self.overflowed.extend(overflowed);
             self.skipped.extend(range);

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_activation::ActivationInput;
@@ -19,7 +18,6 @@ use maelstrom_cron::RunHistory;
 use maelstrom_cron::history::{Run, RunId, RunKey};
 use maelstrom_cron::worker::Input;
 use maelstrom_gossip::{DisconnectReason, Peer};
-use maelstrom_model::Component;
 
 use super::browser::{Browser, WebSocket};
 use super::checks::ColdStartStats;
@@ -145,7 +143,6 @@ pub struct Simulation {
     pub machines: Vec<Machine>,
     pub script: Script,
     pub at: BTreeMap<NodeId, Host>,
-    pub components: BTreeMap<u64, (Arc<Component>, String)>,
     pub queues: Vec<Queue>,
     pub model: Model,
     pub oracle: Oracle,
@@ -246,7 +243,6 @@ impl Simulation {
             net,
             machines: Vec::new(),
             at: BTreeMap::new(),
-            components: BTreeMap::new(),
             queues: script
                 .mix
                 .queues

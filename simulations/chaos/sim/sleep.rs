@@ -18,6 +18,7 @@ use maelstrom_node::sleep::SleepPhase;
 use super::checks::PROBE_TIMEOUT;
 use super::faults::component;
 use super::process::Process;
+use super::project::project;
 use super::request::{Request, RequestKind, RequestOutcome};
 use super::script::{ProjectFault, ScriptAction};
 use super::simulation::{SimTask, Simulation};
@@ -149,8 +150,8 @@ impl Simulation {
     /// The host that `host` takes for the project's, or itself if it knows none.
     pub fn project_host(&self, host: Host) -> Host {
         let process = self.machines[host].process.as_ref();
-        let binding = process.and_then(|process| process.project_node.as_ref());
-        binding.map_or(host, |binding| self.at[&binding.node])
+        let node = process.and_then(|process| process.definitions.project_nodes.node(&project()));
+        node.map_or(host, |node| self.at[&node])
     }
 
     pub fn hit_project(&mut self, by: Host, fault: ProjectFault, ms: u64) {

@@ -235,6 +235,9 @@ impl Simulation {
                         format!("{id} on host {host}"),
                     );
                 }
+                if component.keeps_container() {
+                    self.end_previous_run(host, &id);
+                }
                 let defect = self.defects.get(&version).copied();
                 let instance = Instance {
                     id: id.clone(),

@@ -10,12 +10,9 @@ use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
-use maelstrom_crdt::{Key, Kind};
-use maelstrom_model::component::NodeBinding;
-use maelstrom_model::volume_move::{Stage, VolumeMove};
-use serde_json::json;
+use maelstrom_model::volume_move::Stage;
+use maelstrom_registry::rows::volume_moves;
 
-use super::faults::row;
 use super::restore::CommittedRestore;
 use super::simulation::{SimTask, Simulation};
 use crate::net::Host;
@@ -102,14 +99,11 @@ impl Simulation {
             let Some(process) = self.process(host).filter(|_| !is_paused) else {
                 continue;
             };
-            let is_bound_node =
-                (process.bindings.get(name)).is_some_and(|binding| binding.node == process.id);
-            let last = process.moves.get(name).map(|last| &**last);
-            let first = VolumeMove::begin(last, process.id, target).ok();
-            if let Some(first) = first.filter(|_| is_bound_node)
+            let begin = volume_moves::begin([name.to_string()].into(), process.id, target);
+            if process.volume_owner(name) == Some(process.id)
                 && !process.restoring.contains_key(name)
                 && !process.sending.contains_key(name)
-                && self.write_move(host, name, &first)
+                && self.edit(host, begin)
                 && let Some(process) = self.process(host)
             {
                 let transfer = VolumeTransfer {
@@ -155,7 +149,12 @@ impl Simulation {
         name: &ComponentName,
         mut transfer: VolumeTransfer,
     ) -> Option<VolumeTransfer> {
-        let last = self.process(host)?.moves.get(name)?.clone();
+        let last = self
+            .process(host)?
+            .definitions
+            .volume_moves
+            .get(name.as_str())?
+            .clone();
         let to = self.at[&last.to];
         let target = self.machines[to].process.as_ref();
         let target = target.filter(|target| target.start == transfer.receiver)?;
@@ -166,11 +165,13 @@ impl Simulation {
             return None;
         }
         let is_connected = self.reaches(host, to) && self.reaches(to, host);
-        let known = target.moves.get(name).cloned();
+        let known = target.definitions.volume_moves.get(name.as_str()).cloned();
         let known = known.filter(|_| is_connected && self.machines[to].paused.is_none());
+        let numbers = [(name.to_string(), last.number)].into();
+        let advance = volume_moves::advance(numbers, last.stage, last.to.to_string());
         if last.stage == Stage::Preparing {
             let is_prepared = known.is_some_and(|known| known.number == last.number);
-            let continues = !is_prepared || self.write_move(host, name, &last.advanced());
+            let continues = !is_prepared || self.edit(host, advance);
             return continues.then_some(transfer);
         }
         if transfer.read.is_none() && last.may_read(self.writers(host, name)) {
@@ -186,7 +187,7 @@ impl Simulation {
             return Some(transfer);
         }
         self.volume(name)?.copies.insert(to, read);
-        if self.write_move(host, name, &last.advanced()) {
+        if self.edit(host, advance) {
             self.coverage.note("volume moved");
         }
         None
@@ -205,40 +206,17 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
-        let mut edits = Vec::new();
-        for (name, last) in &process.moves {
-            let binding = process.bindings.get(name);
-            let is_running =
-                process.sending.contains_key(name) || process.restoring.contains_key(name);
-            if last.is_moved_by(process.id) && !is_running {
-                edits.push((name.clone(), last.failed("given up")));
-            } else if binding.is_some_and(|binding| last.corrects(process.id, binding.node)) {
-                edits.push((name.clone(), VolumeMove::clone(last)));
-            }
+        if process.sending.is_empty()
+            && process.restoring.is_empty()
+            && let Some(edit) = volume_moves::repair(
+                &process.definitions,
+                process.id,
+                &process.id.to_string(),
+                "given up",
+            )
+            && self.edit(host, edit)
+        {
+            self.coverage.note("move of a volume failed");
         }
-        for (name, last) in edits {
-            if self.write_move(host, &name, &last) && last.stage == Stage::Failed {
-                self.coverage.note("move of a volume failed");
-            }
-        }
-    }
-
-    /// Writes a volume move to the registry, and updates the node binding if it does not name the
-    /// node that holds the data.
-    pub fn write_move(&mut self, host: Host, name: &ComponentName, last: &VolumeMove) -> bool {
-        self.note(host, || format!("writes {last:?}"));
-        let key = |kind| Key::new(kind, name.as_str()).expect("a name");
-        let binding = self
-            .process(host)
-            .and_then(|process| process.bindings.get(name));
-        let binding = binding.filter(|binding| binding.node != last.holder());
-        let binding = binding.map(|binding| NodeBinding {
-            node: last.holder(),
-            ..NodeBinding::clone(binding)
-        });
-        let binding = binding.map(|binding| (key(Kind::NODE_BINDING), Some(row(&json!(binding)))));
-        let rows = binding.into_iter();
-        let rows = rows.chain([(key(Kind::MOVE), Some(row(&json!(last))))]);
-        self.write(host, rows.collect())
     }
 }

@@ -1,7 +1,8 @@
 //! Drives a node's registry writer against a disk that may fill up, hang or lose power.
 
 use maelstrom_crdt::writer::{Commit, Output};
-use maelstrom_crdt::{Key, Row};
+use maelstrom_crdt::{Key, Write};
+use maelstrom_registry::edit::Edit;
 
 use super::simulation::Simulation;
 use super::wire::Message;
@@ -9,14 +10,23 @@ use crate::net::Host;
 use crate::registry::model::{self, PendingWrite};
 
 impl Simulation {
-    /// Writes rows on this host, as a request of an operator does. Returns true if the edit was
-    /// acknowledged.
-    pub fn write(&mut self, host: Host, rows: Vec<(Key, Option<Row>)>) -> bool {
-        self.write_all(host, vec![rows])
+    /// Validates, authorizes and applies an edit on this host. Returns true if it was acknowledged.
+    pub fn edit(&mut self, host: Host, edit: Edit) -> bool {
+        let now = self.now(host).wall;
+        let Some(process) = self.process(host) else {
+            return false;
+        };
+        match edit.authorized(&process.definitions, now) {
+            Ok(outcome) => self.write_all(host, vec![outcome.writes]),
+            Err(error) => {
+                self.note(host, || format!("refuses an edit: {error}"));
+                false
+            }
+        }
     }
 
     /// Writes a batch of concurrent edits. Returns true if any was acknowledged.
-    pub fn write_all(&mut self, host: Host, edits: Vec<Vec<(Key, Option<Row>)>>) -> bool {
+    pub fn write_all(&mut self, host: Host, edits: Vec<Vec<Write>>) -> bool {
         let now = self.now(host);
         let Some(process) = self.process(host) else {
             return false;
@@ -51,10 +61,10 @@ impl Simulation {
                     }
                 }
                 Output::TestDisk => process.writer.handle_test(disk_works, now.mono),
-                Output::Merged(keys) => keys.iter().for_each(|key| self.define(host, key)),
+                Output::Merged(keys) => self.define(host, &keys),
                 Output::Acknowledge { keys, edits } => {
                     process.acknowledged += edits.len();
-                    keys.iter().for_each(|key| self.define(host, key));
+                    self.define(host, &keys);
                 }
                 Output::Undone { keys, edits } => self.check_undone(host, &keys, edits.len()),
             }
