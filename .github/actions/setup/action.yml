@@ -16,4 +16,4 @@ runs:
     - uses: actions/cache@v4
       with:
         path: ~/.cache/maelstrom-tools
-        key: tools-${{ github.workflow }}-${{ github.job }}-${{ hashFiles('scripts/tools', 'tests/tools/**') }}
+        key: tools-${{ github.workflow }}-${{ github.job }}-${{ hashFiles('scripts/tools', 'tests/support/tools/**') }}

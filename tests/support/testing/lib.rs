@@ -29,5 +29,8 @@ pub const SANS_IO_CRATES: [&str; 14] = [
 /// The root of the repository.
 pub fn root() -> &'static Path {
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
-    manifest_dir.ancestors().nth(2).expect("tests/testing")
+    manifest_dir
+        .ancestors()
+        .nth(3)
+        .expect("tests/support/testing")
 }

@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-const RELEASES: &[&str] = &[include_str!("../compatibility/0.1.0/formats.jsonl")];
+const RELEASES: &[&str] = &[include_str!("../../compatibility/0.1.0/formats.jsonl")];
 
 #[derive(Debug, Deserialize)]
 pub struct Sample {
