@@ -22,7 +22,7 @@ download() { # download FILE
 sha256() { if command -v sha256sum >/dev/null; then sha256sum; else shasum -a 256; fi | cut -d ' ' -f 1; }
 
 main() {
-    from_source="build it in the repository: cargo install --locked --path . --no-default-features --features client --bin maelctl"
+    from_source="build it in the repository: cargo install --locked --path bin --no-default-features --features client --bin maelctl"
     url="${MAEL_RELEASE_URL:-$built_in_url}"
     [ -n "$url" ] || fail "this script has no address from which to download maelctl" "export MAEL_RELEASE_URL, or $from_source"
     release="${url%/}/v$version"

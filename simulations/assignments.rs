@@ -3,7 +3,7 @@
 //! bounded by view staleness. Eventually each partition has exactly one owner.
 //!
 //! Replay a seed with
-//! `ASSIGNMENTS_SEED=n cargo test -p maelstrom --no-default-features --features core --test simulations assignments::one_seed -- --nocapture`.
+//! `ASSIGNMENTS_SEED=n cargo test --example chaos assignments::one_seed -- --nocapture`.
 
 mod simulation;
 

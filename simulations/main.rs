@@ -1,94 +1,42 @@
-//! All simulations run by `cargo test`, in one binary. They need only the state machines, so they build
-//! without the `daemon` feature.
+//! The `chaos` command, and the simulations of single protocols that `cargo test` runs; see README.md.
 
 #![allow(
     unreachable_pub,
     reason = "the parts of a simulation are written like modules of a crate"
 )]
-#![allow(
-    clippy::print_stdout,
-    reason = "a seed that fails is found in the output"
-)]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a command")]
 
-mod alerts;
-mod assignments;
-mod certificates;
-#[path = "chaos/tests.rs"]
 mod chaos;
-mod keyring;
+#[cfg_attr(not(test), allow(dead_code, reason = "the tests use the rest"))]
 mod membership;
+#[cfg_attr(not(test), allow(dead_code, reason = "the tests use the rest"))]
 mod net;
-mod preemption;
-mod projects;
+#[cfg_attr(not(test), allow(dead_code, reason = "the tests use the rest"))]
 mod registry;
+
+#[cfg(test)]
+mod alerts;
+#[cfg(test)]
+mod assignments;
+#[cfg(test)]
+mod certificates;
+#[cfg(test)]
+mod keyring;
+#[cfg(test)]
+mod preemption;
+#[cfg(test)]
+mod projects;
+#[cfg(test)]
 mod seed_runner;
+#[cfg(test)]
 mod sleep;
+#[cfg(test)]
 mod slow_images;
+#[cfg(test)]
 mod status;
+#[cfg(test)]
+mod tests;
 
-#[test]
-fn releases_are_atomic_and_blobs_survive_node_loss() {
-    let play = |seed| {
-        let is_done = projects::simulate(seed)?;
-        Ok((
-            is_done,
-            [Some(true), Some(false)].map(|end| u64::from(is_done == end)),
-        ))
-    };
-    let add =
-        |all: &mut [u64; 2], counts: &[u64; 2]| *all = [all[0] + counts[0], all[1] + counts[1]];
-    let [done, failed] =
-        seed_runner::run_seeds(seed_runner::count("PROJECT_SEEDS", 20, 2000), play, add).hold();
-    assert!(
-        done > 0 && failed > 0,
-        "{done} were done, {failed} taken back"
-    );
-}
-
-/// A stale release coordinator writes a component for the second time while another node rolls the
-/// release back.
-#[test]
-fn a_repeated_release_step_conflicts_with_a_concurrent_rollback() {
-    assert_eq!(projects::simulate(729), Ok(Some(false)));
-}
-
-#[test]
-fn alerts_report_every_problem_and_duplicate_only_after_faults() {
-    let play = |seed| {
-        let doubles = alerts::simulate(seed)?;
-        Ok((doubles, doubles))
-    };
-    let add = |all: &mut u64, count: &u64| *all += count;
-    let doubles =
-        seed_runner::run_seeds(seed_runner::count("ALERT_SEEDS", 20, 500), play, add).hold();
-    assert!(doubles > 0, "no fault came between sending and marking");
-}
-
-#[test]
-fn certificates_are_issued_exactly_once_despite_controller_crashes() {
-    let play = |seed| {
-        let deaths = certificates::simulate(seed)?;
-        Ok((deaths, deaths))
-    };
-    let add = |all: &mut [u64; 4], counts: &[u64; 4]| {
-        *all = std::array::from_fn(|at| all[at] + counts[at])
-    };
-    let deaths =
-        seed_runner::run_seeds(seed_runner::count("CERTIFICATE_SEEDS", 20, 500), play, add).hold();
-    assert!(
-        !deaths.contains(&0),
-        "the orderer did not die at each step: {deaths:?}"
-    );
-}
-
-#[test]
-fn a_rotation_locks_out_the_old_secret_and_no_node_that_returns_in_time() {
-    let play = |seed| {
-        let late = keyring::simulate(seed)?;
-        Ok((late, late))
-    };
-    let add = |all: &mut u64, count: &u64| *all += count;
-    let late =
-        seed_runner::run_seeds(seed_runner::count("KEYRING_SEEDS", 10, 3000), play, add).hold();
-    assert!(late > 0, "no node came too late");
+fn main() -> std::process::ExitCode {
+    chaos::main()
 }

@@ -89,7 +89,7 @@ fn state_machines_need_no_async_crate_and_maelctl_no_docker_aws_or_store() {
     for name in SANS_IO_CRATES {
         assert_builds_without(&format!("maelstrom-{name}"), "", &asynchronous);
     }
-    assert_builds_without("maelstrom", "core", &asynchronous);
+    assert_builds_without("maelstrom-simulations", "mutants", &asynchronous);
     assert_builds_without(
         "maelstrom",
         "client",
@@ -118,6 +118,25 @@ fn dev_dependencies_enable_no_features_of_the_programs_dependencies() {
         changed.is_empty(),
         "the tests build these with more features: {changed:#?}"
     );
+}
+
+#[test]
+fn packaged_programs_have_no_test_features() {
+    let tree = cargo(&[
+        "tree",
+        "--package=maelstrom",
+        "--edges=normal",
+        "--prefix=none",
+        "--format={p} {f}",
+    ]);
+    assert!(tree.contains("tokio v"));
+    // The AWS crates enable each other's `test-util` in every build.
+    for line in tree.lines().filter(|line| !line.starts_with("aws-")) {
+        assert!(
+            !line.contains("test-util") && !line.contains("mutants"),
+            "{line}"
+        );
+    }
 }
 
 fn assert_builds_without(package: &str, features: &str, unwanted: &[&str]) {
@@ -191,7 +210,7 @@ fn cargo(words: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
         .args(words)
         .arg("--locked")
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .current_dir(maelstrom_testing::root())
         .output()
         .expect("cargo runs");
     assert!(

@@ -1,7 +1,6 @@
 //! Checks the links and the table of contents of the documentation, offline.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use maelstrom_testing::markdown;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
@@ -78,7 +77,7 @@ fn relative_links_and_anchors_resolve() {
 
 #[test]
 fn every_page_is_in_the_summary() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+    let docs = maelstrom_testing::root().join("docs");
     let docs = docs.canonicalize().expect("docs/");
     let mut files = markdown::files();
     let summary = files.remove(&docs.join("SUMMARY.md")).expect("SUMMARY.md");

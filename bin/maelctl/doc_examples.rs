@@ -3,7 +3,7 @@
 //! placeholders.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, Command, CommandFactory as _, value_parser};
@@ -179,7 +179,7 @@ fn workflow_commands(page: &str) -> Vec<Vec<String>> {
 
 /// Returns the content of the Rust and dashboard files, except this one.
 fn source_files() -> Vec<(PathBuf, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = maelstrom_testing::root();
     let mut pending = vec![root.join("src"), root.join("bin")];
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {

@@ -6,15 +6,10 @@
 
 use std::time::Duration;
 
-#[allow(dead_code, reason = "every simulation uses a part of it")]
-#[path = "../membership/simulation.rs"]
-mod simulation;
-
 use maelstrom_base::rng::Rng;
 use maelstrom_gossip::State;
 
-use simulation::Simulation;
-
+use crate::membership::simulation::Simulation;
 use crate::net::{Host, LinkConditions};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -8,9 +8,9 @@ use maelstrom_base::mutants::{self, Mutant};
 use serde::Deserialize;
 use strum::VariantArray as _;
 
-use crate::code;
-use crate::seed_search::{NO_PANIC_PROPERTY, run_once};
-use crate::sim::script::Script;
+use crate::chaos::code;
+use crate::chaos::seed_search::{NO_PANIC_PROPERTY, run_once};
+use crate::chaos::sim::script::Script;
 
 #[derive(Deserialize)]
 struct MutantScenario {
@@ -67,8 +67,7 @@ pub fn run(only: &[Mutant]) -> u8 {
 
 /// Returns the property that caught the mutant.
 fn check(mutant: Mutant) -> anyhow::Result<&'static str> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(format!("simulations/chaos/mutants/{mutant}.json"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("chaos/mutants/{mutant}.json"));
     let scenario = MutantScenario::load(&path)
         .with_context(|| format!("cannot load the scenario {}", path.display()))?;
     if let Some((property, evidence)) = scenario.run(None) {

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use crate::code;
-use crate::sim::checks::{SimulationResult, simulate};
-use crate::sim::coverage::{COVERAGE_POINTS, Coverage};
-use crate::sim::script::Script;
+use crate::chaos::code;
+use crate::chaos::sim::checks::{SimulationResult, simulate};
+use crate::chaos::sim::coverage::{COVERAGE_POINTS, Coverage};
+use crate::chaos::sim::script::Script;
 
 /// Runs after which every coverage point in [`COVERAGE_POINTS`] must have been hit. The rarest occurs
 /// once in a few hundred.

@@ -2,29 +2,19 @@
 //!
 //! `scripts/test nightly` runs many more in an optimized build.
 
-#![allow(dead_code, reason = "parts of a command, of which tests use some")]
-
-mod minimize;
-mod scale;
-mod sim;
-
-use sim::checks::simulate;
-use sim::coverage::Coverage;
-use sim::script::{Script, ScriptAction};
+use super::sim::checks::simulate;
+use super::sim::coverage::Coverage;
+use super::sim::script::{Script, ScriptAction};
+use super::{minimize, scale};
 
 use crate::seed_runner;
-
-/// The exit codes of the command.
-mod code {
-    pub const VIOLATION: u8 = 1;
-}
 
 /// Number of seeds to run. Small, because an unoptimized run takes seconds.
 const SEEDS: u64 = if cfg!(debug_assertions) { 2 } else { 6 };
 
 #[test]
 fn regression_scenarios_pass() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("simulations/chaos/worlds");
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/worlds");
     let mut count = 0;
     for entry in std::fs::read_dir(folder).expect("the kept worlds") {
         let path = entry.expect("a file").path();

@@ -33,7 +33,7 @@ mod bench;
 use bench::backend::{self, PIECE};
 use bench::cluster::daemon::{Daemon, Ports, subcommand};
 
-const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/benches/counts.txt");
+const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/benches/counts.txt");
 /// Maximum allowed ratio of a count to its baseline.
 const REGRESSION_RATIO_MAX: f64 = 1.05;
 /// Number of times each series of requests is repeated. The minimum cost is used.

@@ -473,7 +473,10 @@ impl Prometheus {
     }
 }
 
-const RULES: &str = "packaging/monitoring/rules.yml";
+const RULES: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../packaging/monitoring/rules.yml"
+);
 
 /// Returns the PromQL queries of the packaged dashboard and alert rules, the latter without their
 /// threshold comparisons.

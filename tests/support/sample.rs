@@ -71,7 +71,7 @@ pub fn lock(path: &Path) -> File {
 /// when all targets are requested.
 fn compile(source: &str, name: &str, flags: &[&str]) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/support")
+        .join("../tests/support")
         .join(source);
     let binary = build_dir().join(name);
     let modified = |path: &Path| path.metadata().and_then(|meta| meta.modified()).ok();

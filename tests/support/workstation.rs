@@ -2,7 +2,7 @@
 
 #![allow(dead_code, unreachable_pub, reason = "shared by tests only")]
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
@@ -80,7 +80,7 @@ pub fn assert_has(text: &str, parts: &[&str]) {
 /// Creates a client machine with the sample projects and their images.
 pub fn laptop() -> Workstation {
     let laptop = Workstation::new();
-    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects/.");
+    let samples = maelstrom_testing::root().join("tests/projects/.");
     let run = |script: &str| {
         let (code, text) = outcome(
             Command::new("sh")

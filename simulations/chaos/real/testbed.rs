@@ -108,7 +108,7 @@ impl Testbed {
         *testbed.history() = History {
             seed,
             options: options.again(seed),
-            commit: crate::seed_search::commit(),
+            commit: crate::chaos::seed_search::commit(),
             nodes: testbed.nodes.iter().map(|node| node.name.clone()).collect(),
             missing,
             began: clock.began,

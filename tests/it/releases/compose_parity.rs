@@ -117,7 +117,7 @@ fn compare_edits(test: &str, arguments: &str) {
 }
 
 fn sources() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential")
+    maelstrom_testing::root().join("tests/differential")
 }
 
 /// Builds `parity:1` on the engine with this `DOCKER_HOST`.

@@ -1,7 +1,6 @@
 //! A warning means that the user must act, so the files that we publish must not cause one.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use crate::support::machines::DockerHosts;
@@ -23,7 +22,7 @@ fn the_plans_of_the_readme_and_the_examples_have_no_warning() {
     let cluster = machines.cluster();
     let engine = machines.engines[0].host();
     let laptop = Workstation::new();
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = maelstrom_testing::root();
     let prepare = format!(
         r#"cp -r "$0"/examples .; cp -r examples/postgres-app examples/readme
         for name in {IMAGES}; do docker tag {} $name; done"#,

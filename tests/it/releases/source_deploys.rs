@@ -13,7 +13,7 @@ use crate::support::machines::DockerHosts;
 use crate::support::workstation::{Workstation, assert_has, outcome};
 use crate::support::{maelctl, sample};
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Writes a zip file. Content of the form `-> TARGET` makes a symbolic link.
 fn write_zip(laptop: &Workstation, name: &str, entries: &[(&str, &str)]) {

@@ -33,7 +33,7 @@ impl<'a> Bank<'a> {
     fn deploy(fleet: &'a Fleet, database: &'a str, megabytes: u32) -> Self {
         let script = concat!(
             env!("CARGO_MANIFEST_DIR"),
-            "/tests/it/volumes/snapshots/bank.py"
+            "/../tests/it/volumes/snapshots/bank.py"
         );
         let mut volumes = super::host_programs();
         volumes.push(format!("{script}:{script}:ro"));

@@ -89,7 +89,7 @@ async fn a_shop_survives_reboots_a_dead_disk_and_the_loss_of_all_hosts() {
     let laptop = Workstation::new();
     for (from, to) in [("shop.yaml", "compose.yaml"), ("shop.py", "shop.py")] {
         let from = format!(
-            "{}/tests/it/volumes/snapshots/{from}",
+            "{}/../tests/it/volumes/snapshots/{from}",
             env!("CARGO_MANIFEST_DIR")
         );
         std::fs::copy(from, laptop.path(to)).expect("a file");

@@ -3,30 +3,17 @@
 //!
 //! This file only parses arguments and dispatches; the modules define faults and properties.
 
-#![allow(
-    unreachable_pub,
-    reason = "the parts of a simulation are written like modules of a crate"
-)]
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a command")]
-
 mod churn;
 mod minimize;
 #[cfg(feature = "mutants")]
 mod mutants;
-#[allow(dead_code, reason = "every simulation uses a part of it")]
-#[path = "../net.rs"]
-mod net;
-#[cfg(feature = "daemon")]
+#[cfg(feature = "real")]
 mod real;
-mod seed_search;
-#[allow(dead_code, reason = "every simulation uses a part of it")]
-#[path = "../registry"]
-mod registry {
-    pub mod disk;
-    pub mod model;
-}
 mod scale;
+mod seed_search;
 mod sim;
+#[cfg(test)]
+mod tests;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -129,11 +116,11 @@ enum Command {
         seconds: u64,
     },
     /// Breaks real daemons with containers, queues and load for some minutes.
-    #[cfg(feature = "daemon")]
+    #[cfg(feature = "real")]
     Real(real::Options),
     /// Checks a recorded run of `real` again with the checks of this program, and rewrites its
     /// report.
-    #[cfg(feature = "daemon")]
+    #[cfg(feature = "real")]
     Judge {
         /// The `--out` directory of the run.
         dir: PathBuf,
@@ -149,7 +136,7 @@ enum Scenario {
 /// Maximum cluster size: every node tracks all others and needs its own address.
 const MAX_NODES: usize = 100;
 
-fn main() -> ExitCode {
+pub fn main() -> ExitCode {
     run(Cli::parse().command).unwrap_or_else(|error| {
         eprintln!("chaos: {error:#}");
         ExitCode::from(code::SETUP_FAILED)
@@ -228,16 +215,16 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         #[cfg(not(feature = "mutants"))]
         Command::Mutants { .. } => {
             anyhow::bail!(
-                "this build has no mutants: cargo run --release -p maelstrom --no-default-features --features cli,mutants --example chaos -- mutants"
+                "this build has no mutants: cargo run --release -p maelstrom-simulations --no-default-features --features mutants --example chaos -- mutants"
             )
         }
-        #[cfg(feature = "daemon")]
+        #[cfg(feature = "real")]
         Command::Real(options) => Ok(if real::run(&options)? {
             ExitCode::SUCCESS
         } else {
             code::VIOLATION.into()
         }),
-        #[cfg(feature = "daemon")]
+        #[cfg(feature = "real")]
         Command::Judge { dir } => Ok(if real::recheck(&dir)? {
             ExitCode::SUCCESS
         } else {
