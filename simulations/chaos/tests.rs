@@ -2,6 +2,8 @@
 //!
 //! `scripts/test nightly` runs many more in an optimized build.
 
+use std::path::Path;
+
 use super::sim::checks::simulate;
 use super::sim::coverage::Coverage;
 use super::sim::script::{Script, ScriptAction};
@@ -9,22 +11,70 @@ use super::{minimize, scale};
 
 use crate::seed_runner;
 
+const WORLDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/chaos/worlds");
+
 /// Number of seeds to run. Small, because an unoptimized run takes seconds.
 const SEEDS: u64 = if cfg!(debug_assertions) { 2 } else { 6 };
 
-#[test]
-fn regression_scenarios_pass() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/worlds");
-    let mut count = 0;
-    for entry in std::fs::read_dir(folder).expect("the kept worlds") {
-        let path = entry.expect("a file").path();
-        let text = std::fs::read_to_string(&path).expect("a world");
-        let script: Script = serde_json::from_str(&text)
-            .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        assert_eq!(simulate(&script, false).failure, None, "{}", path.display());
-        count += 1;
-    }
-    assert!(count > 0, "none is kept");
+/// Defines a test for each saved scenario, so that they run in parallel and fail by name.
+macro_rules! regression_scenarios {
+    ($($name:ident,)+) => {
+        $(#[test]
+        fn $name() {
+            let file = format!("{}.json", stringify!($name).replace('_', "-"));
+            let text = std::fs::read_to_string(Path::new(WORLDS).join(file)).expect("a scenario");
+            let script: Script = serde_json::from_str(&text).expect("a valid scenario");
+            assert_eq!(simulate(&script, false).failure, None);
+        })+
+
+        #[test]
+        fn every_saved_scenario_is_listed() {
+            let saved = std::fs::read_dir(WORLDS).expect("the saved scenarios");
+            assert_eq!(saved.count(), [$(stringify!($name)),+].len());
+        }
+    };
+}
+
+regression_scenarios! {
+    all_disks_put_back,
+    clock_ahead_at_a_return,
+    death_of_a_stranger,
+    disk_put_back_alone,
+    disk_put_back,
+    failed_starts_of_a_job,
+    farewell_beside_a_newcomer,
+    farewells_right_after_two_deaths,
+    first_put_after_a_rename,
+    goodbye_between_two_routers,
+    job_that_is_always_busy,
+    jobs_on_a_full_node,
+    jobs_on_one_node,
+    long_mass_failure,
+    name_of_a_home_behind_a_partition,
+    newcomers_beside_a_restarted_voter,
+    no_memory_at_home,
+    no_third_between_two_routers,
+    old_verdict_passed_on_after_a_pause,
+    overload_after_a_stop,
+    overtaken_sheet,
+    partition_taken_early,
+    plan_moves_a_cold_instance,
+    power_failure_during_a_pause,
+    project_follows_its_volume,
+    ready_at_the_end_of_a_pause,
+    request_before_the_first_plan,
+    rollout_judged_by_a_clock_that_is_ahead,
+    rows_that_wait_for_a_hanging_disk,
+    run_decided_behind_a_partition,
+    second_home_behind_a_partition,
+    singleton_awaited_after_an_order,
+    sticky_client_of_a_project_that_moves,
+    stopped_by_the_last_process,
+    stopped_while_the_daemon_restarts,
+    two_cold_components_at_once,
+    verdict_read_after_a_pause,
+    voters_that_return_to_one_side,
+    voters_that_return,
 }
 
 #[test]
