@@ -22,6 +22,8 @@ use super::edit::{Edit, EditError};
 pub mod alerts;
 pub mod certificates;
 pub mod components;
+#[cfg(test)]
+mod convergence;
 pub mod image_volumes;
 pub mod keyring;
 pub mod node_bindings;
