@@ -26,7 +26,7 @@ use maelstrom_placement::forwarding::Destination;
 use crate::net::{Host, LinkConditions, Net, NetEvent};
 
 /// Size of each node's event log in bytes. The log is resent only as part of a full status
-/// snapshot.
+/// full sync.
 const LOG_BYTES: usize = 50_000;
 
 #[derive(Debug)]
@@ -362,7 +362,7 @@ fn a_forwarding_node_avoids_a_peer_until_its_piggybacked_load_expires() {
 }
 
 #[test]
-fn a_node_that_was_declared_down_catches_up_without_snapshots() {
+fn a_node_that_was_declared_down_catches_up_without_full_syncs() {
     let mut sim = Simulation::new(10, 80);
     let absent = sim.bystander();
     sim.isolate(absent);

@@ -240,7 +240,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         history.ends = testbed
             .nodes
             .iter()
-            .filter_map(|node| Some((node.index, inspect::registry_snapshot(node)?)))
+            .filter_map(|node| Some((node.index, inspect::registry_contents(node)?)))
             .collect();
         history.wanted = Some(inspect::wanted(&testbed));
     }

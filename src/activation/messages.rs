@@ -196,7 +196,7 @@ pub enum Effect {
     Discard(InstanceId),
 }
 
-/// A snapshot of an instance for the API.
+/// The state of an instance, for the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceView {
     pub id: InstanceId,

@@ -442,7 +442,7 @@ mod tests {
     use maelstrom_model::blob::Digest;
     use maelstrom_registry::rows::json_row;
     use maelstrom_registry::rows::projects::ReleaseOwner;
-    use maelstrom_registry::rows::releases::{ReleaseRows, SnapshotKind};
+    use maelstrom_registry::rows::releases::{ReleaseRows, ReleaseSide};
     use maelstrom_transport::token::Secret;
     use serde_json::json;
 
@@ -464,7 +464,7 @@ mod tests {
         let newer = |upload| json!({"command": ["serve"], "files": Digest([upload; 32]), "brand_new": true});
         let revision =
             json!({"number": 1, "fingerprint": "a", "at": 1, "why": "put", "doc": newer(2)});
-        let target = SnapshotKind::Target.row_name(&"shop".parse::<ReleaseOwner>().unwrap(), 7);
+        let target = ReleaseSide::Target.row_name(&"shop".parse::<ReleaseOwner>().unwrap(), 7);
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
         for (kind, name, doc) in [
             (Kind::COMPONENT, "shop-web", newer(1)),

@@ -264,20 +264,20 @@ impl Store {
         self.with("read", |database| file::get_metadata(database, name))
     }
 
-    /// Takes a consistent snapshot for an online backup.
+    /// Opens a consistent view for an online backup.
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(crate) fn snapshot(&mut self) -> Result<Snapshot, StoreError> {
+    pub(crate) fn read_view(&mut self) -> Result<ReadView, StoreError> {
         let frozen = self.with("read", file::freeze)?;
-        Ok(Snapshot {
+        Ok(ReadView {
             path: self.path.clone(),
             frozen,
         })
     }
 
     /// Atomically initializes an empty data directory with the rows, clock and given metadata keys
-    /// of `backup`, a file from [`Snapshot::write`] or a stopped node's database. `node` maps the
+    /// of `backup`, a file from [`ReadView::write`] or a stopped node's database. `node` maps the
     /// old node ID to the new one; `edit` may make further changes.
     ///
     /// # Errors
@@ -368,14 +368,14 @@ impl Store {
     }
 }
 
-/// A point-in-time snapshot of a store.
+/// A point-in-time view of a store.
 #[derive(Debug)]
-pub struct Snapshot {
+pub struct ReadView {
     path: PathBuf,
     frozen: redb::ReadTransaction,
 }
 
-impl Snapshot {
+impl ReadView {
     /// Hashes all rows except those of one kind.
     ///
     /// # Errors
@@ -564,9 +564,9 @@ mod tests {
         let (mut store, old) = Store::open(&path("old"), 1, Wall(5)).expect("a store");
         store.set_metadata("kept", Some(b"yes")).expect("durable");
         store.set_metadata("left", Some(b"yes")).expect("durable");
-        let snapshot = store.snapshot().expect("readable");
+        let view = store.read_view().expect("readable");
         store.set_metadata("kept", Some(b"later")).expect("durable");
-        snapshot.write(&path("backup"), &["kept"]).expect("written");
+        view.write(&path("backup"), &["kept"]).expect("written");
 
         let restore = |to: &Path| {
             let edit = |_: &mut Store, _| Ok::<_, StoreError>(());

@@ -23,7 +23,7 @@ use maelstrom_registry::rows::runs::RunClaim;
 use maelstrom_registry::rows::{Definitions, ParsedRow};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::store::{Snapshot, Store, StoreError};
+use crate::store::{ReadView, Store, StoreError};
 use crate::{Catalog, PARALLEL_THRESHOLD, parallel_map, run_both, run_grants};
 
 /// Disk stall threshold: slower writes count as failed until they return, which may take minutes.
@@ -64,8 +64,8 @@ enum WriterRequest {
     SetMetadata(&'static str, Vec<u8>, oneshot::Sender<()>),
     /// Requests this node's durable grant of a claim on an at-most-once scheduled run.
     Grant(RunClaim, oneshot::Sender<bool>),
-    /// Requests a store snapshot.
-    Snapshot(oneshot::Sender<Result<Snapshot, StoreError>>),
+    /// Requests a read view of the store.
+    ReadView(oneshot::Sender<Result<ReadView, StoreError>>),
     /// Closes the store, even if there are still handles.
     Close,
 }
@@ -162,10 +162,10 @@ impl RegistryWriter {
         self.0.try_send(WriterRequest::Grant(claim, reply)).is_ok() && answer.await.unwrap_or(false)
     }
 
-    /// Takes a store snapshot. `None` during shutdown.
-    pub async fn snapshot(&self) -> Option<Result<Snapshot, StoreError>> {
+    /// Opens a read view of the store. `None` during shutdown.
+    pub async fn read_view(&self) -> Option<Result<ReadView, StoreError>> {
         let (reply, answer) = oneshot::channel();
-        self.0.send(WriterRequest::Snapshot(reply)).await.ok()?;
+        self.0.send(WriterRequest::ReadView(reply)).await.ok()?;
         answer.await.ok()
     }
 
@@ -274,10 +274,10 @@ impl WriterThread {
                 self.drain_outputs();
                 let _ = reply.send(self.grant(&claim));
             }
-            WriterRequest::Snapshot(reply) => {
-                // Flush first, so that the snapshot has everything that the catalog already shows.
+            WriterRequest::ReadView(reply) => {
+                // Flush first, so that the view has everything that the catalog already shows.
                 self.drain_outputs();
-                let _ = reply.send(self.store.snapshot());
+                let _ = reply.send(self.store.read_view());
             }
             WriterRequest::SetMetadata(name, bytes, done) => {
                 if let Err(error) = self.store.set_metadata(name, Some(&bytes)) {

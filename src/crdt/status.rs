@@ -1,7 +1,7 @@
 //! Delta replication of node status, the rows that each node publishes about itself.
 //!
-//! A [`StatusDelta`] holds the owner's changes since a sequence number, or a full snapshot. A
-//! reader that detects a gap requests a snapshot, which uniformly handles lost deltas, restarts and
+//! A [`StatusDelta`] holds the owner's changes since a sequence number, or a full sync. A
+//! reader that detects a gap requests a full sync, which uniformly handles lost deltas, restarts and
 //! network partitions. Nothing is persisted: a restarted node resends all its rows. Sans-IO; the
 //! caller schedules sends.
 //!
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::owned::{OwnedRow, OwnedRows, OwnedVersion};
 use crate::row::{Key, ROW_MAX, Row};
 
-/// Maximum tombstones retained for deltas; a peer that is further behind gets a snapshot. A
+/// Maximum tombstones retained for deltas; a peer that is further behind gets a full sync. A
 /// tombstone is created when a component's last instance stops, so this limit far exceeds the churn
 /// between two deltas.
 const TOMBSTONES_MAX: usize = 1024;
@@ -40,7 +40,7 @@ pub struct StatusRow {
 pub struct StatusDelta {
     /// The owner's epoch, which increases on every start.
     pub epoch: u64,
-    /// Sequence number of the last write that the reader must already have. 0 marks a snapshot,
+    /// Sequence number of the last write that the reader must already have. 0 marks a full sync,
     /// which replaces the reader's copy of the owner's rows.
     pub from: u64,
     /// Sequence number of the last included write. Below the owner's latest if the delta hit its
@@ -56,7 +56,7 @@ pub struct Cursor {
     /// The sequence number up to which the peer has received all writes.
     upto: u64,
     /// The sequence number up to which the peer needs no tombstones: the greater of `upto` and the
-    /// latest write when the peer's snapshot began.
+    /// latest write when the peer's full sync began.
     removals_upto: u64,
 }
 
@@ -73,8 +73,9 @@ impl Cursor {
 pub enum DeltaAck {
     /// The delta was applied, or was a duplicate.
     Applied,
-    /// The reader lacks an earlier write and needs a snapshot.
-    NeedSnapshot,
+    /// The reader lacks an earlier write and needs a full sync.
+    #[serde(rename = "NeedSnapshot")]
+    NeedFullSync,
 }
 
 /// A delta validation error. Nothing was applied.
@@ -101,7 +102,7 @@ pub struct StatusReplica {
     /// Number of tombstones in `own`.
     tombstones: usize,
     /// Sequence number of the latest dropped tombstone. A peer that is further behind needs a
-    /// snapshot.
+    /// full sync.
     floor: u64,
     peers: OwnedRows,
     /// The epoch and the last write that were applied for each owner.
@@ -257,13 +258,13 @@ impl StatusReplica {
         let head = self.applied.get(&owner).copied();
         match head {
             // Ignore a delta that is from an earlier epoch or already applied, including an
-            // out-of-order snapshot.
+            // out-of-order full sync.
             Some(known) if known >= (delta.epoch, delta.upto) => {
                 return Ok((DeltaAck::Applied, Vec::new()));
             }
             Some(known) if known >= (delta.epoch, delta.from) && known.0 == delta.epoch => {}
             _ if delta.from == 0 => {}
-            Some(_) | None => return Ok((DeltaAck::NeedSnapshot, Vec::new())),
+            Some(_) | None => return Ok((DeltaAck::NeedFullSync, Vec::new())),
         }
         let mut changed = Vec::new();
         if delta.from == 0 {
@@ -400,14 +401,14 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_missed_a_write_asks_for_a_snapshot() {
+    fn a_reader_that_missed_a_write_asks_for_a_full_sync() {
         let mut owner = StatusReplica::new(1);
         let mut reader = StatusReplica::new(1);
         owner.set(key("a"), row("1"));
         owner.set(key("b"), row("1"));
         assert_eq!(
             reader.apply(OWNER, after(&owner, 1)),
-            Ok((DeltaAck::NeedSnapshot, Vec::new()))
+            Ok((DeltaAck::NeedFullSync, Vec::new()))
         );
         assert_eq!(
             reader.apply(OWNER, all(&owner)).map(|(ack, _)| ack),
@@ -433,7 +434,7 @@ mod tests {
         assert_eq!(reader.drop_owner(OWNER), [key("b")]);
         assert_eq!(
             reader.apply(OWNER, after(&again, 1)).map(|(ack, _)| ack),
-            Ok(DeltaAck::NeedSnapshot)
+            Ok(DeltaAck::NeedFullSync)
         );
     }
 
@@ -460,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn reordered_snapshot_reverts_nothing() {
+    fn reordered_full_sync_reverts_nothing() {
         let mut owner = StatusReplica::new(1);
         let mut reader = StatusReplica::new(1);
         owner.set(key("a"), row("old"));
@@ -481,7 +482,7 @@ mod tests {
         for number in 0..40 {
             owner.set(key(&format!("k{number}")), row(&"x".repeat(60_000)));
         }
-        // Force tombstones newer than the rows above to be dropped. A snapshot that spans several
+        // Force tombstones newer than the rows above to be dropped. A full sync that spans several
         // deltas must still complete.
         for number in 0..=TOMBSTONES_MAX {
             owner.set(key(&format!("gone{number}")), row("1"));
@@ -566,7 +567,7 @@ mod tests {
                     // The delta arrived, but its ack was lost.
                     Ok(_) if is_lost => {}
                     Ok((DeltaAck::Applied, _)) => *cursor = after,
-                    Ok((DeltaAck::NeedSnapshot, _)) => *cursor = Cursor::default(),
+                    Ok((DeltaAck::NeedFullSync, _)) => *cursor = Cursor::default(),
                     Err(error) => panic!("{error}"),
                 }
             };

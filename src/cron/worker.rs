@@ -48,7 +48,7 @@ const DISCOVERY_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// flood it.
 const REPORT_DEBOUNCE: Duration = Duration::from_secs(60);
 
-/// Snapshot of node and cluster state passed with each input.
+/// The node and cluster state passed with each input.
 #[derive(Debug)]
 pub struct WorkerContext {
     pub now: Now,

@@ -77,7 +77,7 @@ pub(crate) struct Monitor {
     cores: u32,
 }
 
-/// A snapshot of one node's metrics.
+/// One node's metrics at one point in time.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct NodeSample {
     version: String,
@@ -214,7 +214,7 @@ impl Monitor {
         recorder.retain(|name| definitions.versions(name).is_some());
     }
 
-    /// Takes a snapshot of this node's metrics.
+    /// Collects this node's metrics.
     async fn sample(&self, span: MetricsWindow) -> NodeSample {
         if span == MetricsWindow::TenSeconds {
             self.queue_statuses.request_backlog_refresh();

@@ -18,7 +18,7 @@ pub use direct::relocate;
 pub use project::{DataLocations, ProjectPlacement, combined_needs};
 pub use shared::{SharedVolumeUsers, VolumeNodeConflict};
 
-/// Snapshot of the known nodes, for resolving bindings.
+/// A copy of the known nodes, for resolving bindings.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeDirectory<'a> {
     pub status: &'a StatusView,
@@ -203,7 +203,7 @@ fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
-    use maelstrom_placement::{PlacementSnapshot, Planner, PlannerInput};
+    use maelstrom_placement::{PlacementSummary, Planner, PlannerInput};
     use serde_json::{Value, json};
 
     use super::*;
@@ -351,7 +351,7 @@ mod tests {
             data.nodes
                 .insert((*source).to_owned(), [NodeId(*node)].into());
         }
-        let placement = PlacementSnapshot::of(&planner);
+        let placement = PlacementSummary::of(&planner);
         let placed = cluster.places().place_project(
             &components,
             &data,

@@ -453,10 +453,10 @@ impl Node {
         };
         Some(match (request, peer) {
             (Request::StatusDelta(_), None) => return None,
-            // Ignore a delayed delta from an earlier process of the sender, and request a snapshot
+            // Ignore a delayed delta from an earlier process of the sender, and request a full sync
             // instead.
             (Request::StatusDelta(delta), Some(peer)) if delta.epoch < peer.start => {
-                NodeResponse::Delta(DeltaAck::NeedSnapshot)
+                NodeResponse::Delta(DeltaAck::NeedFullSync)
             }
             (Request::StatusDelta(delta), Some(_)) => {
                 let (ack, changed) = self.status_sync.apply(from, delta).ok()?;

@@ -32,7 +32,7 @@ use maelstrom_placement::routes::PeerRoutes;
 use maelstrom_placement::scheduler::{
     DesiredCount, InstanceCounts, ObservedComponent, SchedulingSpec, needs,
 };
-use maelstrom_placement::{Engine, Node, NodeLiveness, PlacementSnapshot, Targets, active};
+use maelstrom_placement::{Engine, Node, NodeLiveness, PlacementSummary, Targets, active};
 use serde::{Deserialize, Serialize};
 
 use crate::sleep::SleepStatus;
@@ -622,7 +622,7 @@ impl StatusView {
         &self,
         me: NodeId,
         component: &Component,
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
         avoid: &[NodeId],
         now: Mono,
         random: u64,
@@ -649,7 +649,7 @@ impl StatusView {
         &self,
         me: NodeId,
         component: &Component,
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
         avoid: &[NodeId],
         now: Mono,
     ) -> Option<Vec<PeerLoad>> {
@@ -798,11 +798,11 @@ impl StatusView {
         &self,
         me: NodeId,
         component: &Component,
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
     ) -> bool {
         let needs = needs(component);
         // Fall back to this node's own status, because peers can forward events before its first
-        // plan, while the placement snapshot is still empty.
+        // plan, while the placement summary is still empty.
         let fits = placement.fits(me, &needs).unwrap_or_else(|| {
             let own = self.nodes.get(&me).and_then(|info| node_of(me, info));
             own.is_some_and(|own| needs.unmet_requirement(&own).is_none())
@@ -1022,7 +1022,7 @@ mod tests {
     #[test]
     fn before_its_first_plan_a_node_takes_only_events_that_it_could_serve() {
         let status = status(1..=2);
-        let no_plan = PlacementSnapshot::default();
+        let no_plan = PlacementSummary::default();
         let name = "db".parse().expect("a name");
         let parse = |doc| Component::parse(&name, &doc).expect("a component");
         let takers = |component: &Component| {
@@ -1066,7 +1066,7 @@ mod tests {
         let mut scheduler = maelstrom_placement::Scheduler::new(NodeId(1));
         scheduler.handle_nodes(nodes, true);
         scheduler.settle(Mono(0));
-        let placement = scheduler.take_snapshot().expect("it is new");
+        let placement = scheduler.take_summary().expect("it is new");
         let load = |events| ComponentLoad {
             ready: events,
             permits: events,

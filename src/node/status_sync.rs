@@ -4,7 +4,7 @@
 //! to send; [`maelstrom_crdt::status`] decides what.
 //!
 //! Cursors and rows outlive timeouts and a peer's being declared down. Both are symptoms of overload,
-//! which snapshots would make worse, so only a peer that lacks earlier writes gets one.
+//! which full syncs would make worse, so only a peer that lacks earlier writes gets one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -111,7 +111,7 @@ impl StatusSync {
         delta: StatusDelta,
     ) -> Result<(DeltaAck, Vec<Key>), DeltaError> {
         if delta.from == 0 && self.stale.contains(&owner) {
-            // Discard the retained rows when a snapshot arrives, because a node restored from
+            // Discard the retained rows when a full sync arrives, because a node restored from
             // backup may reuse their version numbers.
             self.replica.drop_owner(owner);
         }
@@ -232,13 +232,13 @@ impl StatusSync {
                     state.notify(&mut self.deltas, now);
                 }
             }
-            Some(DeltaAck::NeedSnapshot) if state.cursor != Cursor::default() => {
+            Some(DeltaAck::NeedFullSync) if state.cursor != Cursor::default() => {
                 state.cursor = Cursor::default();
                 self.deltas.set(&node, Some(now));
             }
             // Retry with backoff: the peer is unreachable or busy, or considers this node down.
             // Deltas are idempotent, so the cursor stays valid.
-            Some(DeltaAck::NeedSnapshot) | None => {
+            Some(DeltaAck::NeedFullSync) | None => {
                 state.failures = state.failures.saturating_add(1);
                 let delay = RETRY_BACKOFF.pause(state.failures, self.rng.next_u64());
                 self.deltas.set(&node, Some(now.after(delay)));

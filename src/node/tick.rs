@@ -268,7 +268,7 @@ impl Node {
             self.scheduler.handle_component(&name, observed);
         }
         self.scheduler.settle(now.mono);
-        if let Some(placement) = self.scheduler.take_snapshot() {
+        if let Some(placement) = self.scheduler.take_summary() {
             self.view.set_placement(placement);
         }
         while let Some(output) = self.scheduler.poll_output() {

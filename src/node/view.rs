@@ -9,7 +9,7 @@ use maelstrom_base::id::NodeId;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::Component;
 use maelstrom_model::volume_restore::BootGate;
-use maelstrom_placement::PlacementSnapshot;
+use maelstrom_placement::PlacementSummary;
 use maelstrom_placement::controller::ElectionView;
 use maelstrom_placement::forwarding::{self, Destination, LocalLoad, PeerLoad};
 use maelstrom_placement::{Planner, PlannerInput};
@@ -26,7 +26,7 @@ pub(super) const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 pub struct ClusterView {
     me: NodeId,
     status: RwLock<StatusView>,
-    placement: ArcSwap<PlacementSnapshot>,
+    placement: ArcSwap<PlacementSummary>,
     /// Time since which the view has been up to date, and the last tick. `None` while
     /// resynchronizing.
     current: RwLock<Option<(Mono, Now)>>,
@@ -53,7 +53,7 @@ impl ClusterView {
             view.status_mut().nodes.insert(id, info);
         }
         planner.settle();
-        view.set_placement(PlacementSnapshot::of(&planner));
+        view.set_placement(PlacementSummary::of(&planner));
         view
     }
 
@@ -122,11 +122,11 @@ impl ClusterView {
     }
 
     /// The nodes, and the load that is planned on them.
-    pub fn placement(&self) -> Arc<PlacementSnapshot> {
+    pub fn placement(&self) -> Arc<PlacementSummary> {
         self.placement.load_full()
     }
 
-    pub(super) fn set_placement(&self, placement: PlacementSnapshot) {
+    pub(super) fn set_placement(&self, placement: PlacementSummary) {
         self.placement.store(Arc::new(placement));
     }
 

@@ -189,7 +189,7 @@ impl PassiveHealth {
         self.is_ejected.store(false, Relaxed);
     }
 
-    fn snapshot(&self, now: Mono) -> History {
+    fn recent_history(&self, now: Mono) -> History {
         let mut history = self.history.lock();
         let is_recent = |sample: &Sample| now.since(sample.ended()) < SAMPLE_RETENTION;
         history.samples.retain(is_recent);
@@ -265,7 +265,7 @@ fn is_significant(counts: [usize; 4]) -> bool {
 pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<usize> {
     let histories: Vec<History> = backends
         .iter()
-        .map(|backend| backend.snapshot(now))
+        .map(|backend| backend.recent_history(now))
         .collect();
     let mut confirmed = Vec::new();
     for (index, (backend, history)) in backends.iter().zip(&histories).enumerate() {

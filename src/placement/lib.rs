@@ -26,7 +26,7 @@ pub mod routes;
 mod samples;
 mod scale;
 pub mod scheduler;
-mod snapshot;
+mod summary;
 pub mod view;
 
 pub(crate) use elect::owner;
@@ -36,5 +36,5 @@ pub use planner::{
 };
 pub use scale::{Autoscaler, ScaleReason, ScalingPolicy};
 pub use scheduler::Scheduler;
-pub use snapshot::PlacementSnapshot;
+pub use summary::PlacementSummary;
 pub use view::{Engine, Node, NodeLiveness, NodeMode, PlacementRequest, PlannerInput, Singleton};

@@ -23,7 +23,7 @@ use super::elect::{Candidate, leader};
 use super::planner::{Explanation, NodeRequirements, Planner, Targets};
 use super::rendezvous::{InverseWeight, Key};
 use super::scale::{Autoscaler, ColdStart, ScaleReason, ScalingPolicy, WINDOW};
-use super::snapshot::PlacementSnapshot;
+use super::summary::PlacementSummary;
 use super::view::{Constraint, Engine, Node, NodeMode, PlacementRequest, Singleton};
 
 /// The parts of a component's definition that placement uses.
@@ -289,7 +289,7 @@ pub struct Scheduler {
     outputs: VecDeque<Output>,
     /// The memory that the instances of each node reserve, including idle ones, which the plan omits.
     reserved: BTreeMap<NodeId, u64>,
-    /// Whether the nodes or the plan have changed since the last [`Self::take_snapshot`].
+    /// Whether the nodes or the plan have changed since the last [`Self::take_summary`].
     is_changed: bool,
 }
 
@@ -423,11 +423,11 @@ impl Scheduler {
         self.timers.first().map(|(due, _)| *due)
     }
 
-    /// Returns a snapshot for placing cold starts that cannot wait for the plan. `None` if nothing
+    /// Returns a summary for placing cold starts that cannot wait for the plan. `None` if nothing
     /// relevant changed, which avoids copying all nodes on each load change.
-    pub fn take_snapshot(&mut self) -> Option<PlacementSnapshot> {
+    pub fn take_summary(&mut self) -> Option<PlacementSummary> {
         std::mem::take(&mut self.is_changed)
-            .then(|| PlacementSnapshot::of(&self.planner).with_reserved(&self.reserved))
+            .then(|| PlacementSummary::of(&self.planner).with_reserved(&self.reserved))
     }
 
     /// Explains the placement of a component. `definition` is used if the component has no demand

@@ -8,7 +8,7 @@ use maelstrom_deploy::release::Stage;
 use maelstrom_model::component::Kind;
 
 use crate::rows::Definitions;
-use crate::rows::releases::SnapshotKind;
+use crate::rows::releases::ReleaseSide;
 use crate::stop_order::reachable;
 
 impl Definitions {
@@ -19,7 +19,7 @@ impl Definitions {
         if row.release.stage == Stage::Rolling {
             target = self
                 .releases
-                .get(project, row.release.id, SnapshotKind::Target);
+                .get(project, row.release.id, ReleaseSide::Target);
         }
         let mut contents = target.into_iter().chain(self.current_content(project));
         Some(
@@ -86,7 +86,7 @@ impl Definitions {
         names.insert(name.clone());
         self.projects.open().any(|(owner, row)| {
             let release = &row.release;
-            let target = self.releases.get(&owner, release.id, SnapshotKind::Target);
+            let target = self.releases.get(&owner, release.id, ReleaseSide::Target);
             let (Some(target), Stage::Rolling) = (target, &release.stage) else {
                 return false;
             };

@@ -117,7 +117,7 @@ pub struct RouteConflict {
     pub loser: SourceName,
 }
 
-/// The immutable routing snapshot.
+/// The immutable routing table.
 #[derive(Debug, Default)]
 pub struct Table {
     hosts: Vec<Host>,
@@ -228,7 +228,7 @@ impl InlineKey {
 }
 
 impl Table {
-    /// Builds the snapshot from validated sources. The order of the input does not matter.
+    /// Builds the table from validated sources. The order of the input does not matter.
     pub fn build<'s>(
         sources: impl IntoIterator<Item = (&'s Source, Option<(Arc<Component>, Arc<EndpointSet>)>)>,
     ) -> Self {

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum message length in bytes. A batch of registry rows is 64 KiB, and snapshots are split
+/// Maximum message length in bytes. A batch of registry rows is 64 KiB, and full syncs are split
 /// into parts below this limit.
 pub const MESSAGE_MAX: usize = 4 << 20;
 

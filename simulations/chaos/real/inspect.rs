@@ -56,7 +56,7 @@ pub fn pause_schedules(testbed: &Testbed) {
 
 /// Reads a node's components and settings, mapping each key to the marker that identifies its
 /// value.
-pub fn registry_snapshot(node: &Node) -> Option<BTreeMap<String, String>> {
+pub fn registry_contents(node: &Node) -> Option<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
     for item in node.list("/v1/components", API_TIMEOUT)? {
         let mark = item["definition"]["env"]["VERSION"]

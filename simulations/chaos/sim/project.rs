@@ -9,7 +9,7 @@ use maelstrom_node::binding::relocate;
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::rows::project_nodes;
 use maelstrom_registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot};
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState};
 
 use super::simulation::Simulation;
 use crate::net::Host;
@@ -24,7 +24,7 @@ impl Simulation {
     /// because the script puts each member.
     pub fn create_project(&mut self, host: Host) {
         let name = ReleaseOwner::Project(project());
-        let mut target = ProjectSnapshot::default();
+        let mut target = ProjectState::default();
         for index in 0..self.script.mix.components.len() {
             let member = self.next_definition(index);
             if member.home_project().is_some() {
@@ -47,7 +47,7 @@ impl Simulation {
         let begin = BeginRelease {
             name: name.clone(),
             release: Release::new(None, now.0, now, process.id),
-            base: (None, definitions.snapshot(&members, &[])),
+            base: (None, definitions.project_state(&members, &[])),
             target,
         };
         if self.edit(host, begin.into())

@@ -502,7 +502,7 @@ impl EndpointSet {
         self.outliers.load_full()
     }
 
-    /// A snapshot of the live instances.
+    /// The instances that are live now.
     pub fn live(&self) -> Arc<Vec<Arc<Endpoint>>> {
         self.live.load_full()
     }

@@ -115,7 +115,7 @@ fn create_tables(
     Ok(())
 }
 
-/// Opens a read transaction as a consistent snapshot.
+/// Opens a read transaction as a consistent view.
 pub(super) fn freeze(database: &Database) -> Result<ReadTransaction, DatabaseFailure> {
     use redb::ReadableDatabase as _;
     Ok(database.begin_read()?)

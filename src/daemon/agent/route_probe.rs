@@ -10,7 +10,7 @@ use maelstrom_model::component::Kind;
 use maelstrom_model::source::{Http, Trigger};
 use maelstrom_model::{Component, Source};
 use maelstrom_proxy::components::ComponentLookup as _;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::probe;
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ pub(crate) struct RouteProbe {
 impl RouteProbe {
     /// The probe for the shortest suitable route that `content` gives a component. `None` if the
     /// component has a health path instead, has no bake time, or is no service.
-    pub(crate) fn of(component: &Component, content: &ProjectSnapshot) -> Option<Self> {
+    pub(crate) fn of(component: &Component, content: &ProjectState) -> Option<Self> {
         let health = &component.health;
         if component.kind != Kind::Service || health.path.is_some() || !component.has_bake_time() {
             return None;

@@ -23,11 +23,11 @@ pub(super) async fn get_backup(
     _: Query<()>,
 ) -> Result<Response, ApiError> {
     let path = context.backup_file.lock().await;
-    let snapshot = context.registry_writer.snapshot().await;
-    let snapshot = snapshot.ok_or_else(stopping)?.map_err(failed)?;
+    let view = context.registry_writer.read_view().await;
+    let view = view.ok_or_else(stopping)?.map_err(failed)?;
     let file = path.clone();
     let written = on_disk(move || {
-        let written = backup::write(&snapshot, &file);
+        let written = backup::write(&view, &file);
         let opened = std::fs::File::open(&file);
         // Unlink now; the open handle keeps the contents readable.
         let _ = std::fs::remove_file(&file);

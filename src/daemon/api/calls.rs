@@ -11,7 +11,7 @@ use maelstrom_base::id::{CallId, ComponentName};
 use maelstrom_deploy::release::{ReleaseFailure, Stage};
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::projects::ObservedRelease;
-use maelstrom_registry::rows::releases::SnapshotKind;
+use maelstrom_registry::rows::releases::ReleaseSide;
 use maelstrom_runtime::delivery::{JobState, TerminationSignal};
 
 use super::{ApiContext, ApiResult, ApiState};
@@ -118,7 +118,7 @@ fn release_of(
     definitions.projects.open().find_map(|(name, project)| {
         let target = definitions
             .releases
-            .get(&name, project.release.id, SnapshotKind::Target)
+            .get(&name, project.release.id, ReleaseSide::Target)
             .filter(|target| target.call.as_ref() == Some(id))?;
         let project = Arc::clone(project);
         Some((

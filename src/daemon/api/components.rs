@@ -24,7 +24,7 @@ use maelstrom_model::component::RESTART_LABEL;
 use maelstrom_model::failure::Phase;
 use maelstrom_node::status::StatusView;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot};
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState};
 use maelstrom_registry::rows::{Definitions, Entry, overrides};
 use maelstrom_registry::workers;
 use serde_json::{Value, json};
@@ -175,9 +175,9 @@ pub(super) async fn delete_component(
     let old = context.current(&name);
     let old = &old.ok_or_else(|| context.unknown_component(&name))?.value;
     let owner = ReleaseOwner::Component(name.clone());
-    let target = ProjectSnapshot {
+    let target = ProjectState {
         prune: true,
-        ..ProjectSnapshot::default()
+        ..ProjectState::default()
     };
     let planned = context
         .plan_release(owner, target, None, &ReleaseQuery::default())
@@ -248,11 +248,11 @@ async fn put(
         doc,
         ..DesiredComponent::default()
     };
-    let target = ProjectSnapshot {
+    let target = ProjectState {
         components: [(name.clone(), wanted)].into(),
         call: calls::chosen_id(headers)?,
         ends_instances: query.end_instances,
-        ..ProjectSnapshot::default()
+        ..ProjectState::default()
     };
     let options = ReleaseQuery {
         no_snapshot: query.no_snapshot,

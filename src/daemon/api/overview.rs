@@ -1,4 +1,4 @@
-//! The cluster overview, as a snapshot or as a stream of changes for the dashboard, and `maelctl doctor`,
+//! The cluster overview, whole or as a stream of changes for the dashboard, and `maelctl doctor`,
 //! which combines its problems with active probes.
 
 use std::collections::BTreeSet;

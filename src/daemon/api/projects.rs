@@ -18,7 +18,7 @@ use maelstrom_model::component::{Kind, RestartPolicy};
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::previews;
 use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::{SnapshotKind, set_field};
+use maelstrom_registry::rows::releases::{ReleaseSide, set_field};
 
 use super::{ApiContext, ApiResult, ApiState};
 use crate::agent::rpc::GetLastUse;
@@ -113,7 +113,7 @@ pub(super) async fn get_spec(
             .map(|content| &**content)
             .into_iter()
             .collect();
-        let mut now = definitions.snapshot(&project.members, &known);
+        let mut now = definitions.project_state(&project.members, &known);
         // A release of this spec must not take manual fields for part of the file.
         let owner = ReleaseOwner::Project(name);
         for (name, doc) in &mut now.sources {
@@ -470,7 +470,7 @@ impl ApiContext {
         let definitions = self.catalog.read();
         let target = definitions
             .releases
-            .get(of, release.id, SnapshotKind::Target);
+            .get(of, release.id, ReleaseSide::Target);
         let target = target.filter(|_| release.stage == Stage::Rolling);
         let wanted = target.and_then(|target| target.components.get(name));
         let is_undo = release.undo_to.is_some();

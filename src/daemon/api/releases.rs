@@ -12,7 +12,7 @@ use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rows::projects::{BeginRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_registry::rows::{components, previews};
 
 use super::{ApiContext, change};
@@ -50,7 +50,7 @@ impl ApiContext {
     pub(super) async fn release(
         &self,
         owner: ReleaseOwner,
-        target: ProjectSnapshot,
+        target: ProjectState,
         undo_to: Option<u32>,
         query: &ReleaseQuery,
     ) -> Result<ProjectPlan, ApiError> {
@@ -105,7 +105,7 @@ impl ApiContext {
     pub(super) async fn plan_release(
         &self,
         owner: ReleaseOwner,
-        mut target: ProjectSnapshot,
+        mut target: ProjectState,
         undo_to: Option<u32>,
         query: &ReleaseQuery,
     ) -> Result<PlannedRelease, ApiError> {

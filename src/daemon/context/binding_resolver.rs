@@ -107,7 +107,7 @@ impl BindingResolver<'_> {
         Ok((new, binding))
     }
 
-    /// Calls `find` with a snapshot of the known nodes.
+    /// Calls `find` with a copy of the known nodes.
     pub(crate) fn with<T>(&self, find: impl FnOnce(NodeDirectory<'_>) -> T) -> T {
         let members = self.members.load();
         find(NodeDirectory {

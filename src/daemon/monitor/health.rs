@@ -116,7 +116,7 @@ impl Monitor {
     fn placement_fault(&self, component: &Component) -> Option<Fault> {
         let placement = self.context.view.placement();
         let needs = needs(component);
-        // The snapshot is empty until the first plan.
+        // The placement summary is empty until the first plan.
         placement.candidates().next()?;
         if placement.fits_anywhere(&needs) {
             let lacks_quorum = component.singleton == Singleton::Strict && !placement.has_quorum();

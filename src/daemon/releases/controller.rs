@@ -28,7 +28,7 @@ use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rows::components::PutComponent;
 use maelstrom_registry::rows::projects::{self, ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{
-    ProjectSnapshot, SnapshotKind, dropped_sources, is_same_trigger,
+    ProjectState, ReleaseSide, dropped_sources, is_same_trigger,
 };
 use maelstrom_registry::rows::{project_nodes, revisions, snapshot_policies, sources};
 use serde_json::json;
@@ -157,9 +157,9 @@ impl Controller for ReleaseController {
 struct Pass<'a> {
     agent: &'a Arc<Agent>,
     observed: &'a ObservedRelease,
-    target: &'a ProjectSnapshot,
+    target: &'a ProjectState,
     /// The state that the release is heading for: the target, or the previous one in a rollback.
-    content: &'a ProjectSnapshot,
+    content: &'a ProjectState,
     is_going_back: bool,
 }
 
@@ -180,8 +180,7 @@ impl ReleaseProgress {
                 .get(&observed.name, release.id, side)
                 .cloned()
         };
-        let Some((target, before)) =
-            content(SnapshotKind::Target).zip(content(SnapshotKind::Before))
+        let Some((target, before)) = content(ReleaseSide::Target).zip(content(ReleaseSide::Before))
         else {
             if waited >= ROW_TIMEOUT {
                 let text =
@@ -455,7 +454,7 @@ async fn lock(
 /// deployed before.
 pub(crate) fn put_component(
     context: &Context,
-    content: &ProjectSnapshot,
+    content: &ProjectState,
     name: &ComponentName,
     is_undo: bool,
 ) -> Result<PutComponent, EditError> {

@@ -8,7 +8,7 @@ use maelstrom_base::id::ProjectName;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Image, Kind, PullPolicy, Workload};
 use maelstrom_registry::rows::Definitions;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 
 /// The `pull` of each component that sets it. One that names its digest always gets that.
 pub(crate) fn requested_pulls(spec: &ProjectSpec) -> BTreeMap<String, bool> {
@@ -24,7 +24,7 @@ pub(crate) fn requested_pulls(spec: &ProjectSpec) -> BTreeMap<String, bool> {
 pub(crate) fn hold(
     definitions: &Definitions,
     project: &ProjectName,
-    target: &mut ProjectSnapshot,
+    target: &mut ProjectState,
     pulls: &BTreeMap<String, bool>,
 ) -> Vec<String> {
     let row = definitions.projects.get(project).into_iter();

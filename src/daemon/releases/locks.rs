@@ -3,7 +3,7 @@
 use maelstrom_admin::api::{ApiError, ErrorCode, rfc3339};
 use maelstrom_base::id::ComponentName;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+use maelstrom_registry::rows::releases::{ProjectState, ReleaseSide};
 use maelstrom_registry::rows::{Definitions, revisions};
 
 use crate::context::Context;
@@ -16,10 +16,10 @@ pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<Str
     let release = &project.release;
     let target = definitions
         .releases
-        .get(owner, release.id, SnapshotKind::Target)?;
+        .get(owner, release.id, ReleaseSide::Target)?;
     let before = definitions
         .releases
-        .get(owner, release.id, SnapshotKind::Before)?;
+        .get(owner, release.id, ReleaseSide::Before)?;
     let is_running = |job| release.started.contains(job) && !release.ran.contains(job);
     if !release.is_open() || target.is_removal() || target.plan.jobs().any(is_running) {
         return None;
@@ -54,7 +54,7 @@ pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<Str
 pub(crate) fn check_unlocked(
     definitions: &Definitions,
     owner: &ReleaseOwner,
-    target: &ProjectSnapshot,
+    target: &ProjectState,
 ) -> Result<(), ApiError> {
     let mut components = target.members().components;
     components.extend(target.plan.jobs().cloned());
@@ -73,7 +73,7 @@ pub(crate) fn check_unlocked(
     let began = rfc3339(release.began);
     let content = definitions
         .releases
-        .get(&holder, release.id, SnapshotKind::Target);
+        .get(&holder, release.id, ReleaseSide::Target);
     let job = content.and_then(|content| content.plan.jobs().next());
     let (message, hint) = match (&holder, job) {
         (ReleaseOwner::Project(name), _) => (

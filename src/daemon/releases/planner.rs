@@ -38,7 +38,7 @@ use maelstrom_model::component::{
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::ClusterView;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -84,7 +84,7 @@ pub(crate) struct PlanOptions {
 pub(crate) struct Planned {
     pub(crate) plan: ProjectPlan,
     /// The history and the state that the plan is based on.
-    pub(crate) base: (Option<Arc<Project>>, ProjectSnapshot),
+    pub(crate) base: (Option<Arc<Project>>, ProjectState),
     /// The requested components, bound to their nodes.
     pub(crate) components: Vec<Component>,
 }
@@ -93,8 +93,8 @@ pub(crate) struct Planned {
 struct Comparison<'a> {
     facts: &'a Facts,
     request: &'a Request,
-    before: &'a ProjectSnapshot,
-    target: &'a ProjectSnapshot,
+    before: &'a ProjectState,
+    target: &'a ProjectState,
     events_of: &'a dyn Fn(&ComponentName) -> Vec<EventView>,
 }
 
@@ -117,7 +117,7 @@ impl<'a> ReleasePlanner<'a> {
     pub(crate) fn plan(
         &self,
         owner: &ReleaseOwner,
-        target: &mut ProjectSnapshot,
+        target: &mut ProjectState,
         options: PlanOptions,
         events_of: &dyn Fn(&ComponentName) -> Vec<EventView>,
     ) -> Result<Planned, ApiError> {
@@ -299,7 +299,7 @@ impl<'a> ReleasePlanner<'a> {
     pub(crate) fn check_names(
         &self,
         owner: &ReleaseOwner,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
     ) -> Result<(), ApiError> {
         let ReleaseOwner::Project(project) = owner else {
             return Ok(());
@@ -337,7 +337,7 @@ impl<'a> ReleasePlanner<'a> {
     }
 
     /// Plans a release for seeds alone. A rollback reverts them even if it leaves a component in place.
-    pub(crate) fn plan_seeds(&self, plan: &mut ProjectPlan, target: &ProjectSnapshot) {
+    pub(crate) fn plan_seeds(&self, plan: &mut ProjectPlan, target: &ProjectState) {
         if !plan.changes.is_empty() {
             return;
         }
@@ -356,7 +356,7 @@ impl<'a> ReleasePlanner<'a> {
     }
 
     /// The components of `target`, without the invalid ones, which [`Self::plan`] reports.
-    pub(crate) fn target_components(&self, target: &ProjectSnapshot) -> Vec<Component> {
+    pub(crate) fn target_components(&self, target: &ProjectState) -> Vec<Component> {
         let definitions = self.catalog.read();
         let components = target.components.iter();
         components
@@ -477,7 +477,7 @@ fn refused(refusal: Refusal) -> ApiError {
 }
 
 /// Gives the services that the plan restarts a new label, which replaces their instances.
-fn label_restarts(before: &ProjectSnapshot, target: &mut ProjectSnapshot) {
+fn label_restarts(before: &ProjectState, target: &mut ProjectState) {
     // `maelctl restart` gives all services the same time, so that each restarts only once.
     let requested = target.components.iter().find_map(|(name, wanted)| {
         let time = wanted.doc["labels"].get(RESTART_LABEL)?;

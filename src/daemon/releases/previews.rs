@@ -14,7 +14,7 @@ use maelstrom_placement::controller::Scope;
 use maelstrom_placement::rendezvous::Key;
 use maelstrom_registry::edit::{Edit, EditError};
 use maelstrom_registry::rows::previews::{self, Preview};
-use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+use maelstrom_registry::rows::releases::{ProjectState, ReleaseSide};
 use maelstrom_registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};
 
 use super::removal::{self, Removal};
@@ -66,7 +66,7 @@ impl Controller for PreviewController {
                 .catalog
                 .read()
                 .releases
-                .get(name, project.release.id, SnapshotKind::Target)
+                .get(name, project.release.id, ReleaseSide::Target)
                 .cloned();
             let target =
                 target.ok_or("the preview's release has not replicated to this node yet")?;
@@ -192,7 +192,7 @@ fn conflict(message: String) -> ApiError {
 pub(crate) async fn plan_preview(
     context: &Context,
     name: &ProjectName,
-    target: &mut ProjectSnapshot,
+    target: &mut ProjectState,
     ttl_seconds: Option<u64>,
 ) -> Result<Vec<(String, String)>, ApiError> {
     let old = context.catalog.read().previews.0.get(name).cloned();
@@ -301,7 +301,7 @@ async fn check_volumes_are_new(
 }
 
 /// Leaves only requests to start instances. Returns warnings, each after the name of its resource.
-fn disable_sources(target: &mut ProjectSnapshot) -> Vec<(String, String)> {
+fn disable_sources(target: &mut ProjectState) -> Vec<(String, String)> {
     let mut warnings = Vec::new();
     target.sources.retain(|name, doc| {
         if doc.get("http").is_some() {

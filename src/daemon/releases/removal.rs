@@ -6,7 +6,7 @@ use maelstrom_deploy::release::{Release, ReleaseFailure, Stage};
 use maelstrom_io::clock::Clock;
 use maelstrom_registry::edit::Edit;
 use maelstrom_registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+use maelstrom_registry::rows::releases::{ProjectState, ReleaseSide};
 
 use super::locks::check_unlocked;
 use super::planner::{PlanOptions, ReleasePlanner};
@@ -29,7 +29,7 @@ pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, Api
         let id = project.release.id;
         let definitions = context.catalog.read();
         definitions.require_readable(&project.members.components)?;
-        let target = definitions.releases.get(name, id, SnapshotKind::Target);
+        let target = definitions.releases.get(name, id, ReleaseSide::Target);
         if target.is_some_and(|target| target.is_removal()) {
             return Ok(Removal::Await(id));
         }
@@ -48,9 +48,9 @@ pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, Api
         };
         return Ok(Removal::Apply(observed.enter(Stage::Failed(failure))));
     }
-    let mut target = ProjectSnapshot {
+    let mut target = ProjectState {
         prune: true,
-        ..ProjectSnapshot::default()
+        ..ProjectState::default()
     };
     check_unlocked(&context.catalog.read(), &owner, &target)?;
     let planner = ReleasePlanner::of(context);

@@ -6,14 +6,14 @@ use std::path::Path;
 use maelstrom_admin::api::{ApiError, ErrorCode, ProjectPlan};
 use maelstrom_model::component::VolumeKind;
 use maelstrom_model::seed::{Obstacle, OnConflict, Resolution};
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 
 use crate::context::Context;
 use crate::volumes::seeds::{MergePreview, PreviewMerge};
 
 /// The seeded volumes whose place another local mount takes, as after renaming a directory. Docker
 /// would still show their files.
-fn replaced_volumes(context: &Context, target: &ProjectSnapshot) -> Vec<PreviewMerge> {
+fn replaced_volumes(context: &Context, target: &ProjectState) -> Vec<PreviewMerge> {
     let definitions = context.catalog.read();
     let mut replaced = BTreeMap::new();
     for (name, wanted) in &target.components {
@@ -51,7 +51,7 @@ fn replaced_volumes(context: &Context, target: &ProjectSnapshot) -> Vec<PreviewM
 pub(crate) async fn resolve_seeds(
     context: &Context,
     plan: &mut ProjectPlan,
-    target: &mut ProjectSnapshot,
+    target: &mut ProjectState,
     answer: Option<OnConflict>,
     is_rollback: bool,
 ) -> Result<(), ApiError> {

@@ -17,9 +17,7 @@ use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::{Kind, RESTART_LABEL};
 use maelstrom_model::{Component, Source};
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::{
-    DesiredComponent, ProjectSnapshot, SettingRow, SnapshotKind,
-};
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState, ReleaseSide, SettingRow};
 use maelstrom_registry::rows::settings::{Setting, SettingRows};
 use maelstrom_registry::rows::{Definitions, Rows as _};
 use maelstrom_registry::workers;
@@ -46,7 +44,7 @@ pub(crate) async fn check_spec(
     warnings: &mut Vec<String>,
     may_run: &impl Fn(&ComponentName) -> Result<(), ApiError>,
     complete: &impl Fn(&mut Component) -> Result<(), ApiError>,
-) -> Result<(ProjectSnapshot, Vec<String>), ApiError> {
+) -> Result<(ProjectState, Vec<String>), ApiError> {
     if !(1..=COMPONENTS_MAX).contains(&spec.components.len()) {
         let count = spec.components.len();
         return Err(ApiError::invalid(format!(
@@ -58,7 +56,7 @@ pub(crate) async fn check_spec(
         let checked = check_component(context, &name, spec, may_run, complete).await?;
         Ok::<_, ApiError>((checked, name))
     });
-    let mut content = ProjectSnapshot::default();
+    let mut content = ProjectState::default();
     let mut unresolved = BTreeSet::new();
     for ((wanted, unpinned), name) in try_join_all(checked).await? {
         match unpinned {
@@ -203,7 +201,7 @@ fn secret_row(
 /// may have leaked or been revoked. Returns the names of those that differed.
 pub(crate) fn keep_current_secrets(
     definitions: &Definitions,
-    target: &mut ProjectSnapshot,
+    target: &mut ProjectState,
 ) -> BTreeSet<String> {
     let mut kept = BTreeSet::new();
     for (component, wanted) in &mut target.components {
@@ -231,22 +229,22 @@ pub(crate) fn undo_target(
     owner: &ReleaseOwner,
     project: &Project,
     to: Option<u32>,
-) -> Result<(u32, ProjectSnapshot), ApiError> {
+) -> Result<(u32, ProjectState), ApiError> {
     let name = owner.as_str();
     let content = |release: &Release, side| {
         definitions
             .releases
             .get(owner, release.id, side)
-            .map(|content| ProjectSnapshot::clone(content))
+            .map(|content| ProjectState::clone(content))
     };
     // A halted release is reverted by going back to the last one that succeeded.
     let Some(number) = to.or_else(|| project.halted()?.parent) else {
         let found = project.origin().and_then(|origin| {
-            let mut before = content(origin, SnapshotKind::Before)?;
+            let mut before = content(origin, ReleaseSide::Before)?;
             let parent = project
                 .releases()
                 .find(|release| Some(release.number) == origin.parent);
-            let parent = parent.and_then(|release| content(release, SnapshotKind::Target));
+            let parent = parent.and_then(|release| content(release, ReleaseSide::Target));
             let parent = parent.unwrap_or_default();
             before.seeds = parent.seeds;
             // The state of that time includes pauses and protections, which are not the file's.
@@ -265,9 +263,9 @@ pub(crate) fn undo_target(
     let release = project.succeeded().find(|release| release.number == number);
     let found = release.and_then(|release| {
         // The implied first release of a component has no previous state.
-        let before = content(release, SnapshotKind::Before);
-        let before = before.or_else(|| release.parent.is_none().then(ProjectSnapshot::default));
-        content(release, SnapshotKind::Target).zip(before)
+        let before = content(release, ReleaseSide::Before);
+        let before = before.or_else(|| release.parent.is_none().then(ProjectState::default));
+        content(release, ReleaseSide::Target).zip(before)
     });
     let (target, before) = found.ok_or_else(|| {
         let message = format!("release {number} of {name} was not found or did not succeed");

@@ -11,7 +11,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::{VolumeKind, Workload};
 use maelstrom_node::binding::DataLocations;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::ComposeMount;
 use maelstrom_runtime::docker::undeclared_volumes;
 
@@ -204,7 +204,7 @@ pub(crate) struct Takeover {
 pub(crate) async fn find_takeovers(
     context: &Context,
     owner: &ReleaseOwner,
-    target: &ProjectSnapshot,
+    target: &ProjectState,
 ) -> Vec<Takeover> {
     let ReleaseOwner::Project(project) = owner else {
         return Vec::new();
@@ -244,7 +244,7 @@ pub(crate) async fn find_takeovers(
 pub(crate) async fn takeover_conflicts(
     context: &Context,
     takeovers: &[Takeover],
-    target: &ProjectSnapshot,
+    target: &ProjectState,
     directory: Option<&str>,
 ) -> BTreeSet<String> {
     let mut conflicts = BTreeSet::new();

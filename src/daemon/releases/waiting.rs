@@ -11,7 +11,7 @@ use maelstrom_node::ClusterView;
 use maelstrom_node::status::StatusView;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::SnapshotKind;
+use maelstrom_registry::rows::releases::ReleaseSide;
 use maelstrom_registry::rows::revisions;
 
 /// Returns the reason the release is waiting, for each component that has one. Includes unchanged
@@ -44,7 +44,7 @@ pub(crate) fn reasons(
     let target = catalog
         .read()
         .releases
-        .get(owner, release.id, SnapshotKind::Target)
+        .get(owner, release.id, ReleaseSide::Target)
         .cloned();
     let Some(target) = target else {
         // The first release of a component is implied, and has no definitions of its own.

@@ -10,7 +10,7 @@ use std::path::Path;
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
 use maelstrom_catalog::ClusterKey;
-use maelstrom_catalog::store::{SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
+use maelstrom_catalog::store::{ReadView, SYNC_WATERMARK_KEY, Store, StoreError};
 use maelstrom_crdt::{Registry, Write};
 use maelstrom_io::clock;
 use maelstrom_model::component::Kind;
@@ -34,8 +34,8 @@ pub struct RestoreSummary {
 }
 
 /// Writes a backup to a new file that only its owner can read.
-pub(crate) fn write(snapshot: &Snapshot, to: &Path) -> Result<(), StoreError> {
-    snapshot.write(to, &CLUSTER_METADATA_KEYS)
+pub(crate) fn write(view: &ReadView, to: &Path) -> Result<(), StoreError> {
+    view.write(to, &CLUSTER_METADATA_KEYS)
 }
 
 /// Restores a backup into an empty data directory. It then starts as a new node without peers, and

@@ -22,7 +22,7 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::snapshot::{Snapshot, SnapshotSupport, Trigger};
 use maelstrom_node::binding::NodeDirectory;
 use maelstrom_node::status::StatusView;
-use maelstrom_placement::PlacementSnapshot;
+use maelstrom_placement::PlacementSummary;
 use maelstrom_registry::rows::{Definitions, volume_restores};
 use maelstrom_runtime::docker::CopyError;
 
@@ -85,7 +85,7 @@ struct Nodes {
     members: BTreeSet<NodeId>,
     /// Only `nodes` is copied.
     status: StatusView,
-    placement: Arc<PlacementSnapshot>,
+    placement: Arc<PlacementSummary>,
     names: BTreeMap<NodeId, String>,
     /// Like `names`, but with this node and those that have left.
     member_names: BTreeMap<NodeId, String>,

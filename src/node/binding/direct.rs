@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use maelstrom_base::id::NodeId;
 use maelstrom_model::Component;
-use maelstrom_placement::PlacementSnapshot;
+use maelstrom_placement::PlacementSummary;
 
 use super::combined_needs;
 
@@ -20,7 +20,7 @@ use super::combined_needs;
 pub fn relocate(
     members: &[&Component],
     current: Option<NodeId>,
-    placement: &PlacementSnapshot,
+    placement: &PlacementSummary,
     live: &BTreeSet<NodeId>,
     avoid: &[NodeId],
 ) -> Option<NodeId> {
@@ -33,7 +33,7 @@ pub fn relocate(
         return nodes.first().copied().filter(|_| is_elsewhere);
     }
     let needs = combined_needs(members);
-    // A node that has just come up is not in the snapshot until its status arrives.
+    // A node that has just come up is not in the placement summary until its status arrives.
     let stays = |node| {
         members.iter().any(|member| member.uses_node_address())
             || placement

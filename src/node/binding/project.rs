@@ -12,7 +12,7 @@ use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_model::Component;
 use maelstrom_model::component::{NodeBinding, PullPolicy, Workload};
 use maelstrom_placement::scheduler::needs;
-use maelstrom_placement::{Engine, NodeRequirements, PlacementSnapshot};
+use maelstrom_placement::{Engine, NodeRequirements, PlacementSummary};
 
 use super::{NodeDirectory, VolumeNodeConflict, overlaps};
 
@@ -78,7 +78,7 @@ impl NodeDirectory<'_> {
         data: &DataLocations,
         preferred: Option<NodeId>,
         direct_node: Option<NodeId>,
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
     ) -> Result<ProjectPlacement, VolumeNodeConflict> {
         let mut groups = groups(components, data);
         for group in &mut groups {
@@ -187,7 +187,7 @@ impl NodeDirectory<'_> {
         &self,
         group: &Group<'_>,
         data: &DataLocations,
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
     ) -> Result<BTreeSet<NodeId>, VolumeNodeConflict> {
         let components = || group.components.iter();
         let mut anchors: BTreeSet<_> = components()
@@ -236,7 +236,7 @@ impl NodeDirectory<'_> {
         node: NodeId,
         components: &[&Component],
         neighbors: &[&Component],
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
     ) -> bool {
         let mut needs = combined_needs(components);
         needs.reserve = needs

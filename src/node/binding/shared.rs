@@ -8,7 +8,7 @@ use std::sync::Arc;
 use maelstrom_base::id::NodeId;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, NodeBinding};
-use maelstrom_placement::PlacementSnapshot;
+use maelstrom_placement::PlacementSummary;
 use maelstrom_placement::scheduler::needs;
 
 use super::NodeDirectory;
@@ -36,7 +36,7 @@ impl NodeDirectory<'_> {
         &self,
         component: &Component,
         sharers: &SharedVolumeUsers,
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
     ) -> Result<Option<NodeBinding>, VolumeNodeConflict> {
         if component.is_pinned_by_ports() && sharers.volumes.is_empty() {
             return Ok(self.port_binding(component, placement));
@@ -78,7 +78,7 @@ impl NodeDirectory<'_> {
     fn port_binding(
         &self,
         component: &Component,
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
     ) -> Option<NodeBinding> {
         if let Some(binding) = &component.home
             && (binding.locates_data() || !self.removed.contains(&binding.node))
@@ -103,7 +103,7 @@ impl NodeDirectory<'_> {
     }
 
     /// Selects a node that satisfies all of these components.
-    fn fitting(&self, all: &[&Component], placement: &PlacementSnapshot) -> Option<NodeId> {
+    fn fitting(&self, all: &[&Component], placement: &PlacementSummary) -> Option<NodeId> {
         let first = all.first()?;
         let mut together = needs(first);
         for other in all.iter().skip(1).map(|other| needs(other)) {

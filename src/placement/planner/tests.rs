@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use maelstrom_base::rng::Rng;
 
 use super::*;
-use crate::PlacementSnapshot;
+use crate::PlacementSummary;
 use crate::samples::{self, MIB, name, node, only_on, want};
 use crate::view::{Constraint, Engine};
 
@@ -594,7 +594,7 @@ fn cold_start_node_matches_the_plan() {
             constraints: Cow::default(),
             reserve: want.reserve,
         };
-        let first = PlacementSnapshot::of(&planner).first(&name, needs, &[], |_| true);
+        let first = PlacementSummary::of(&planner).first(&name, needs, &[], |_| true);
         planner.handle_want(&name, Some(want));
         planner.settle();
         same += u32::from(planner.targets(&name).keys().next().copied() == first);
@@ -607,7 +607,7 @@ fn cold_start_node_matches_the_plan() {
 #[test]
 fn the_first_instance_starts_where_its_image_is() {
     let view = samples::cluster(8, 65_536, 20, &mut Rng::from_seed(5));
-    let nodes = PlacementSnapshot::of(&Planner::of(&view));
+    let nodes = PlacementSummary::of(&Planner::of(&view));
     let needs = NodeRequirements {
         engine: Engine::Docker,
         constraints: Cow::default(),
@@ -631,7 +631,7 @@ fn a_dead_node_is_the_first_reason_only_for_what_is_pinned_to_it() {
     dead.presence = NodeLiveness::Down;
     dead.labels.insert("node".to_owned(), "db1".to_owned());
     let reason = format!("node {} is down", dead.name);
-    let nodes = PlacementSnapshot::of(&Planner::of(&view));
+    let nodes = PlacementSummary::of(&Planner::of(&view));
     let explain = |constraint: &str| {
         nodes.explain_no_fit(&NodeRequirements {
             engine: Engine::Docker,

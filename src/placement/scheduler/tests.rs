@@ -588,7 +588,7 @@ fn waking_components_moves_nothing_while_the_cluster_has_memory() {
     let mut cluster = Cluster::new(3);
     let scheduler = cluster.schedulers.get_mut(&NodeId(1)).expect("a node");
     let mut own = BTreeMap::new();
-    let mut snapshot = PlacementSnapshot::default();
+    let mut summary = PlacementSummary::default();
     let mut reserved: BTreeMap<NodeId, u32> = BTreeMap::new();
     for index in 0..48 {
         let name: ComponentName = format!("app{index}").parse().expect("a name");
@@ -603,7 +603,7 @@ fn waking_components_moves_nothing_while_the_cluster_has_memory() {
             scheduler.settle(cluster.now);
             scheduler.planner.targets(&name).into_keys().next()
         } else {
-            snapshot.first(&name, &definition.needs(), &[], |_| true)
+            summary.first(&name, &definition.needs(), &[], |_| true)
         };
         let host = host.expect("a node");
         *reserved.entry(host).or_default() += 1;
@@ -622,7 +622,7 @@ fn waking_components_moves_nothing_while_the_cluster_has_memory() {
         observed.wanted = [(NodeId(2), one), (NodeId(3), one)].into();
         scheduler.handle_component(&name, observed);
         scheduler.settle(cluster.now);
-        snapshot = scheduler.take_snapshot().expect("a change");
+        summary = scheduler.take_summary().expect("a change");
         own.insert(name, host);
         for (name, host) in &own {
             let targets = scheduler.keep_in_place(name, &scheduler.entries[name].observed);

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::edit::EditError;
 use crate::rows::Definitions;
 use crate::rows::projects::ReleaseOwner;
-use crate::rows::releases::ProjectSnapshot;
+use crate::rows::releases::ProjectState;
 
 /// What an edit changes. `None` and `false` mean removal.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl<'a> Change<'a> {
             && let Ok(name) = name.parse()
         {
             self.operated.insert(name);
-        } else if let Some((owner, target)) = ProjectSnapshot::target_of(write) {
+        } else if let Some((owner, target)) = ProjectState::target_of(write) {
             self.release(&owner, &target)?;
         }
         Ok(())
@@ -87,7 +87,7 @@ impl<'a> Change<'a> {
     pub fn release(
         &mut self,
         owner: &ReleaseOwner,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
     ) -> Result<(), EditError> {
         if let ReleaseOwner::Project(project) = owner {
             self.project = Some(project.clone());
@@ -99,9 +99,7 @@ impl<'a> Change<'a> {
         let members = current.iter().flat_map(|row| &row.members.components);
         let affected = members.chain(target.components.keys());
         self.before.require_readable(affected)?;
-        let present = current
-            .iter()
-            .flat_map(|snapshot| &snapshot.members.settings);
+        let present = current.iter().flat_map(|row| &row.members.settings);
         let wanted = target.members().settings;
         for name in present.chain(&wanted) {
             if let Some(key) = CfgKey::from_row_name(name)

@@ -12,7 +12,7 @@ use maelstrom_model::role::Role;
 use super::references::{Reference, Scope};
 use super::{Change, Denied, Principal, Token, covers};
 use crate::rows::Definitions;
-use crate::rows::releases::SnapshotKind;
+use crate::rows::releases::ReleaseSide;
 use crate::rows::tokens::TokenGrant;
 
 const NEEDS_ROOT: &str = "host privileges need an admin, or a token that was created with --privileged; to deploy the rest with this token, move the component to a project of its own";
@@ -83,7 +83,7 @@ impl Definitions {
         let open = self.projects.open();
         let open = open.filter(move |(owner, _)| is_wanted(self.project_released_by(owner)));
         let states = open.flat_map(|(owner, row)| {
-            [SnapshotKind::Target, SnapshotKind::Before]
+            [ReleaseSide::Target, ReleaseSide::Before]
                 .map(|side| self.releases.get(&owner, row.release.id, side))
         });
         let planned = states.flatten().flat_map(|state| &state.components);

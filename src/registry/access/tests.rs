@@ -20,7 +20,7 @@ use super::calls::check_invoke;
 use super::{Change, Principal, Token};
 use crate::edit::{Edit, EditError, EditOutcome};
 use crate::rows::projects::{BeginRelease, ObservedRelease, ProjectRows, ReleaseOwner};
-use crate::rows::releases::{DesiredComponent, ProjectSnapshot};
+use crate::rows::releases::{DesiredComponent, ProjectState};
 use crate::rows::tokens::{self, TokenGrant};
 use crate::rows::{
     Definitions, ParsedRow, Rows as _, components, image_volumes, owners, revisions, settings,
@@ -180,9 +180,9 @@ impl Model {
                 },
             )
         });
-        let target = ProjectSnapshot {
+        let target = ProjectState {
             components: components.collect(),
-            ..ProjectSnapshot::default()
+            ..ProjectState::default()
         };
         let owner: ReleaseOwner = project.parse().unwrap();
         let current = self.definitions.projects.of(&owner).cloned();
@@ -197,7 +197,7 @@ impl Model {
             name: owner,
             release: Release::new(current.as_deref(), self.now.0, self.now, NodeId(1)),
             target,
-            base: (current, self.definitions.snapshot(&members, &[])),
+            base: (current, self.definitions.project_state(&members, &[])),
         })
     }
 

@@ -12,7 +12,7 @@ use maelstrom_model::component::NodeBinding;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::binding::combined_needs;
 use maelstrom_observe::events::Subject;
-use maelstrom_placement::PlacementSnapshot;
+use maelstrom_placement::PlacementSummary;
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
@@ -73,7 +73,7 @@ impl Definitions {
         &self,
         component: &Component,
         node: NodeId,
-        placement: &PlacementSnapshot,
+        placement: &PlacementSummary,
     ) -> bool {
         component.home_project().is_some_and(|project| {
             let members = self.direct_services(project);
@@ -115,8 +115,8 @@ impl Definitions {
     pub fn host_numbers(&self, project: &ProjectName) -> BTreeMap<ComponentName, u32> {
         let members = self
             .releases
-            .snapshots_of(project)
-            .flat_map(|snapshot| &snapshot.components);
+            .states_of(project)
+            .flat_map(|state| &state.components);
         let numbers = members.filter_map(|(name, wanted)| {
             let number = u32::try_from(wanted.doc["host_number"].as_u64()?).ok()?;
             Some((name.clone(), number))

@@ -24,7 +24,7 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::seed::DesiredSeed;
 use maelstrom_observe::events::Subject;
 
-use super::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
+use super::releases::{DesiredComponent, ProjectState, ReleaseSide};
 use super::{
     Definitions, ProjectNodeRows, ReleaseRows, Rows, SettingRows, components, json_row, overrides,
     project_nodes, revisions, values,
@@ -169,7 +169,7 @@ impl Definitions {
     /// than a removal.
     pub fn is_releasing(&self, name: &ProjectName) -> bool {
         self.projects.open().any(|(owner, row)| {
-            let target = (self.releases).get(&owner, row.release.id, SnapshotKind::Target);
+            let target = (self.releases).get(&owner, row.release.id, ReleaseSide::Target);
             let sleeper = self.first_sleeper(&owner);
             sleeper.is_some_and(|it| it.sleep_project.as_ref() == Some(name))
                 && !target.is_some_and(|target| target.is_removal())
@@ -204,7 +204,7 @@ impl Definitions {
         owner: &ReleaseOwner,
         project: &Project,
     ) -> Result<(), EditError> {
-        for side in [SnapshotKind::Target, SnapshotKind::Before] {
+        for side in [ReleaseSide::Target, ReleaseSide::Before] {
             let content = self.releases.get(owner, project.release.id, side);
             for (name, wanted) in content.into_iter().flat_map(|content| &content.components) {
                 self.wanted(name, wanted)
@@ -215,9 +215,9 @@ impl Definitions {
     }
 
     /// Returns the target state of the release that is in place.
-    pub fn current_content(&self, name: &ProjectName) -> Option<&Arc<ProjectSnapshot>> {
+    pub fn current_content(&self, name: &ProjectName) -> Option<&Arc<ProjectState>> {
         let id = self.projects.get(name)?.in_place()?.id;
-        self.releases.get(name, id, SnapshotKind::Target)
+        self.releases.get(name, id, ReleaseSide::Target)
     }
 
     /// Whether a service of a release in progress depends on this one being healthy.
@@ -228,12 +228,12 @@ impl Definitions {
     }
 
     /// Iterates over the target states of in-progress releases.
-    fn rolling(&self) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
+    fn rolling(&self) -> impl Iterator<Item = &Arc<ProjectState>> {
         let all = self.projects.iter();
         let all = all.filter(|(_, project)| project.release.stage == Stage::Rolling);
         all.filter_map(|(name, project)| {
             self.releases
-                .get(name, project.release.id, SnapshotKind::Target)
+                .get(name, project.release.id, ReleaseSide::Target)
         })
     }
 
@@ -244,10 +244,10 @@ impl Definitions {
             let release = &project.release;
             let current = self.current_content(name);
             let rolling = (release.stage == Stage::Rolling)
-                .then(|| self.releases.get(name, release.id, SnapshotKind::Target));
+                .then(|| self.releases.get(name, release.id, ReleaseSide::Target));
             let content = rolling.flatten().or(current)?;
             let seed = *content.seeds.get(volume)?;
-            let old = current.and_then(|snapshot| snapshot.seeds.get(volume));
+            let old = current.and_then(|state| state.seeds.get(volume));
             Some(DesiredSeed {
                 seed,
                 resolution: content.resolutions.get(volume).copied(),
@@ -269,7 +269,7 @@ impl Definitions {
             let volumes = self
                 .current_content(name)
                 .into_iter()
-                .flat_map(|snapshot| snapshot.seeds.keys());
+                .flat_map(|state| state.seeds.keys());
             volumes.map(move |volume| (volume, project.release.id))
         })
     }
@@ -281,7 +281,7 @@ impl Definitions {
         }
         let wanted = self
             .rolling()
-            .find_map(|snapshot| snapshot.components.get(name))?;
+            .find_map(|state| state.components.get(name))?;
         self.wanted(name, wanted).ok().map(Arc::new)
     }
 
@@ -305,9 +305,9 @@ impl Definitions {
 pub struct BeginRelease {
     pub name: ReleaseOwner,
     pub release: Release,
-    pub target: ProjectSnapshot,
-    /// The project snapshot that the plan was computed from.
-    pub base: (Option<Arc<Project>>, ProjectSnapshot),
+    pub target: ProjectState,
+    /// The project state that the plan was computed from.
+    pub base: (Option<Arc<Project>>, ProjectState),
 }
 
 impl From<BeginRelease> for Edit {
@@ -317,7 +317,7 @@ impl From<BeginRelease> for Edit {
             let members = begin.members();
             definitions.require_readable(&members.components)?;
             if definitions.history(&begin.name) != *project
-                || definitions.snapshot(&members, &[before]) != *before
+                || definitions.project_state(&members, &[before]) != *before
             {
                 return Err(EditError::Conflict);
             }
@@ -348,7 +348,7 @@ impl BeginRelease {
             let members = self.members();
             self.base = (
                 definitions.history(&self.name),
-                definitions.snapshot(&members, &[]),
+                definitions.project_state(&members, &[]),
             );
             let Release {
                 id, began, driver, ..
@@ -397,8 +397,7 @@ impl BeginRelease {
         }
         let project = Project::begin(previous.as_deref(), release, members);
         let rows = |release: &Release| {
-            [SnapshotKind::Target, SnapshotKind::Before]
-                .map(|side| side.row_name(&name, release.id))
+            [ReleaseSide::Target, ReleaseSide::Before].map(|side| side.row_name(&name, release.id))
         };
         let kept = project.succeeded().chain(project.in_place());
         let kept: BTreeSet<_> = kept.flat_map(rows).collect();
@@ -433,7 +432,7 @@ impl BeginRelease {
             .collect();
         if let Some(implied) = previous.filter(|_| definitions.projects.of(&name).is_none()) {
             contents.push((
-                SnapshotKind::Target.row_name(&name, implied.release.id),
+                ReleaseSide::Target.row_name(&name, implied.release.id),
                 &before,
             ));
         }
@@ -524,7 +523,7 @@ impl ObservedRelease {
                 .release;
             let target = definitions
                 .releases
-                .get(owner, release.id, SnapshotKind::Target);
+                .get(owner, release.id, ReleaseSide::Target);
             let edit = if target.is_some_and(|it| release.irreversible(&it.plan).next().is_some()) {
                 observed.with(None, |_, project| project.release.aborted = Some(failure))
             } else {

@@ -1,4 +1,4 @@
-//! Registry rows for releases: two immutable snapshots each, of the project's target and previous
+//! Registry rows for releases: two immutable rows each, with the project's target and previous
 //! state.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,18 +29,18 @@ mod volumes;
 
 pub use manual::{PAUSE_FIELDS, PROTECTION_FIELDS, is_same_trigger, set_field};
 
-/// Release snapshots, keyed by [`SnapshotKind::row_name`].
+/// The project states of releases, keyed by [`ReleaseSide::row_name`].
 #[derive(Debug, Default)]
-pub struct ReleaseRows(BTreeMap<String, Arc<ProjectSnapshot>>);
+pub struct ReleaseRows(BTreeMap<String, Arc<ProjectState>>);
 
-/// Selects a release's target or previous snapshot.
+/// Selects a release's target or previous state.
 #[derive(Debug, Clone, Copy)]
-pub enum SnapshotKind {
+pub enum ReleaseSide {
     Target,
     Before,
 }
 
-impl SnapshotKind {
+impl ReleaseSide {
     pub fn row_name(self, owner: &impl Display, release: u64) -> String {
         let side = match self {
             Self::Target => "target",
@@ -50,13 +50,13 @@ impl SnapshotKind {
     }
 }
 
-/// Snapshot of a project's definitions.
+/// A project's definitions at one point in time.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProjectSnapshot {
+pub struct ProjectState {
     pub components: BTreeMap<ComponentName, DesiredComponent>,
     pub sources: BTreeMap<SourceName, Value>,
-    /// The steps that lead to this snapshot, if it is the target of a release.
+    /// The steps that lead to this state, if it is the target of a release.
     pub plan: Plan,
     /// The seeds of the components' mounts, by volume name.
     pub seeds: BTreeMap<String, Seed>,
@@ -73,7 +73,7 @@ pub struct ProjectSnapshot {
     pub policies: BTreeMap<String, PolicyUpdate>,
     /// Volumes that the plan showed as unprotected, whose failed snapshot does not stop the release.
     pub optional_snapshots: BTreeSet<String>,
-    /// Whether to remove project components absent from this snapshot.
+    /// Whether to remove project components absent from this state.
     pub prune: bool,
     pub host: Option<String>,
     /// See `ProjectSpec::idle` of the admin API.
@@ -129,7 +129,7 @@ impl SettingRow {
     }
 }
 
-impl ProjectSnapshot {
+impl ProjectState {
     /// Decodes the target of a release and its owner, if `write` stores one.
     pub(crate) fn target_of(write: &Write) -> Option<(ReleaseOwner, Self)> {
         let row = write
@@ -155,7 +155,7 @@ impl ProjectSnapshot {
         }
     }
 
-    /// Returns the project state after applying this snapshot to `before`, including resources that
+    /// Returns the result of applying this state to `before`, including resources that
     /// are not pruned.
     pub fn applied_to(self, mut before: Self) -> Self {
         before
@@ -176,14 +176,14 @@ impl ProjectSnapshot {
         before
     }
 
-    /// Iterates over the jobs that this snapshot runs but does not define.
+    /// Iterates over the jobs that this state runs but does not define.
     pub fn external_jobs(&self) -> impl Iterator<Item = &ComponentName> {
         self.plan
             .jobs()
             .filter(|job| !self.components.contains_key(*job))
     }
 
-    /// Whether a release of this snapshot removes its project or component.
+    /// Whether a release of this state removes its project or component.
     pub fn is_removal(&self) -> bool {
         self.prune && self.components.is_empty()
     }
@@ -207,13 +207,13 @@ impl ProjectSnapshot {
 impl Rows for ReleaseRows {
     const KIND: Kind = Kind(17);
     type Name = String;
-    type Value = Arc<ProjectSnapshot>;
+    type Value = Arc<ProjectState>;
 
-    fn read(_: &String, register: &Register) -> Option<Arc<ProjectSnapshot>> {
+    fn read(_: &String, register: &Register) -> Option<Arc<ProjectState>> {
         serde_json::from_slice(&register.winner()?.bytes).ok()
     }
 
-    fn set(definitions: &mut Definitions, name: String, content: Option<Arc<ProjectSnapshot>>) {
+    fn set(definitions: &mut Definitions, name: String, content: Option<Arc<ProjectState>>) {
         super::set(&mut definitions.releases.0, name, content);
     }
 }
@@ -223,26 +223,26 @@ impl ReleaseRows {
         &self,
         owner: &impl Display,
         id: u64,
-        side: SnapshotKind,
-    ) -> Option<&Arc<ProjectSnapshot>> {
+        side: ReleaseSide,
+    ) -> Option<&Arc<ProjectState>> {
         self.0.get(&side.row_name(owner, id))
     }
 
-    /// Iterates over the names of `owner`'s snapshot rows.
+    /// Iterates over the names of `owner`'s state rows.
     pub(super) fn of(&self, owner: &impl Display) -> impl Iterator<Item = &String> {
         let start = format!("{owner}/");
         let names = self.0.range(start.clone()..).map(|(name, _)| name);
         names.take_while(move |name| name.starts_with(&start))
     }
 
-    pub(super) fn snapshots_of(
+    pub(super) fn states_of(
         &self,
         owner: &impl Display,
-    ) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
+    ) -> impl Iterator<Item = &Arc<ProjectState>> {
         self.of(owner).filter_map(|name| self.0.get(name))
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
+    pub fn all(&self) -> impl Iterator<Item = &Arc<ProjectState>> {
         self.0.values()
     }
 }
@@ -301,13 +301,13 @@ impl Definitions {
             || self.member_settings(name, members) != wanted.settings
     }
 
-    /// Snapshots the current state of `members`. `known` supplies metadata absent from definitions,
+    /// Returns the current state of `members`. `known` supplies metadata absent from definitions,
     /// such as ordering.
-    pub fn snapshot(
+    pub fn project_state(
         &self,
         members: &ProjectResources,
-        known: &[&ProjectSnapshot],
-    ) -> ProjectSnapshot {
+        known: &[&ProjectState],
+    ) -> ProjectState {
         let component = |name: &ComponentName| {
             let mut known = known
                 .iter()
@@ -315,7 +315,7 @@ impl Definitions {
             let known = known.next().cloned().unwrap_or_default();
             let component = &self.component(name)?.value;
             let mut doc = component.to_doc();
-            // Include `kind` so that the snapshot round-trips.
+            // Include `kind` so that the state round-trips.
             doc["kind"] = serde_json::json!(component.kind);
             let settings = self.member_settings(name, members);
             Some((
@@ -329,7 +329,7 @@ impl Definitions {
         };
         let source =
             |name: &SourceName| Some((name.clone(), self.sources.get(name)?.value.to_doc()));
-        ProjectSnapshot {
+        ProjectState {
             components: members.components.iter().filter_map(component).collect(),
             sources: members.sources.iter().filter_map(source).collect(),
             host: known.first().and_then(|content| content.host.clone()),
@@ -343,7 +343,7 @@ impl Definitions {
                 .map(|content| content.notes.clone())
                 .unwrap_or_default(),
             prune: true,
-            ..ProjectSnapshot::default()
+            ..ProjectState::default()
         }
     }
 }
@@ -351,7 +351,7 @@ impl Definitions {
 /// The project's sources that a release removes. Sources of unpruned orphan components are kept.
 pub fn dropped_sources<'a>(
     present: impl Iterator<Item = &'a Source>,
-    target: &ProjectSnapshot,
+    target: &ProjectState,
 ) -> impl Iterator<Item = &'a Source> {
     present.filter(|source| {
         let is_managed = target.prune || target.components.contains_key(&source.component);

@@ -450,7 +450,7 @@ impl LogStore {
     ) -> Vec<Line> {
         let selection = &search.selection;
         let open = self.log(log);
-        // Block writers only for this snapshot. Sealed segments are immutable.
+        // Block writers only for this copy. Sealed segments are immutable.
         let stored = open.stored();
         let current = stored.segments.current();
         let sealed = stored.segments.sealed();

@@ -17,7 +17,7 @@ use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::components;
-use maelstrom_registry::rows::releases::SnapshotKind;
+use maelstrom_registry::rows::releases::ReleaseSide;
 use maelstrom_runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
 use maelstrom_runtime::probe;
 use tokio::net::TcpStream;
@@ -82,7 +82,7 @@ impl Agent {
         }
         let target = definitions
             .releases
-            .get(project, release.id, SnapshotKind::Target)?;
+            .get(project, release.id, ReleaseSide::Target)?;
         RouteProbe::of(component, target).zip(release.good_answer(&component.name))
     }
 

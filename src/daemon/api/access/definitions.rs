@@ -11,7 +11,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::{ENGINE_SOCKET_PATHS, Workload};
 use maelstrom_registry::access::{Change, Principal, Token};
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 
 use super::Caller;
 use crate::api::ApiContext;
@@ -142,7 +142,7 @@ impl ApiContext {
     pub(in crate::api) fn may_release(
         &self,
         owner: &ReleaseOwner,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
     ) -> Result<BTreeSet<String>, ApiError> {
         let principal = self.principal()?;
         let definitions = self.catalog.read();

@@ -41,7 +41,7 @@ impl Cluster {
         )?
     }
 
-    /// Calls a peer that may not be in the membership snapshot yet.
+    /// Calls a peer that may not be in the member list yet.
     pub(crate) async fn call_peer<R: Rpc>(&self, peer: Peer, request: &R) -> RpcResult<R> {
         let envelope = Envelope::Rpc(Request::new(request)?);
         codec::decode(&self.exchange(peer, envelope, R::TIMEOUT).await?)?

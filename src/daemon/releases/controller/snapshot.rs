@@ -9,7 +9,7 @@ use maelstrom_io::clock::Clock;
 use maelstrom_model::snapshot::Trigger;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::ObservedRelease;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 
 use super::{ROW_TIMEOUT, ReleaseProgress};
 use crate::cluster::rpc::RpcError;
@@ -43,7 +43,7 @@ impl ReleaseProgress {
         &mut self,
         context: &Context,
         observed: &ObservedRelease,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
         waited: Duration,
     ) -> Result<(), EditError> {
         let Some((volume, state)) = observed.project.release.next_snapshot() else {

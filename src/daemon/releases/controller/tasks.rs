@@ -13,7 +13,7 @@ use maelstrom_model::Component;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::ObservedRelease;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::delivery::TerminationSignal;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -82,7 +82,7 @@ impl Tasks {
         &mut self,
         agent: &Agent,
         observed: &ObservedRelease,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
         name: ComponentName,
     ) {
         self.probes.entry(name).or_insert_with_key(|name| {
@@ -106,7 +106,7 @@ impl Tasks {
     pub(super) fn pull(
         &mut self,
         agent: &Agent,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
         name: ComponentName,
         is_undo: bool,
     ) -> Result<(), EditError> {
@@ -147,7 +147,7 @@ impl Tasks {
         &mut self,
         agent: &Agent,
         release: &Release,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
     ) -> bool {
         let now = agent.context.clock.mono();
         let mut is_running = false;

@@ -8,7 +8,7 @@ use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Endpoint, HOST_NUMBERS, Kind, UpdateOrder, merge};
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 use serde_json::json;
 
 use super::ReleasePlanner;
@@ -21,7 +21,7 @@ impl ReleasePlanner<'_> {
     pub(crate) fn assign_addresses(
         &self,
         project: &ProjectName,
-        target: &mut ProjectSnapshot,
+        target: &mut ProjectState,
     ) -> Result<(), ApiError> {
         let routes = target.sources.values();
         let routes = routes.filter(|doc| doc.get("http").or_else(|| doc.get("tcp")).is_some());
@@ -58,7 +58,7 @@ impl ReleasePlanner<'_> {
     pub(crate) fn assign_container_names(
         &self,
         owner: &ReleaseOwner,
-        target: &mut ProjectSnapshot,
+        target: &mut ProjectState,
     ) -> Vec<String> {
         let own = self.deployed(owner, target).components;
         let definitions = self.catalog.read();

@@ -10,7 +10,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, NodeBinding};
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState, ReleaseSide};
 use maelstrom_registry::rows::revisions;
 
 use super::{ReleasePlanner, json_hash};
@@ -26,11 +26,7 @@ fn service(component: Component, described: &DesiredComponent) -> Service {
 
 impl ReleasePlanner<'_> {
     /// The current state of what `target` can affect. For a component, that is its whole project.
-    pub(super) fn deployed(
-        &self,
-        owner: &ReleaseOwner,
-        target: &ProjectSnapshot,
-    ) -> ProjectSnapshot {
+    pub(super) fn deployed(&self, owner: &ReleaseOwner, target: &ProjectState) -> ProjectState {
         let definitions = self.catalog.read();
         let mut members = target.members();
         let project = match owner {
@@ -47,15 +43,15 @@ impl ReleasePlanner<'_> {
             }
         };
         let known = project.and_then(|name| definitions.current_content(name));
-        definitions.snapshot(&members, known.map(|known| &**known).as_slice())
+        definitions.project_state(&members, known.map(|known| &**known).as_slice())
     }
 
     /// Parses a target that has been placed, and binds its components to their nodes.
     pub(super) fn request(
         &self,
         owner: &ReleaseOwner,
-        before: &ProjectSnapshot,
-        target: &ProjectSnapshot,
+        before: &ProjectState,
+        target: &ProjectState,
     ) -> Result<Request, ApiError> {
         let mut services = Services::new();
         for (name, wanted) in &target.components {
@@ -91,8 +87,8 @@ impl ReleasePlanner<'_> {
         &self,
         owner: &ReleaseOwner,
         history: Option<&Project>,
-        before: &ProjectSnapshot,
-        target: &ProjectSnapshot,
+        before: &ProjectState,
+        target: &ProjectState,
         request: &Request,
     ) -> Facts {
         let mut facts = Facts::default();
@@ -112,7 +108,7 @@ impl ReleasePlanner<'_> {
         {
             if let Some(content) = definitions
                 .releases
-                .get(owner, halted.id, SnapshotKind::Target)
+                .get(owner, halted.id, ReleaseSide::Target)
             {
                 facts.unstarted = &content.plan.starts - &halted.put;
             }

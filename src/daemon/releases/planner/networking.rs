@@ -9,7 +9,7 @@ use maelstrom_model::component::PortMapping;
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
 use maelstrom_placement::scheduler::needs;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 
 use super::ReleasePlanner;
 
@@ -18,7 +18,7 @@ impl ReleasePlanner<'_> {
     pub(crate) fn plan_ports(
         &self,
         plan: &mut ProjectPlan,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
         components: &[Component],
     ) -> Result<(), ApiError> {
         for change in plan
@@ -84,7 +84,7 @@ impl ReleasePlanner<'_> {
         &self,
         component: &Component,
         coming: &[Component],
-        target: &ProjectSnapshot,
+        target: &ProjectState,
     ) -> Result<(), ApiError> {
         for mapping in component.workload.published_ports() {
             let listener = self.listener_on(component, mapping);
@@ -132,7 +132,7 @@ impl ReleasePlanner<'_> {
         component: &Component,
         mapping: &PortMapping,
         coming: &[Component],
-        target: &ProjectSnapshot,
+        target: &ProjectState,
     ) -> Option<String> {
         let placement = self.view.placement();
         let may_run = |candidate: &Component, node: NodeId| {

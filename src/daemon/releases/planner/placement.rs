@@ -11,7 +11,7 @@ use maelstrom_model::units::format_bytes;
 use maelstrom_node::binding::{DataLocations, VolumeNodeConflict, combined_needs};
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 
 use super::{ReleasePlanner, is_affected, json_hash};
 
@@ -35,7 +35,7 @@ impl ReleasePlanner<'_> {
     pub(crate) fn components_to_place(
         &self,
         owner: &ReleaseOwner,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
     ) -> Vec<Component> {
         let mut components = self.target_components(target);
         let definitions = self.catalog.read();
@@ -56,7 +56,7 @@ impl ReleasePlanner<'_> {
     pub(crate) fn place(
         &self,
         owner: &ReleaseOwner,
-        target: &mut ProjectSnapshot,
+        target: &mut ProjectState,
         DataSearch {
             components, data, ..
         }: &DataSearch,
@@ -97,7 +97,7 @@ impl ReleasePlanner<'_> {
     pub(crate) fn describe_placement(
         &self,
         plan: &mut ProjectPlan,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
         search: &DataSearch,
         default_node: Option<NodeId>,
     ) -> Result<(), ApiError> {
@@ -194,7 +194,7 @@ impl ReleasePlanner<'_> {
     fn check_external_volumes(
         &self,
         component: &Component,
-        target: &ProjectSnapshot,
+        target: &ProjectState,
         DataSearch { data, live, .. }: &DataSearch,
     ) -> Result<(), ApiError> {
         let placement = self.view.placement();

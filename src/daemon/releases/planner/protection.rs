@@ -9,7 +9,7 @@ use maelstrom_deploy::release::SnapshotState;
 use maelstrom_model::Component;
 use maelstrom_model::snapshot::SnapshotPolicy;
 use maelstrom_model::volume_state::VolumeState;
-use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::releases::ProjectState;
 
 use super::{ReleasePlanner, json_hash, planned};
 use crate::volumes::snapshots;
@@ -19,7 +19,7 @@ impl ReleasePlanner<'_> {
     pub(crate) fn plan_policies(
         &self,
         plan: &mut ProjectPlan,
-        target: &mut ProjectSnapshot,
+        target: &mut ProjectState,
         may_set_policy: impl Fn(&str, &SnapshotPolicy, &SnapshotPolicy) -> Result<(), ApiError>,
     ) -> Result<(), ApiError> {
         let mounted: BTreeSet<_> = self
@@ -55,7 +55,7 @@ impl ReleasePlanner<'_> {
     pub(crate) fn plan_snapshots(
         &self,
         plan: &mut ProjectPlan,
-        target: &mut ProjectSnapshot,
+        target: &mut ProjectState,
         no_snapshot: bool,
     ) -> BTreeMap<String, SnapshotState> {
         let at_risk = self.existing_volumes_at_risk(target);
@@ -134,7 +134,7 @@ impl ReleasePlanner<'_> {
             .collect()
     }
 
-    fn existing_volumes_at_risk(&self, target: &ProjectSnapshot) -> BTreeMap<String, NodeId> {
+    fn existing_volumes_at_risk(&self, target: &ProjectState) -> BTreeMap<String, NodeId> {
         let definitions = self.catalog.read();
         let at_risk = definitions.volumes_at_risk(target);
         if at_risk.is_empty() {

@@ -9,7 +9,7 @@ use maelstrom_model::source::Trigger;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{
-    PAUSE_FIELDS, ProjectSnapshot, dropped_sources, is_same_trigger,
+    PAUSE_FIELDS, ProjectState, dropped_sources, is_same_trigger,
 };
 use maelstrom_registry::rows::sources::flat;
 use maelstrom_router::pattern::is_localhost;
@@ -24,8 +24,8 @@ pub(super) fn plan(
     plan: &mut ProjectPlan,
     definitions: &Definitions,
     owner: &ReleaseOwner,
-    before: &ProjectSnapshot,
-    target: &ProjectSnapshot,
+    before: &ProjectState,
+    target: &ProjectState,
     options: PlanOptions,
 ) -> Result<(), ApiError> {
     let https_port = options.https_port;

@@ -11,7 +11,7 @@ use maelstrom_node::binding::DataLocations;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_registry::rows::components::ComponentRows;
 use maelstrom_registry::rows::projects::ProjectRows;
-use maelstrom_registry::rows::releases::{ReleaseRows, SnapshotKind};
+use maelstrom_registry::rows::releases::{ReleaseRows, ReleaseSide};
 use maelstrom_registry::rows::snapshots::SnapshotRows;
 use maelstrom_registry::rows::{Definitions, Rows as _, json_row};
 use maelstrom_transport::token::Secret;
@@ -24,7 +24,7 @@ fn shop() -> ProjectName {
 }
 
 /// A project of these component definitions, by name.
-fn target(docs: &Value) -> ProjectSnapshot {
+fn target(docs: &Value) -> ProjectState {
     let docs = docs.as_object().unwrap().iter();
     let components: BTreeMap<_, _> = docs
         .map(|(name, doc)| (name, json!({"doc": doc})))
@@ -60,14 +60,14 @@ fn catalog(rows: Vec<Write>) -> Catalog {
     Catalog::new(Definitions::of(&registry), key)
 }
 
-fn plan(rows: Vec<Write>, target: ProjectSnapshot) -> Result<ProjectPlan, ApiError> {
+fn plan(rows: Vec<Write>, target: ProjectState) -> Result<ProjectPlan, ApiError> {
     plan_with_data(rows, target, DataLocations::default())
 }
 
 /// Runs all steps for project `shop` on the nodes `n1` and `n2`.
 fn plan_with_data(
     rows: Vec<Write>,
-    mut target: ProjectSnapshot,
+    mut target: ProjectState,
     data: DataLocations,
 ) -> Result<ProjectPlan, ApiError> {
     let catalog = &catalog(rows);
@@ -181,7 +181,7 @@ fn job_runs_again_only_if_a_dependent_changes() {
     };
     let release = |image: &str| {
         let mut rows = project_rows(&docs("web:1"), Stage::Done);
-        let stored = SnapshotKind::Target.row_name(&shop(), 1);
+        let stored = ReleaseSide::Target.row_name(&shop(), 1);
         rows.push(ReleaseRows::write(&stored, Some(json_row(&project("web:1")))).unwrap());
         plan(rows, project(image)).unwrap()
     };
@@ -222,7 +222,7 @@ fn a_failed_release_suggests_a_restore_only_if_it_ran_with_the_volume() {
     });
     let mut history = SnapshotHistory::default();
     history.insert(serde_json::from_value(snapshot).unwrap());
-    let stored = SnapshotKind::Target.row_name(&shop(), 1);
+    let stored = ReleaseSide::Target.row_name(&shop(), 1);
     let mut rows = component_rows(&docs);
     rows.push(ReleaseRows::write(&stored, Some(json_row(&target(&docs)))).unwrap());
     rows.push(SnapshotRows::write(&"data".to_owned(), Some(json_row(&history))).unwrap());

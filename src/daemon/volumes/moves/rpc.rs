@@ -9,7 +9,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
 use maelstrom_model::volume_move::Stage;
 use maelstrom_node::binding::overlaps;
-use maelstrom_placement::{PlacementSnapshot, scheduler};
+use maelstrom_placement::{PlacementSummary, scheduler};
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
 use serde::{Deserialize, Serialize};
 
@@ -234,7 +234,7 @@ pub(crate) enum FitError {
 
 /// Checks that a component could run on `node` if it were bound there.
 pub(crate) fn check_fit(
-    placement: &PlacementSnapshot,
+    placement: &PlacementSummary,
     component: &Component,
     node: NodeId,
     name: &str,

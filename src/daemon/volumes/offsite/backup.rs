@@ -9,7 +9,7 @@ use std::time::Duration;
 use maelstrom_admin::api::{OperationState, OperationView};
 use maelstrom_base::hash::Hash64;
 use maelstrom_base::id::NodeId;
-use maelstrom_catalog::store::Snapshot;
+use maelstrom_catalog::store::ReadView;
 use maelstrom_io::disk::try_on_disk;
 use maelstrom_model::blob::{Artifact, Digest};
 use maelstrom_model::snapshot::{Location, Trigger};
@@ -178,9 +178,9 @@ impl Offsite<'_> {
 
     /// Whether the cluster state differs from its last backup. Reads the whole store.
     pub(crate) async fn has_state_changed(&self) -> Result<bool, OffsiteError> {
-        let snapshot = self.store_snapshot().await?;
+        let view = self.store_view().await?;
         let current =
-            try_on_disk::<_, OffsiteError>(move || Ok(snapshot.fingerprint(OffsiteRows::KIND)?))
+            try_on_disk::<_, OffsiteError>(move || Ok(view.fingerprint(OffsiteRows::KIND)?))
                 .await?;
         Ok(self
             .status()
@@ -216,9 +216,9 @@ impl Offsite<'_> {
     ) -> Result<(SavedState, Vec<String>), OffsiteError> {
         let replicas = self.replicas_fingerprint();
         // The catalog cannot be read atomically with the store, so collect the references both before
-        // and after taking the snapshot.
+        // and after opening the view.
         let (mut volumes, mut artifacts) = self.references().await?;
-        let snapshot = self.store_snapshot().await?;
+        let view = self.store_view().await?;
         let after = self.references().await?;
         volumes.extend(after.0);
         artifacts.extend(after.1);
@@ -226,8 +226,8 @@ impl Offsite<'_> {
         let rows = try_on_disk::<_, OffsiteError>(move || {
             let _ = fs::remove_dir_all(&path);
             fs::create_dir_all(path.join(BLOBS_DIR))?;
-            backup::write(&snapshot, &path.join(STATE_FILE))?;
-            Ok(snapshot.fingerprint(OffsiteRows::KIND)?)
+            backup::write(&view, &path.join(STATE_FILE))?;
+            Ok(view.fingerprint(OffsiteRows::KIND)?)
         })
         .await?;
 
@@ -311,9 +311,9 @@ impl Offsite<'_> {
         try_on_disk(move || Ok((recorded_replicas(&catalog), catalog.artifacts()))).await
     }
 
-    async fn store_snapshot(&self) -> Result<Snapshot, OffsiteError> {
-        let snapshot = self.manager.context.registry_writer.snapshot().await;
-        Ok(snapshot.ok_or(EditError::Stopping)??)
+    async fn store_view(&self) -> Result<ReadView, OffsiteError> {
+        let view = self.manager.context.registry_writer.read_view().await;
+        Ok(view.ok_or(EditError::Stopping)??)
     }
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{ComponentRows, remove};
 use crate::edit::{Edit, EditError, EditOutcome};
 use crate::rows::projects::{BeginRelease, ProjectRows, ReleaseOwner};
-use crate::rows::releases::{ProjectSnapshot, ReleaseRows, SnapshotKind};
+use crate::rows::releases::{ProjectState, ReleaseRows, ReleaseSide};
 use crate::rows::{Definitions, Rows as _, json_row};
 
 const RELEASE: u64 = 7;
@@ -34,7 +34,7 @@ fn component(doc: &Value) -> Write {
 
 fn target(doc: &Value) -> Write {
     let content = json!({"components": {"shop-web": {"doc": doc}}});
-    let row_name = SnapshotKind::Target.row_name(&owner(), RELEASE);
+    let row_name = ReleaseSide::Target.row_name(&owner(), RELEASE);
     ReleaseRows::write(&row_name, Some(json_row(&content))).unwrap()
 }
 
@@ -74,13 +74,13 @@ fn an_unreadable_component_is_reported_and_neither_replaced_nor_removed() {
         let removal = BeginRelease {
             name: "shop".parse().unwrap(),
             release: Release::new(None, 2, Wall(2), NodeId(1)),
-            target: ProjectSnapshot {
+            target: ProjectState {
                 prune: true,
-                ..ProjectSnapshot::default()
+                ..ProjectState::default()
             },
             base: (
                 definitions.projects.values().next().cloned(),
-                definitions.snapshot(&ProjectResources::default(), &[]),
+                definitions.project_state(&ProjectResources::default(), &[]),
             ),
         };
         assert!(is_refused(removal.into(), &definitions));

@@ -7,7 +7,7 @@ use maelstrom_model::source::Trigger;
 use maelstrom_model::{Source, ValidationErrors};
 use serde_json::Value;
 
-use super::{ProjectSnapshot, SnapshotKind};
+use super::{ProjectState, ReleaseSide};
 use crate::rows::Definitions;
 use crate::rows::projects::ReleaseOwner;
 
@@ -53,7 +53,7 @@ impl Definitions {
     /// What the file of the release in place says about a source.
     fn last_applied(&self, owner: &ReleaseOwner, source: &Source) -> Option<&Value> {
         let id = self.projects.of(owner)?.in_place()?.id;
-        let file = self.releases.get(owner, id, SnapshotKind::Target)?;
+        let file = self.releases.get(owner, id, ReleaseSide::Target)?;
         file.sources.get(&source.name)
     }
 
@@ -81,8 +81,8 @@ impl Definitions {
     pub fn wanted_sources(
         &self,
         owner: &ReleaseOwner,
-        content: &ProjectSnapshot,
-        reverted: Option<&ProjectSnapshot>,
+        content: &ProjectState,
+        reverted: Option<&ProjectState>,
     ) -> Result<Vec<Source>, ValidationErrors> {
         let members = self
             .projects

@@ -7,13 +7,13 @@ use maelstrom_deploy::plan::{Operation, Scope};
 use maelstrom_deploy::release::{Project, Release, Stage, restore_points};
 use maelstrom_model::Component;
 
-use super::{ProjectSnapshot, SnapshotKind};
+use super::{ProjectState, ReleaseSide};
 use crate::rows::Definitions;
 use crate::rows::projects::ReleaseOwner;
 
 impl Definitions {
     /// The volumes whose data a release of `target` may migrate, whether or not they exist.
-    pub fn volumes_at_risk(&self, target: &ProjectSnapshot) -> BTreeSet<String> {
+    pub fn volumes_at_risk(&self, target: &ProjectState) -> BTreeSet<String> {
         let after = |name: &ComponentName| match target.components.get(name) {
             Some(wanted) => self.wanted(name, wanted).ok(),
             None => self
@@ -64,7 +64,7 @@ impl Definitions {
 
     /// Whether a release has started something that can write to `volume`. A job may reach any data.
     fn has_run_with(&self, owner: &ReleaseOwner, release: &Release, volume: &str) -> bool {
-        let Some(target) = self.releases.get(owner, release.id, SnapshotKind::Target) else {
+        let Some(target) = self.releases.get(owner, release.id, ReleaseSide::Target) else {
             return false;
         };
         let writes = |name: &ComponentName| {
@@ -120,9 +120,9 @@ mod tests {
                 doc: web(image),
                 ..DesiredComponent::default()
             };
-            let mut target = ProjectSnapshot {
+            let mut target = ProjectState {
                 components: [(name("web"), wanted)].into(),
-                ..ProjectSnapshot::default()
+                ..ProjectState::default()
             };
             target.plan.scope = scope;
             target.plan.forward.updates.extend(job.map(|job| Step {

@@ -1,4 +1,4 @@
-//! A snapshot of the nodes and the load planned on each. It is used where a decision cannot wait
+//! A summary of the nodes and the load planned on each. It is used where a decision cannot wait
 //! for the plan: which node starts the first instance of a component.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const LISTED_NODES_MAX: usize = 3;
 
 /// All nodes and the load that is planned on them.
 #[derive(Debug, Clone, Default)]
-pub struct PlacementSnapshot {
+pub struct PlacementSummary {
     nodes: BTreeMap<NodeId, PlannedNode>,
     has_quorum: bool,
 }
@@ -30,7 +30,7 @@ struct PlannedNode {
     limit: u64,
 }
 
-impl PlacementSnapshot {
+impl PlacementSummary {
     pub fn of(planner: &Planner) -> Self {
         let planned = |(id, node): (NodeId, &Node)| {
             let (load, limit) = planner.load(id).unwrap_or_default();
