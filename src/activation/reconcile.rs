@@ -13,7 +13,7 @@ use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::failure::{Failure, Phase};
 use maelstrom_model::volume_move::VolumeAccess;
-use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_restore::BootFence;
 
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
@@ -51,9 +51,10 @@ impl Activation {
         } else if !self.draining && self.order() == GateOrder::Stop {
             self.fall_asleep(now.mono, out);
         } else if !self.draining
-            && (self.component.overrides.gate != BootGate::Open || self.order() == GateOrder::Keep)
+            && (self.component.overrides.boot_fence != BootFence::Open
+                || self.order() == GateOrder::Keep)
         {
-            self.hold_at_gate(now.mono, out);
+            self.hold_instances(now.mono, out);
         } else if !self.draining {
             self.scale_up(now, headroom, rng, out);
             self.replace(now.mono, out);
@@ -69,23 +70,23 @@ impl Activation {
         self.schedule_load_check(now.mono);
     }
 
-    /// Keeps adopted instances serving while the boot gate is closed, or the project's gate says
+    /// Keeps adopted instances serving while the boot fence is closed, or the project's gate says
     /// to keep them. None is stopped, because it could not be replaced.
-    fn hold_at_gate(&mut self, now: Mono, out: &mut Vec<Effect>) {
+    fn hold_instances(&mut self, now: Mono, out: &mut Vec<Effect>) {
         self.thaw(out);
         self.check(now, out);
         if self.is_fenced() {
             let failure = Failure::Nowhere {
                 component: self.component.name.clone(),
-                reason: BootGate::REASON.to_owned(),
+                reason: BootFence::REASON.to_owned(),
             };
             self.reject_all(&failure, out);
         }
     }
 
-    /// Whether the boot gate keeps the component from serving.
+    /// Whether the boot fence keeps the component from serving.
     pub(super) fn is_fenced(&self) -> bool {
-        self.component.overrides.gate == BootGate::Fenced
+        self.component.overrides.boot_fence == BootFence::Fenced
             && self.instances.values().all(Instance::is_terminating)
     }
 

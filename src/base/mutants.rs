@@ -62,7 +62,8 @@ pub enum Mutant {
     /// Placement follows the node name instead of the node that has the volume.
     NamesDecide,
     /// A booting node starts volume writers before it has synced with a majority.
-    NoBootGate,
+    #[strum(serialize = "no-boot-gate")]
+    NoBootFence,
     /// Moves by a volume's former owner win over a concurrent restore.
     MoveBeatsRestore,
     /// A restore commits although another one has superseded it.

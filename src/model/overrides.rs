@@ -6,7 +6,7 @@ use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
 use crate::volume_move::VolumeAccess;
-use crate::volume_restore::BootGate;
+use crate::volume_restore::BootFence;
 
 /// Operator overrides for one component. They persist across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -24,9 +24,9 @@ pub struct OperatorOverrides {
     /// This node's volume access, derived locally from volume moves.
     #[serde(skip)]
     pub access: VolumeAccess,
-    /// This node's boot gate, if it applies to the component.
+    /// This node's boot fence, if it applies to the component.
     #[serde(skip)]
-    pub gate: BootGate,
+    pub boot_fence: BootFence,
 }
 
 impl OperatorOverrides {

@@ -1,4 +1,4 @@
-//! The quorum protocol of a volume restore, and the boot gate that complements it.
+//! The quorum protocol of a volume restore, and the boot fence that complements it.
 //!
 //! The target node writes rows to its own replica, and polls the other nodes in three rounds:
 //!
@@ -7,7 +7,7 @@
 //! 2. After the download, a majority *confirms* that it has seen no higher proposal and no other
 //!    restore. Majorities intersect, so at most one of two overlapping restores passes this round.
 //! 3. It *commits* [`VolumeMove::restored`] and waits until a majority has that. A former owner that
-//!    boots later learns of it at its [`BootGate`].
+//!    boots later learns of it at its [`BootFence`].
 //!
 //! A proposal locks nothing, so an interrupted restore needs no cleanup.
 //!
@@ -26,7 +26,7 @@ use crate::volume_move::VolumeMove;
 /// Whether a node may start instances on its volumes. In a cluster of three or more nodes, a
 /// booting node must first sync with a majority, because they may have been restored elsewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum BootGate {
+pub enum BootFence {
     #[default]
     Open,
     /// The node has just started. Events are queued.
@@ -35,8 +35,8 @@ pub enum BootGate {
     Fenced,
 }
 
-impl BootGate {
-    /// The reason for a start that the gate has refused.
+impl BootFence {
+    /// The reason for a start that the fence has refused.
     pub const REASON: &str = "the node that stores the volume is fenced until it has synced with \
         a majority of the nodes, because the volume may have been restored \
         elsewhere; start the offline nodes or, if they are lost and the volume \

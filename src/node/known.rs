@@ -42,7 +42,7 @@ pub struct KnownNodes {
 }
 
 impl KnownNodes {
-    /// The nodes that count for the quorum of restores and of the boot gate, including `me`. Unlike
+    /// The nodes that count for the quorum of restores and of the boot fence, including `me`. Unlike
     /// the voters, they do not shrink when a node is shut down.
     pub fn members(&self, me: NodeId) -> BTreeSet<NodeId> {
         self.others

@@ -13,7 +13,7 @@
 
 mod balancing;
 pub mod binding;
-mod boot_gate;
+mod boot_fence;
 mod bootstrap;
 pub mod instances;
 mod known;
@@ -46,7 +46,7 @@ use maelstrom_gossip::{DisconnectReason, Event, Membership, PacketError, Peer, S
 use maelstrom_model::Component;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_restore::BootFence;
 use maelstrom_placement::assignments::{Assignments, Output as Assignment};
 use maelstrom_placement::lease::{LeaseRequest, LeaseResponse, SingletonLeases};
 use maelstrom_placement::scheduler::SchedulingSpec;
@@ -169,8 +169,8 @@ pub enum Output {
     Source(Assignment),
     /// The first placement plan has been computed, so the node can serve requests.
     Planned,
-    /// The boot gate has changed.
-    BootGate(BootGate),
+    /// The boot fence has changed.
+    BootFence(BootFence),
     /// This node stalled for the given time, and resynchronizes with peers before resuming event
     /// sources.
     Stalled(Duration),
@@ -321,7 +321,7 @@ impl Node {
             abstains: node.known.is_newcomer,
             ..info
         });
-        node.close_boot_gate();
+        node.close_boot_fence();
         node
     }
 
@@ -605,12 +605,12 @@ impl Node {
         if access != component.overrides.access {
             Arc::make_mut(&mut component).overrides.access = access;
         }
-        let gate = self.view.boot_gate();
-        if gate != BootGate::Open && component.has_pinned_volume() {
-            Arc::make_mut(&mut component).overrides.gate = gate;
+        let fence = self.view.boot_fence();
+        if fence != BootFence::Open && component.has_pinned_volume() {
+            Arc::make_mut(&mut component).overrides.boot_fence = fence;
         } else if component.home.is_none() && component.named_node().is_some() {
             // The binding may still be on its way, and name another node that had this name.
-            Arc::make_mut(&mut component).overrides.gate = BootGate::Syncing;
+            Arc::make_mut(&mut component).overrides.boot_fence = BootFence::Syncing;
         }
         Some((component, fingerprint))
     }

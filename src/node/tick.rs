@@ -50,7 +50,7 @@ impl Node {
                 self.run_membership(now),
                 self.run_instances(now),
                 self.run_scheduler(now),
-                self.run_boot_gate(now),
+                self.run_boot_fence(now),
                 self.run_gates(now),
                 self.run_assignments(now),
                 self.run_leases(now),

@@ -8,7 +8,7 @@ use maelstrom_activation::endpoints::Endpoint;
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::Component;
-use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_restore::BootFence;
 use maelstrom_placement::PlacementSummary;
 use maelstrom_placement::controller::ElectionView;
 use maelstrom_placement::forwarding::{self, Destination, LocalLoad, PeerLoad};
@@ -30,7 +30,7 @@ pub struct ClusterView {
     /// Time since which the view has been up to date, and the last tick. `None` while
     /// resynchronizing.
     current: RwLock<Option<(Mono, Now)>>,
-    boot_gate: RwLock<BootGate>,
+    boot_fence: RwLock<BootFence>,
 }
 
 impl ClusterView {
@@ -40,7 +40,7 @@ impl ClusterView {
             status: RwLock::default(),
             placement: ArcSwap::default(),
             current: RwLock::default(),
-            boot_gate: RwLock::default(),
+            boot_fence: RwLock::default(),
         }
     }
 
@@ -113,12 +113,12 @@ impl ClusterView {
     }
 
     /// Whether this node may start instances on its volumes.
-    pub fn boot_gate(&self) -> BootGate {
-        *self.boot_gate.read()
+    pub fn boot_fence(&self) -> BootFence {
+        *self.boot_fence.read()
     }
 
-    pub(super) fn set_boot_gate(&self, gate: BootGate) {
-        *self.boot_gate.write() = gate;
+    pub(super) fn set_boot_fence(&self, gate: BootFence) {
+        *self.boot_fence.write() = gate;
     }
 
     /// The nodes, and the load that is planned on them.

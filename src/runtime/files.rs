@@ -34,7 +34,7 @@ const NAMED_SETTINGS_DIR: &str = "named";
 const MESH_DIR: &str = "calls";
 
 /// Subdirectory for the socket on which a parked container waits.
-const GATE_DIR: &str = "gate";
+const PARKING_DIR: &str = "gate";
 
 /// The user that needs read access to the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -215,19 +215,19 @@ impl InstanceFiles {
     }
 
     /// Returns the directory for the socket of a parked container.
-    pub(super) fn gate_dir(&self, id: &InstanceId) -> io::Result<PathBuf> {
+    pub(super) fn parking_dir(&self, id: &InstanceId) -> io::Result<PathBuf> {
         let root = self.root.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         check_root(root)?;
-        Ok(root.join(id.as_str()).join(GATE_DIR))
+        Ok(root.join(id.as_str()).join(PARKING_DIR))
     }
 
-    /// Creates [`Self::gate_dir`]. Call it after [`Self::write_files`], which would remove it.
-    pub(super) fn create_gate_dir(&self, id: &InstanceId) -> io::Result<PathBuf> {
+    /// Creates [`Self::parking_dir`]. Call it after [`Self::write_files`], which would remove it.
+    pub(super) fn create_parking_dir(&self, id: &InstanceId) -> io::Result<PathBuf> {
         let root = self.root.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         let _changing = self.changing.lock();
         create_root(root)?;
         fs::set_permissions(root, fs::Permissions::from_mode(0o700))?;
-        let dir = self.gate_dir(id)?;
+        let dir = self.parking_dir(id)?;
         fs::create_dir_all(&dir)?;
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
         Ok(dir)

@@ -64,8 +64,8 @@ struct JobEvent {
     reply: oneshot::Sender<Response<ResponseBody>>,
 }
 
-/// One-shot gate that admits the first event and rejects the rest.
-struct EventGate {
+/// One-shot slot that admits the first event and rejects the rest.
+struct EventSlot {
     secret: Option<String>,
     event: RefCell<Option<oneshot::Sender<JobEvent>>>,
     /// The [`DELIVERY_ID`] of the event.
@@ -101,7 +101,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let listener = listen(settings).await;
     let listener = listener.map_err(|error| SupervisorError::Listen(settings.listen, error))?;
     let (sender, event) = oneshot::channel();
-    let gate = Rc::new(EventGate {
+    let slot = Rc::new(EventSlot {
         secret: settings.secret.clone(),
         event: RefCell::new(Some(sender)),
         delivery: RefCell::default(),
@@ -115,7 +115,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         end_signal: Cell::new(Signal::TERM),
         sent: Cell::new(0),
     });
-    let opened = Rc::clone(&gate);
+    let opened = Rc::clone(&slot);
     tokio::task::spawn_local(async move {
         let connection = |stream| Rc::clone(&opened).connection(stream);
         let _: Infallible = server::accept(listener, connection).await;
@@ -136,7 +136,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let code = match reaper.spawn(&mut job, true) {
         Ok(process) => {
             let group = process.group;
-            let ending = tokio::task::spawn_local(end_early(group, limits, Rc::clone(&gate)));
+            let ending = tokio::task::spawn_local(end_early(group, limits, Rc::clone(&slot)));
             let code = run_to_completion(process, event.body, signals, &mut reply).await;
             ending.abort();
             code
@@ -151,12 +151,12 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     };
     // Store the exit code before responding, so that an observed result is never lost.
     settings.store_exit_code(code);
-    let is_disconnected = gate.is_closed.get();
+    let is_disconnected = slot.is_closed.get();
     let result = reply.finish(code).await;
-    gate.result.replace(Some(result));
-    gate.response_sent().await;
-    if limits.has_id && (is_disconnected || gate.was_polled.get()) {
-        _ = tokio::time::timeout(ORPHAN_TIMEOUT, gate.fetched.notified()).await;
+    slot.result.replace(Some(result));
+    slot.response_sent().await;
+    if limits.has_id && (is_disconnected || slot.was_polled.get()) {
+        _ = tokio::time::timeout(ORPHAN_TIMEOUT, slot.fetched.notified()).await;
     }
     Ok(code)
 }
@@ -207,7 +207,7 @@ impl TerminationPolicy {
 }
 
 /// Terminates the job on timeout, on request, or when abandoned.
-async fn end_early(group: ProcessGroup, limits: TerminationPolicy, gate: Rc<EventGate>) {
+async fn end_early(group: ProcessGroup, limits: TerminationPolicy, slot: Rc<EventSlot>) {
     let timed_out = async {
         match limits.time {
             Some(time) => tokio::time::sleep(time).await,
@@ -218,18 +218,18 @@ async fn end_early(group: ProcessGroup, limits: TerminationPolicy, gate: Rc<Even
         let Some(signal) = limits.disconnect_signal else {
             return std::future::pending().await;
         };
-        gate.closed.notified().await;
+        slot.closed.notified().await;
         // Re-arm the notification for the task awaiting response completion.
-        gate.closed.notify_one();
+        slot.closed.notify_one();
         // Keep the job running while some node polls for its result, allowing time for a daemon
         // restart between polls.
-        let polled = || tokio::time::timeout(ORPHAN_TIMEOUT, gate.polled.notified());
+        let polled = || tokio::time::timeout(ORPHAN_TIMEOUT, slot.polled.notified());
         while limits.has_id && polled().await.is_ok() {}
         signal
     };
     let (signal, why) = tokio::select! {
         () = timed_out => (Signal::TERM, "timeout exceeded"),
-        () = gate.end.notified() => (gate.end_signal.get(), "cancellation requested"),
+        () = slot.end.notified() => (slot.end_signal.get(), "cancellation requested"),
         signal = caller_is_gone => (signal, "the caller disconnected"),
     };
     log::note(&format!("terminating the job: {why}"));
@@ -300,7 +300,7 @@ fn variables(headers: &HeaderMap) -> impl Iterator<Item = (String, &OsStr)> {
     })
 }
 
-impl EventGate {
+impl EventSlot {
     /// Waits until the response is sent, fails or stalls.
     async fn response_sent(&self) {
         let mut before = None;

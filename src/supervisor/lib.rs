@@ -1,7 +1,7 @@
 //! Parent process of job and function instances. Translates the node's HTTP requests to stdio or
 //! the Lambda Runtime API. For any instance that uses the service mesh, it first sets up the mesh
 //! names; for a service or worker it then execs the command. In a parked container, it waits at the
-//! [`gate`] before it runs anything.
+//! [`parking`] socket before it runs anything.
 //!
 //! Shipped as a small standalone binary, because it runs inside containers and survives daemon
 //! restarts. It therefore depends only on the two smallest crates, `session` and `sys`.
@@ -13,10 +13,10 @@ mod clock;
 pub mod dns;
 pub mod exec;
 mod function;
-pub mod gate;
 mod job;
 mod log;
 mod mounts;
+pub mod parking;
 mod process;
 mod server;
 mod settings;
@@ -74,7 +74,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
     let is_parked = command
         .first()
-        .is_some_and(|first| first == gate::PARKED_ARG);
+        .is_some_and(|first| first == parking::PARKED_ARG);
     if is_parked {
         command.remove(0);
     }
@@ -95,7 +95,7 @@ fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
     if let Some(calls) = &settings.calls {
         prepare_mesh(calls, settings.kind)?;
     }
-    if is_parked && !gate::wait() {
+    if is_parked && !parking::wait() {
         return Ok(SUPERVISOR_ERROR_CODE);
     }
     if settings.kind == SupervisorMode::Exec {

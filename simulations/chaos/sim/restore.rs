@@ -12,7 +12,7 @@ use maelstrom_base::time::Mono;
 use maelstrom_crdt::{Key, Kind, Register};
 use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_model::volume_restore::{
-    BootGate, Epochs, ProtocolError, Step, VolumeEpochs, VolumeRestore, read_proposal,
+    BootFence, Epochs, ProtocolError, Step, VolumeEpochs, VolumeRestore, read_proposal,
 };
 use maelstrom_registry::rows::volume_moves::ownership_digest;
 use maelstrom_registry::rows::volume_restores;
@@ -280,11 +280,11 @@ impl Simulation {
         Some(())
     }
 
-    /// The peers without a direct route that agree with a gated node on the owners of all volumes,
+    /// The peers without a direct route that agree with a fenced node on the owners of all volumes,
     /// as in `src/daemon/volumes/fencing.rs`.
     pub fn synced_via_relay(&self, host: Host) -> BTreeSet<NodeId> {
         let own = self.machines[host].process.as_ref();
-        let Some(own) = own.filter(|own| own.node.view().boot_gate() != BootGate::Open) else {
+        let Some(own) = own.filter(|own| own.node.view().boot_fence() != BootFence::Open) else {
             return BTreeSet::new();
         };
         (0..self.machines.len())

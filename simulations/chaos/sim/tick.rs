@@ -10,7 +10,7 @@ use maelstrom_cron::worker;
 use maelstrom_gossip::Event;
 use maelstrom_model::component::Kind as ComponentKind;
 use maelstrom_model::failure::Phase;
-use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_restore::BootFence;
 use maelstrom_node::Output;
 use maelstrom_placement::assignments::Output as Assignment;
 use maelstrom_placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
@@ -63,7 +63,7 @@ impl Simulation {
             let Some(process) = self.process(host) else {
                 return;
             };
-            if process.node.view().boot_gate() != BootGate::Open
+            if process.node.view().boot_fence() != BootFence::Open
                 && let Some(peers) = process.writer.synced_peers()
             {
                 process.node.handle_synced(&peers | &relayed);
@@ -136,10 +136,10 @@ impl Simulation {
             }
             Output::Source(assignment) => self.assigned(host, assignment, now),
             Output::Planned => process.is_serving = true,
-            Output::BootGate(gate) => {
-                self.note(host, || format!("boot gate: {gate:?}"));
+            Output::BootFence(fence) => {
+                self.note(host, || format!("boot fence: {fence:?}"));
                 self.coverage
-                    .count("fenced at boot", u64::from(gate == BootGate::Fenced));
+                    .count("fenced at boot", u64::from(fence == BootFence::Fenced));
             }
             Output::Stalled(_) => self.coverage.note("stood still"),
             Output::Livelock => self.fail(

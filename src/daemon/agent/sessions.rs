@@ -16,7 +16,7 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failure::Failure;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::volume_move::VolumeAccess;
-use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_restore::BootFence;
 use maelstrom_proxy::admission::{AdmissionOutcome, Permit, PermitRequest, Purpose, Use};
 use maelstrom_proxy::components::{ComponentLookup as _, LiveComponent};
 use maelstrom_runtime::exec::Pipes;
@@ -63,7 +63,7 @@ enum SessionError {
     UnknownComponent,
     #[error("the component's volume is moving to another node; try again after the move")]
     VolumeMoving,
-    #[error("{}", BootGate::REASON)]
+    #[error("{}", BootFence::REASON)]
     Fenced,
     #[error(
         "the volumes declared by the image do not exist yet; create them by starting the component with `maelctl start {0} --wait`"

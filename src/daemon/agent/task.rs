@@ -23,7 +23,7 @@ use maelstrom_crdt::PeerChange;
 use maelstrom_io::telemetry;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_restore::BootFence;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_node::{KnownNodes, Node, NodeResponse};
 use maelstrom_observe::events::Subject;
@@ -80,9 +80,9 @@ pub(crate) enum Message {
     UpdateInfo(Box<dyn FnOnce(&mut NodeInfo) + Send>),
     /// Begins or ends the automatic drain of a node whose disk is full.
     DiskPressure(bool),
-    /// Counts these peers towards the majority that opens the boot gate.
+    /// Counts these peers towards the majority that opens the boot fence.
     Synced(BTreeSet<NodeId>),
-    /// Opens the boot gate without a majority.
+    /// Opens the boot fence without a majority.
     Unfence(oneshot::Sender<()>),
     /// Reads the node's state.
     Inspect(Box<dyn FnOnce(&mut Node) + Send>),
@@ -434,7 +434,7 @@ impl NodeTask {
     fn handle_synced(&mut self) {
         let synced = &mut self.registry_watch.synced;
         self.node.handle_synced(synced.borrow_and_update().clone());
-        if self.node.view().boot_gate() == BootGate::Open {
+        if self.node.view().boot_fence() == BootFence::Open {
             // Unsubscribe, which saves the registry writer a pass over all peers per batch.
             *synced = watch::channel(BTreeSet::new()).1;
         }

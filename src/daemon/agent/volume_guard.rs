@@ -10,15 +10,15 @@ use std::time::Duration;
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
 use maelstrom_model::failure::Phase;
-use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_restore::BootFence;
 use maelstrom_model::volume_state::VolumeState;
 use maelstrom_registry::rows::volume_claims;
 use maelstrom_runtime::RuntimeError;
 
 use crate::context::Context;
 
-/// Poll interval for the boot gate.
-const GATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Poll interval for the boot fence.
+const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason a volume must not be mounted.
 #[derive(Debug, thiserror::Error)]
@@ -65,15 +65,15 @@ impl From<MountError> for RuntimeError {
 pub(crate) struct VolumeGuard(pub(super) Arc<Context>);
 
 impl VolumeGuard {
-    /// Whether the boot gate denies a start that bypasses the node task. Waits while the node syncs.
+    /// Whether the boot fence denies a start that bypasses the node task. Waits while the node syncs.
     pub(super) async fn is_fenced(&self, component: &Component) -> bool {
         if !component.has_pinned_volume() {
             return false;
         }
-        while self.0.view.boot_gate() == BootGate::Syncing {
-            tokio::time::sleep(GATE_POLL_INTERVAL).await;
+        while self.0.view.boot_fence() == BootFence::Syncing {
+            tokio::time::sleep(FENCE_POLL_INTERVAL).await;
         }
-        self.0.view.boot_gate() == BootGate::Fenced
+        self.0.view.boot_fence() == BootFence::Fenced
     }
 
     /// Checks the volumes of a component before an instance starts.

@@ -575,7 +575,7 @@ impl ApiContext {
     }
 }
 
-/// Describes the boot gate of a component's node, if that keeps it from starting.
+/// Describes the boot fence of a component's node, if that keeps it from starting.
 fn fencing_problem(status: &StatusView, component: &Component) -> Option<StartFailureView> {
     let node = status.nodes.get(&component.home.as_ref()?.node)?;
     let fenced = node

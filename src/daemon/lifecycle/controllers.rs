@@ -45,7 +45,7 @@ pub(super) fn start(
     runner.spawn(labels::LabelController::new(agent));
     runner.spawn(gc::containers::ContainerController(Arc::clone(agent)));
     runner.spawn(binding::BindingController(Arc::clone(context)));
-    runner.spawn(fencing::BootGateController(Arc::clone(agent)));
+    runner.spawn(fencing::BootFenceController(Arc::clone(agent)));
     runner.spawn(moves::MoveController(Arc::clone(agent)));
     runner.spawn(seeds::SeedController(Arc::clone(agent)));
     runner.spawn(offsite::OffsiteController(Arc::clone(manager)));

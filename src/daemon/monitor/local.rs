@@ -11,7 +11,7 @@ use maelstrom_base::time::{Mono, Now};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
-use maelstrom_model::volume_restore::BootGate;
+use maelstrom_model::volume_restore::BootFence;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_observe::events::{Subject, TEXT_MAX};
 use maelstrom_observe::health::OutageDetector;
@@ -262,7 +262,7 @@ impl Monitor {
             .collect()
     }
 
-    /// Reports this node's closed boot gate and its diverged volume copies.
+    /// Reports this node's closed boot fence and its diverged volume copies.
     fn fencing_problems(&self) -> Vec<LocalProblem> {
         let me = self.context.view.me();
         let node = &self.context.name;
@@ -276,7 +276,7 @@ impl Monitor {
             .map(|info| info.volumes.clone());
         let definitions = self.context.catalog.read();
         let mut problems = Vec::new();
-        if self.context.view.boot_gate() == BootGate::Fenced
+        if self.context.view.boot_fence() == BootFence::Fenced
             && (definitions.node_bindings.by_node().contains_key(&me)
                 || !definitions.volume_claims.on(me).is_empty())
         {

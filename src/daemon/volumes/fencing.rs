@@ -1,11 +1,11 @@
-//! The RPCs of the restore quorum, and the boot gate.
+//! The RPCs of the restore quorum, and the boot fence.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_catalog::Catalog;
-use maelstrom_model::volume_restore::{BootGate, VolumeEpochs};
+use maelstrom_model::volume_restore::{BootFence, VolumeEpochs};
 use maelstrom_registry::rows::{volume_moves, volume_restores};
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
 use crate::context::Context;
 use crate::context::controller::{BoxError, Controller, SingletonKey};
 
-const BOOT_GATE_INTERVAL: Duration = Duration::from_secs(1);
+const BOOT_FENCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the restore epochs of these volumes in the node's replica.
 #[derive(Debug, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ impl Rpc for FindForeignVolume {
     }
 }
 
-/// Opens the node's boot gate.
+/// Opens the node's boot fence.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Unfence;
 
@@ -86,9 +86,9 @@ impl Rpc for Unfence {
     }
 }
 
-/// Whether this node's boot gate is closed, so that its volumes may be stale.
+/// Whether this node's boot fence is closed, so that its volumes may be stale.
 pub(super) fn is_fenced(context: &Context) -> bool {
-    context.view.boot_gate() != BootGate::Open
+    context.view.boot_fence() != BootFence::Open
 }
 
 /// Helps a booting node to its majority if it reaches some peers only through a relay.
@@ -96,9 +96,9 @@ pub(super) fn is_fenced(context: &Context) -> bool {
 /// Replication needs a direct connection, so two nodes behind NAT never sync with each other. RPCs are
 /// relayed, and a peer that agrees on the owners of all volumes knows of no restore that this node
 /// has missed.
-pub(crate) struct BootGateController(pub(crate) Arc<Agent>);
+pub(crate) struct BootFenceController(pub(crate) Arc<Agent>);
 
-impl Controller for BootGateController {
+impl Controller for BootFenceController {
     const NAME: &str = "boot-gate";
     type Key = SingletonKey;
     /// This node's ownership digest at the previous pass.
@@ -117,7 +117,7 @@ impl Controller for BootGateController {
         last: &mut Option<u64>,
     ) -> Result<(), BoxError> {
         let own = volume_moves::ownership_digest(&self.0.context.catalog.read());
-        // Let the node task see new rows first. Most gates have also opened by the second pass.
+        // Let the node task see new rows first. Most fences have also opened by the second pass.
         if last.replace(own) != Some(own) {
             return Ok(());
         }
@@ -136,9 +136,9 @@ impl Controller for BootGateController {
 
     async fn wait(&mut self) {
         if !is_fenced(&self.0.context) {
-            // An open gate never closes.
+            // An open fence never closes.
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(BOOT_GATE_INTERVAL).await;
+        tokio::time::sleep(BOOT_FENCE_INTERVAL).await;
     }
 }

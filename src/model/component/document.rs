@@ -239,7 +239,7 @@ impl Component {
             doc.remove("kind");
         }
         if self.health.policy == HealthPolicy::Report && self.health.has_command() {
-            // Such a check gates only the start of an instance, so a new one needs a new instance.
+            // Such a check holds up only the start of an instance, so a new one needs a new instance.
             doc.insert("health".to_owned(), json!(self.health.command));
         }
         if self.singleton == Singleton::Strict {

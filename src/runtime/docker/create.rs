@@ -18,7 +18,7 @@ use maelstrom_model::component::{
 };
 use maelstrom_model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL, Workload};
 use maelstrom_model::failure::Phase;
-use maelstrom_supervisor::gate::{GATE_DIR, PARKED_ARG};
+use maelstrom_supervisor::parking::{PARKED_ARG, PARKING_DIR};
 use serde_json::Value;
 
 use super::super::files::SettingsFiles;
@@ -63,8 +63,8 @@ pub(super) const EXTENSIONS: &str = "/opt/extensions";
 /// In-container mount path of the supervisor binary for jobs and functions.
 const SUPERVISOR: &str = "/run/maelstrom/supervisor";
 
-/// Its mount path in a container that needs it only while parked; see [`GATE_DIR`].
-const GATE_SUPERVISOR: &str = "/dev/.maelstrom/supervisor";
+/// Its mount path in a container that needs it only while parked; see [`PARKING_DIR`].
+const PARKING_SUPERVISOR: &str = "/dev/.maelstrom/supervisor";
 
 /// Its path for `exec`, in the root directory because any other may be a mount.
 pub(super) const EXEC_SUPERVISOR: &str = "/.maelstrom-exec";
@@ -448,17 +448,17 @@ pub(super) fn command_line<'a>(
 }
 
 /// Makes a container wait on the socket in `dir` before it runs its command.
-pub(super) fn add_gate(
+pub(super) fn add_parking_socket(
     body: &mut ContainerCreateBody,
     binary: &Path,
     dir: &Path,
     component: &Component,
     metadata: &ImageMetadata,
 ) {
-    let mut mounts = vec![read_only(dir, GATE_DIR)];
+    let mut mounts = vec![read_only(dir, PARKING_DIR)];
     if !matches!(body.entrypoint.as_deref(), Some([program]) if program == SUPERVISOR) {
-        wrap_command(body, GATE_SUPERVISOR, component, metadata);
-        mounts.push(read_only(binary, GATE_SUPERVISOR));
+        wrap_command(body, PARKING_SUPERVISOR, component, metadata);
+        mounts.push(read_only(binary, PARKING_SUPERVISOR));
     }
     body.cmd
         .get_or_insert_default()

@@ -2,7 +2,7 @@
 //! path of a cold start.
 //!
 //! A parked container is created like any other, with the ID of a future instance. The start of that
-//! instance claims it only if the spec, the image and the mount sources are unchanged. Its gate
+//! instance claims it only if the spec, the image and the mount sources are unchanged. Its
 //! socket exists until the claim, which tells the next daemon not to adopt it.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -66,7 +66,7 @@ struct Parked {
     sources: Vec<PathBuf>,
     inodes: Vec<Option<(u64, u64)>>,
     is_on_shared_network: bool,
-    gate: UnixStream,
+    connection: UnixStream,
 }
 
 impl ParkedContainers {
@@ -174,7 +174,7 @@ pub(super) async fn claim(
     };
     if parked.matches(spec) && parked.revalidate(shared).await && !is_canceled() {
         let mut state = shared.pool.state.lock();
-        if state.parked.contains_key(&spec.id) && parked.open_gate(shared).is_ok() {
+        if state.parked.contains_key(&spec.id) && parked.unpark(shared).is_ok() {
             state.parked.remove(&spec.id);
             return Ok(Some((Arc::clone(&parked.instance), parked.address)));
         }
@@ -206,13 +206,13 @@ pub(super) fn discard_all(shared: &Arc<Shared>) {
 pub(super) fn is_unclaimed(shared: &Shared, id: &InstanceId) -> bool {
     shared
         .files
-        .gate_dir(id)
+        .parking_dir(id)
         .is_ok_and(|dir| dir.join(SOCKET).exists())
 }
 
 /// When a parked container was claimed. Removing the socket is the last change to its directory.
 pub(super) async fn claimed_at(shared: &Shared, id: &InstanceId) -> Option<Wall> {
-    let dir = shared.files.gate_dir(id).ok()?;
+    let dir = shared.files.parking_dir(id).ok()?;
     let modified = try_on_disk(move || fs::metadata(dir)?.modified()).await;
     Some(Wall(0).after(modified.ok()?.duration_since(UNIX_EPOCH).ok()?))
 }
@@ -250,9 +250,9 @@ impl Parked {
 
     /// Fails if the container has exited. If the daemon crashes between the two steps, the container
     /// exits without running its command.
-    fn open_gate(&self, shared: &Shared) -> io::Result<()> {
-        fs::remove_file(shared.files.gate_dir(&self.spec.id)?.join(SOCKET))?;
-        (&self.gate).write_all(&[1])
+    fn unpark(&self, shared: &Shared) -> io::Result<()> {
+        fs::remove_file(shared.files.parking_dir(&self.spec.id)?.join(SOCKET))?;
+        (&self.connection).write_all(&[1])
     }
 }
 
@@ -271,9 +271,9 @@ async fn create_parked(
     let progress: ProgressCallback = Arc::new(drop);
     let (mut reply, _never_canceled) = oneshot::channel();
     let mut plan = start::prepare(shared, &spec, instance, None, &progress, &mut reply).await?;
-    let dir = shared.files.create_gate_dir(&spec.id).map_err(failed)?;
+    let dir = shared.files.create_parking_dir(&spec.id).map_err(failed)?;
     let listener = listen(&dir).map_err(failed)?;
-    create::add_gate(
+    create::add_parking_socket(
         &mut plan.body,
         &binary,
         &dir,
@@ -301,7 +301,7 @@ async fn create_parked(
         instance.ended.run_until_cancelled(listener.accept()),
     )
     .await;
-    let Ok(Some(Ok((gate, _)))) = accepted else {
+    let Ok(Some(Ok((connection, _)))) = accepted else {
         return Err(failed("maelstrom-supervisor did not connect to maelstromd"));
     };
     Ok(Parked {
@@ -312,7 +312,7 @@ async fn create_parked(
         sources,
         inodes,
         is_on_shared_network,
-        gate: gate.into_std().map_err(failed)?,
+        connection: connection.into_std().map_err(failed)?,
     })
 }
 

@@ -1,4 +1,4 @@
-//! `maelctl node unfence`: overrides the boot gate of a node.
+//! `maelctl node unfence`: overrides the boot fence of a node.
 
 use crate::cli;
 use crate::context::Context;

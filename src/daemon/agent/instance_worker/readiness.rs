@@ -338,7 +338,7 @@ impl InstanceTask {
 
     /// Repeats a check for up to `limit`, and meanwhile reports why it fails.
     ///
-    /// A check that is only reported gates only its release. A later start, such as after a reboot,
+    /// A check that is only reported holds up only its release. A later start, such as after a reboot,
     /// waits as long as Docker takes to report it unhealthy, unless another instance serves.
     async fn until_passing<F>(
         &self,

@@ -211,8 +211,8 @@ impl NodeTask {
                     let _ = planned.send(());
                 }
             }
-            Output::BootGate(gate) => {
-                tracing::info!(?gate, "volume fencing state changed")
+            Output::BootFence(fence) => {
+                tracing::info!(gate = ?fence, "volume fencing state changed")
             }
             Output::Stalled(time) => {
                 self.timers.last_stall_end = Some(self.context.clock.mono());

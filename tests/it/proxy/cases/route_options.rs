@@ -166,16 +166,16 @@ async fn the_method_selects_the_route_its_preflight_and_its_policy() {
 #[tokio::test]
 async fn compression_does_not_delay_a_stream() {
     let received = Arc::new(Semaphore::new(0));
-    let gate = Arc::clone(&received);
+    let semaphore = Arc::clone(&received);
     let instance = scripted(move |_, mut peer| {
-        let gate = Arc::clone(&gate);
+        let semaphore = Arc::clone(&semaphore);
         async move {
             peer.until("\r\n\r\n").await;
             peer.send("HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nETag: \"1\"\r\n")
                 .await;
             peer.send("Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
                 .await;
-            gate.acquire().await.unwrap().forget();
+            semaphore.acquire().await.unwrap().forget();
             peer.send("1\r\nb\r\n0\r\n\r\n").await;
         }
     })

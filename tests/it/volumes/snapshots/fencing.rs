@@ -66,7 +66,7 @@ fn former_owner_is_fenced_at_boot_and_keeps_its_diverged_copy() {
     fleet.ok(0, "node unfence n0");
     assert_eq!(fleet.read(0, "db"), "diverged");
 
-    // An adopted instance keeps serving behind the gate.
+    // An adopted instance keeps serving behind the fence.
     fleet.until("n0 is unfenced", || !has_problem(&fleet, 0, "fenced/n0"));
     fleet.kill_daemon(0);
     fleet.boot(0);

@@ -15,11 +15,11 @@ pub const PARKED_ARG: &str = "--parked";
 
 /// In-container mount point of the socket's directory. Not under `/run`, which some entrypoints
 /// clear or `chown`.
-pub const GATE_DIR: &str = "/dev/.maelstrom/gate";
+pub const PARKING_DIR: &str = "/dev/.maelstrom/gate";
 
 /// Returns whether the command may start.
 pub(super) fn wait() -> bool {
-    UnixStream::connect(Path::new(GATE_DIR).join(SOCKET))
+    UnixStream::connect(Path::new(PARKING_DIR).join(SOCKET))
         .and_then(|mut daemon| daemon.read_exact(&mut [0]))
         .is_ok()
 }

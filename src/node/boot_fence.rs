@@ -1,4 +1,4 @@
-//! Decides when a booting node opens its [`BootGate`].
+//! Decides when a booting node opens its [`BootFence`].
 //!
 //! A restore is acknowledged once a majority has it, so a node that has synced with any majority
 //! since it started knows of every restore that was acknowledged while it was down.
@@ -12,12 +12,12 @@ use maelstrom_base::id::NodeId;
 use maelstrom_base::mutants::{self, Mutant};
 use maelstrom_base::time::Now;
 use maelstrom_model::volume_move::VolumeAccess;
-use maelstrom_model::volume_restore::{BootGate, is_majority};
+use maelstrom_model::volume_restore::{BootFence, is_majority};
 
 use super::{Node, Output};
 
-/// The smallest cluster with a boot gate. With two nodes, neither could boot without the other.
-const GATED_MEMBERS_MIN: usize = 3;
+/// The smallest cluster with a boot fence. With two nodes, neither could boot without the other.
+const FENCED_MEMBERS_MIN: usize = 3;
 
 /// Time for which events wait for the sync. It normally takes milliseconds, or one anti-entropy
 /// interval if a frame is lost.
@@ -30,44 +30,46 @@ impl Node {
         self.synced.extend(peers);
     }
 
-    /// Opens the boot gate on an operator's request.
+    /// Opens the boot fence on an operator's request.
     pub fn unfence(&mut self, now: Now) {
-        self.set_boot_gate(BootGate::Open, now);
+        self.set_boot_fence(BootFence::Open, now);
     }
 
-    pub(super) fn close_boot_gate(&self) {
-        if mutants::is(Mutant::NoBootGate) {
+    pub(super) fn close_boot_fence(&self) {
+        if mutants::is(Mutant::NoBootFence) {
             return;
         }
-        if self.known.members(self.me).len() >= GATED_MEMBERS_MIN {
-            self.view.set_boot_gate(BootGate::Syncing);
+        if self.known.members(self.me).len() >= FENCED_MEMBERS_MIN {
+            self.view.set_boot_fence(BootFence::Syncing);
         }
     }
 
-    pub(super) fn run_boot_gate(&mut self, now: Now) -> bool {
+    pub(super) fn run_boot_fence(&mut self, now: Now) -> bool {
         // Wait for the plan, because earlier targets may rest on outdated node bindings.
         let is_planned = self.has_planned && self.changes.components.is_empty();
-        if !is_planned || self.view.boot_gate() == BootGate::Open {
+        if !is_planned || self.view.boot_fence() == BootFence::Open {
             return false;
         }
         if is_majority(&self.synced, &self.known.members(self.me)) {
-            return self.set_boot_gate(BootGate::Open, now);
+            return self.set_boot_fence(BootFence::Open, now);
         }
-        now.mono.since(self.started) >= SYNC_TIMEOUT && self.set_boot_gate(BootGate::Fenced, now)
+        now.mono.since(self.started) >= SYNC_TIMEOUT && self.set_boot_fence(BootFence::Fenced, now)
     }
 
-    /// Returns whether the gate changed.
-    fn set_boot_gate(&mut self, gate: BootGate, now: Now) -> bool {
-        if self.view.boot_gate() == gate {
+    /// Returns whether the fence changed.
+    fn set_boot_fence(&mut self, fence: BootFence, now: Now) -> bool {
+        if self.view.boot_fence() == fence {
             return false;
         }
-        self.view.set_boot_gate(gate);
-        self.outputs.push_back(Output::BootGate(gate));
-        let gated: Vec<_> = (self.instances.iter())
-            .filter(|activation| activation.component().overrides.gate != BootGate::Open)
+        self.view.set_boot_fence(fence);
+        self.outputs.push_back(Output::BootFence(fence));
+        let fenced: Vec<_> = self
+            .instances
+            .iter()
+            .filter(|activation| activation.component().overrides.boot_fence != BootFence::Open)
             .map(|activation| (activation.component().name.clone(), activation.waiting()))
             .collect();
-        for (name, waiting) in gated {
+        for (name, waiting) in fenced {
             if waiting > 0
                 && let Some((mut component, fingerprint)) = self.component(&name)
                 && component.home.iter().any(|binding| binding.node != self.me)
