@@ -8,6 +8,7 @@
 //! Never shows potentially secret values.
 
 mod addresses;
+mod change;
 mod differences;
 mod facts;
 mod networking;
@@ -28,7 +29,7 @@ use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Wall;
 use maelstrom_catalog::Catalog;
-use maelstrom_deploy::plan::{self, Facts, Operation, Refusal, Request, Scope, Service};
+use maelstrom_deploy::plan::{self, Facts, Refusal, Request, Scope, Service};
 use maelstrom_deploy::release::{Project, ProjectResources};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
@@ -42,6 +43,7 @@ use maelstrom_registry::rows::releases::ProjectState;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use self::change::{Change, Effect};
 use crate::context::Context;
 use crate::context::binding_resolver::BindingResolver;
 
@@ -207,9 +209,8 @@ impl<'a> ReleasePlanner<'a> {
         } = *comparison;
         let steps = &target.plan;
         let mut plan = ProjectPlan::default();
-        let run =
-            |job: &ComponentName| planned(PlannedAction::Run, "component", job, JOB_RUN_EFFECT);
-        plan.changes.extend(target.external_jobs().map(run));
+        let run = |job| Change::new(PlannedAction::Run, job, Effect::RunsJob);
+        let mut changes: Vec<_> = target.external_jobs().map(run).collect();
         for (name, new) in &request.services {
             let obstacle = facts.obstacles.get(name);
             plan.warnings
@@ -228,22 +229,19 @@ impl<'a> ReleasePlanner<'a> {
             };
             match old {
                 None => {
-                    let effect = starts(&new.component, runs);
-                    plan.changes
-                        .push(planned(PlannedAction::Create, "component", name, &effect));
+                    let effect = Effect::of_start(&new.component, runs);
+                    changes.push(Change::new(PlannedAction::Create, name, effect));
                 }
                 Some(old) if !is_same(old) => {
                     let is_undo = request.is_rollback;
                     plan.warnings
                         .extend(data_warnings(&old.component, &new.component, is_undo));
-                    plan.changes
-                        .push(self.describe_change(comparison, old, new, runs));
+                    changes.push(self.describe_change(comparison, old, new, runs));
                 }
-                Some(_) if runs => plan.changes.push(run(name)),
+                Some(_) if runs => changes.push(run(name)),
                 Some(_) if is_started => {
-                    let effect = format!("is no longer stopped; {}", starts(&new.component, runs));
-                    plan.changes
-                        .push(planned(PlannedAction::Change, "component", name, &effect));
+                    let effect = Effect::Resumes(&new.component);
+                    changes.push(Change::new(PlannedAction::Change, name, effect));
                 }
                 Some(_) if steps.restarts.contains_key(name) => {}
                 Some(old) => plan
@@ -256,24 +254,15 @@ impl<'a> ReleasePlanner<'a> {
             format!("once {name} is up, a failure halts this release instead of rolling it back, because {reason}")
         }));
         for (name, reason) in &steps.restarts {
-            let effect = format!("restarts, because {reason}");
-            match plan
-                .changes
-                .iter_mut()
-                .find(|change| change.name == name.as_str())
-            {
+            let effect = Effect::Restarts(reason);
+            match changes.iter_mut().find(|change| change.name == name) {
                 Some(change) => change.effect = effect,
-                None => {
-                    plan.changes
-                        .push(planned(PlannedAction::Change, "component", name, &effect))
-                }
+                None => changes.push(Change::new(PlannedAction::Change, name, effect)),
             }
         }
         for (name, old) in &facts.deployed {
             if request.removed.contains(name) {
-                let effect = "stops all instances; volumes are kept";
-                plan.changes
-                    .push(planned(PlannedAction::Remove, "component", name, effect));
+                changes.push(Change::new(PlannedAction::Remove, name, Effect::Stops));
             } else if request.scope == Scope::Project
                 && !request.services.contains_key(name)
                 && !old.component.labels.contains_key(ONE_OFF_LABEL)
@@ -283,15 +272,7 @@ impl<'a> ReleasePlanner<'a> {
                 ));
             }
         }
-        for name in steps.forward.components(Operation::Stop) {
-            let changes = plan.changes.iter_mut();
-            for change in changes.filter(|change| change.name == name.as_str()) {
-                change.effect = change.effect.replace(STARTS_FIRST, "");
-                change
-                    .effect
-                    .push_str("; stops before a volume, port, address or name changes hands");
-            }
-        }
+        plan.changes = changes.into_iter().map(|it| it.render(steps)).collect();
         plan
     }
 
@@ -388,13 +369,13 @@ impl<'a> ReleasePlanner<'a> {
     }
 
     /// Describes a component change: its changed fields and effect.
-    fn describe_change(
+    fn describe_change<'c>(
         &self,
-        comparison: &Comparison<'_>,
+        comparison: &Comparison<'c>,
         old: &Service,
-        new: &Service,
+        new: &'c Service,
         runs: bool,
-    ) -> PlannedChange {
+    ) -> Change<'c> {
         let is_replaced = new.replaces(old);
         let old = &old.component;
         let new = &new.component;
@@ -413,52 +394,36 @@ impl<'a> ReleasePlanner<'a> {
             .instance_reports(&new.name)
             .filter(|report| report.serves())
             .count();
-        let mut effect = match count {
-            _ if new.kind == Kind::Job => starts(new, runs),
-            _ if comparison.target.plan.starts.contains(&new.name) => starts(new, runs),
-            _ if comparison.facts.stopped.contains(&new.name) => "remains stopped".to_owned(),
-            _ if !is_replaced => "no restart needed".to_owned(),
-            0 => starts(new, runs),
+        let effect = match count {
+            _ if new.kind == Kind::Job => Effect::of_start(new, runs),
+            _ if comparison.target.plan.starts.contains(&new.name) => Effect::of_start(new, runs),
+            _ if comparison.facts.stopped.contains(&new.name) => Effect::RemainsStopped,
+            _ if !is_replaced => Effect::KeepsRunning,
+            0 => Effect::of_start(new, runs),
             1 if new.update_order == UpdateOrder::StopFirst => {
-                let time = start_seconds(&(comparison.events_of)(&new.name));
-                let time = time.map_or_else(
-                    || "until the new instance is ready".to_owned(),
-                    |time| format!("for about {time} s"),
-                );
                 let is_routed = self.catalog.read().sources.is_routed(&new.name);
                 let can_overlap = !new.workload.publishes_ports() && !new.uses_host_network();
-                let advice = if is_routed && can_overlap {
-                    START_FIRST_ADVICE
-                } else {
-                    ""
-                };
                 let service = Some(wanted.service.as_str()).filter(|name| !name.is_empty());
-                let service = service.unwrap_or_else(|| new.name.as_str());
-                format!("replaces the instance; {service} will be unavailable {time}{advice}")
+                Effect::Interrupts {
+                    service: service.unwrap_or_else(|| new.name.as_str()),
+                    seconds: start_seconds(&(comparison.events_of)(&new.name)),
+                    could_start_first: is_routed && can_overlap,
+                }
             }
-            1 => format!("replaces the instance{STARTS_FIRST}"),
-            count if new.update_order == UpdateOrder::StopFirst && new.max_per_node.get() > 1 => {
-                format!(
-                    "replaces {count} instances; on each node, old instances stop before new ones start"
-                )
+            _ if new.update_order == UpdateOrder::StopFirst && new.max_per_node.get() > 1 => {
+                Effect::ReplacesByNode(count)
             }
-            count => format!("replaces {count} instances, one at a time"),
+            _ => Effect::Replaces(count),
         };
-        let keeps_data = !old.kept_volumes().is_disjoint(&new.kept_volumes());
-        if is_replaced && keeps_data {
-            effect.push_str("; volumes are kept");
-        }
-        PlannedChange {
+        Change {
+            action: PlannedAction::Change,
+            name: &new.name,
             fields,
-            ..planned(PlannedAction::Change, "component", &new.name, &effect)
+            effect,
+            keeps_volumes: is_replaced && !old.kept_volumes().is_disjoint(&new.kept_volumes()),
         }
     }
 }
-
-const STARTS_FIRST: &str = "; the new one starts first";
-
-const START_FIRST_ADVICE: &str = " (if two versions can run at once and share their volumes, unlike \
-    a database, `deploy.update_config.order: start-first` avoids that)";
 
 fn refused(refusal: Refusal) -> ApiError {
     let message = format!("nothing was changed: {refusal}");
@@ -548,8 +513,6 @@ fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String>
         .collect()
 }
 
-const JOB_RUN_EFFECT: &str = "runs once, before its dependents are updated";
-
 /// A change that lists no fields.
 fn planned(action: PlannedAction, kind: &str, name: &impl ToString, effect: &str) -> PlannedChange {
     PlannedChange {
@@ -558,18 +521,6 @@ fn planned(action: PlannedAction, kind: &str, name: &impl ToString, effect: &str
         name: name.to_string(),
         fields: Vec::new(),
         effect: effect.to_owned(),
-    }
-}
-
-fn starts(component: &Component, runs: bool) -> String {
-    match (component.kind, component.min_instances) {
-        (Kind::Job, _) if runs => JOB_RUN_EFFECT.to_owned(),
-        (Kind::Job, _) => "does not run during this release".to_owned(),
-        _ if component.is_global => "starts one instance on each node".to_owned(),
-        (Kind::Worker, 0) => "starts no instances".to_owned(),
-        (_, 0) => "starts 1 instance; scales to zero when idle".to_owned(),
-        (_, 1) => "starts 1 instance".to_owned(),
-        (_, count) => format!("starts {count} instances"),
     }
 }
 

@@ -4,7 +4,7 @@ use arc_swap::ArcSwap;
 use maelstrom_base::id::{ClusterId, ProjectName};
 use maelstrom_catalog::ClusterKey;
 use maelstrom_crdt::{Hlc, Registry, Write};
-use maelstrom_deploy::plan::Dependency;
+use maelstrom_deploy::plan::{Dependency, Operation};
 use maelstrom_deploy::release::{Release, ReleaseFailure, SnapshotState, Stage};
 use maelstrom_model::snapshot::SnapshotHistory;
 use maelstrom_node::binding::DataLocations;
