@@ -22,6 +22,7 @@ mod direct;
 mod document;
 mod engine;
 mod fields;
+mod locality;
 mod mesh;
 mod network;
 mod node_binding;
@@ -43,6 +44,7 @@ pub use document::merge;
 pub use engine::{DeviceRequest, GPU_LABEL, VolumeDriver, runtime_label};
 pub(crate) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
+pub use locality::Locality;
 pub use mesh::{NetworkAlias, NetworkLink, Protocol, ServiceDependency};
 pub use network::{BRIDGE_NAME_OPTION, Endpoint, MTU_OPTION, ProjectNetwork};
 pub use node_binding::NodeBinding;
@@ -119,11 +121,11 @@ pub struct Component {
     /// The component's names on cluster-wide networks, whose members are peers of each other.
     pub network_aliases: Vec<NetworkAlias>,
     pub network_links: Vec<NetworkLink>,
-    /// The project whose node and Docker networks the component uses while it has one static
-    /// instance; see [`Component::direct_project`].
-    pub project: Option<ProjectName>,
-    /// The project with which the component sleeps and wakes. Set together with `sleep_after`.
-    pub sleep_project: Option<ProjectName>,
+    /// The project whose Docker networks the definition asks to join. [`Component::locality`] says
+    /// whether it does.
+    pub network_project: Option<ProjectName>,
+    /// See [`Component::sleeps_with`]. Set together with `sleep_after`.
+    sleep_project: Option<ProjectName>,
     /// Time without use after which that project goes to sleep.
     pub sleep_after: Option<Duration>,
     /// See [`Component::fixed_host_number`].

@@ -36,7 +36,7 @@ impl NodeDirectory<'_> {
     pub fn new_binding(&self, component: &Component) -> Option<NodeBinding> {
         if let (Some(binding), None) = (&component.home, component.named_node())
             && component.is_stateful()
-            && component.home_project().is_some()
+            && component.locality().is_colocated()
             && !binding.locates_data()
         {
             // The data of a direct service is created on the node of its project.

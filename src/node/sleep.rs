@@ -68,7 +68,7 @@ pub struct LastUse {
 impl StatusView {
     /// The state of a component's project. `None` if it does not sleep, or its node is down.
     pub fn sleep_status(&self, component: &Component) -> Option<&SleepStatus> {
-        let nodes = self.sleep.get(component.sleep_project.as_ref()?)?;
+        let nodes = self.sleep.get(component.sleeps_with()?)?;
         nodes.get(&component.home.as_ref()?.node)
     }
 
@@ -103,7 +103,7 @@ struct SleepingProject {
 impl SleepingProjects {
     /// Schedules a visit to the project of a component that has changed, or has got an event.
     pub(super) fn touch(&mut self, component: &Component) {
-        if let Some(name) = &component.sleep_project {
+        if let Some(name) = component.sleeps_with() {
             let project = self.all.entry(name.clone()).or_default();
             project.members.insert(component.name.clone());
             self.active.insert(name.clone());
@@ -212,7 +212,7 @@ impl Node {
         if let Some(project) = self.projects.all.get_mut(name) {
             project.members.retain(|member| {
                 let activation = self.instances.get(member);
-                activation.is_some_and(|it| it.component().sleep_project.as_ref() == Some(name))
+                activation.is_some_and(|it| it.component().sleeps_with() == Some(name))
             });
         }
         let seen = self.observe(name, now.mono);
@@ -280,7 +280,7 @@ impl Node {
             Some((it.component().clone(), bytes))
         });
         for (component, bytes) in short.collect::<Vec<_>>() {
-            let own = component.sleep_project.as_ref();
+            let own = component.sleeps_with();
             // The activation reports a shortage that remains.
             _ = self.make_room(bytes, component.name.as_str(), own, now);
         }
@@ -338,7 +338,7 @@ impl Node {
 
     /// Bytes that a component keeps, or is about to reserve because its project is awake.
     fn committed_memory(&self, activation: &Activation, now: Mono) -> u64 {
-        let Some(name) = &activation.component().sleep_project else {
+        let Some(name) = activation.component().sleeps_with() else {
             return activation.kept_memory(now);
         };
         let gate = self.projects.all.get(name).and_then(|it| it.gate.as_ref());

@@ -48,7 +48,9 @@ impl Definitions {
             let dependency = &entry.value;
             let is_awaited = match dependency.kind {
                 Kind::Service => true,
-                Kind::Worker => dependency.home_project().is_some() && dependency.min_instances > 0,
+                Kind::Worker => {
+                    dependency.locality().is_colocated() && dependency.min_instances > 0
+                }
                 Kind::Job | Kind::Function => false,
             };
             if !is_awaited || dependency.is_completed() {
@@ -66,12 +68,12 @@ impl Definitions {
     /// See [`maelstrom_node::ComponentDefinitions::possible_dependencies`].
     pub fn possible_dependencies(&self, name: &ComponentName) -> Vec<(ComponentName, bool)> {
         let service = self.component(name).filter(|it| it.value.kind != Kind::Job);
-        let Some(project) = service.and_then(|it| it.value.home_project()) else {
+        let Some(project) = service.and_then(|it| it.value.locality().project()) else {
             return Vec::new();
         };
         let declared = self.all_dependencies(name);
         let mut others = Vec::new();
-        for other in self.direct_services(project) {
+        for other in self.colocated_services(project) {
             if other.name != *name && !self.all_dependencies(&other.name).contains(name) {
                 others.push((other.name.clone(), declared.contains(&other.name)));
             }

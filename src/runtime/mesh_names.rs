@@ -15,7 +15,7 @@ use std::{fs, io};
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_model::address::CALL_PORT;
-use maelstrom_model::component::{Component, Kind, ServiceDependency, Workload};
+use maelstrom_model::component::{Component, Kind, Locality, ServiceDependency, Workload};
 use maelstrom_supervisor::dns::{DnsTable, TABLE_FILE};
 use maelstrom_sys::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
@@ -177,7 +177,10 @@ impl MeshNames {
         let names = Self {
             callees: callees.collect(),
             peers: component.peer_names(),
-            project: component.direct_project().cloned(),
+            project: match component.locality() {
+                Locality::Direct(project) => Some(project.clone()),
+                Locality::Mesh | Locality::ColocatedMesh(_) => None,
+            },
             subnets: BTreeMap::new(),
             hostname: qualified_hostname(component).map(str::to_owned),
             invoke_api: invokes.then(|| {

@@ -765,7 +765,7 @@ impl Simulation {
                 None => return,
             }
         }
-        if put.component.home_project().is_some() {
+        if put.component.locality().is_colocated() {
             self.create_project(host);
         }
         if let Some(process) = self.process(host)

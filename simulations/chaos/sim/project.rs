@@ -8,7 +8,7 @@ use maelstrom_deploy::release::{Release, Stage};
 use maelstrom_node::binding::relocate;
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::rows::project_nodes;
-use maelstrom_registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
+use maelstrom_registry::rows::projects::{BeginRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState};
 
 use super::simulation::Simulation;
@@ -27,7 +27,7 @@ impl Simulation {
         let mut target = ProjectState::default();
         for index in 0..self.script.mix.components.len() {
             let member = self.next_definition(index);
-            if member.home_project().is_some() {
+            if member.locality().is_colocated() {
                 let desired = DesiredComponent {
                     doc: member.to_doc(),
                     ..DesiredComponent::default()
@@ -45,17 +45,15 @@ impl Simulation {
         }
         let members = target.members();
         let begin = BeginRelease {
-            name: name.clone(),
-            release: Release::new(None, now.0, now, process.id),
+            name,
+            release: Release {
+                stage: Stage::Done,
+                ..Release::new(None, now.0, now, process.id)
+            },
             base: (None, definitions.project_state(&members, &[])),
             target,
         };
-        if self.edit(host, begin.into())
-            && let Some(process) = self.process(host)
-            && let Some(project) = process.definitions.projects.of(&name).cloned()
-        {
-            self.edit(host, ObservedRelease { name, project }.enter(Stage::Done));
-        }
+        self.edit(host, begin.into());
     }
 
     /// One pass of the daemon's `ProjectNodeController`.
@@ -67,7 +65,7 @@ impl Simulation {
         let all = process.components.all();
         let direct = all
             .values()
-            .filter(|(component, _)| component.home_project().is_some());
+            .filter(|(component, _)| component.locality().is_colocated());
         let members: Vec<_> = direct.map(|(component, _)| Arc::clone(component)).collect();
         drop(all);
         let Some(first) = members.first() else {

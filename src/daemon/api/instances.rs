@@ -139,8 +139,8 @@ pub(super) async fn get_plan(
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
     let reason = if context.catalog.read().overrides.of(&component).is_stopped {
         format!("the component is stopped; start it with `maelctl start {component}`")
-    } else if let Some(project) =
-        (context.catalog.read().component(&component)).and_then(|it| it.value.sleep_project.clone())
+    } else if let Some(project) = (context.catalog.read().component(&component))
+        .and_then(|it| it.value.sleeps_with().cloned())
     {
         format!(
             "{}; the minimum also runs while project {project} is awake",

@@ -61,7 +61,11 @@ impl BindingResolver<'_> {
                 named.unwrap_or_default(),
             )
         });
-        let project_node = planned.filter(|_| new.home_project().is_some());
+        let project_node = if new.locality().is_colocated() {
+            planned
+        } else {
+            None
+        };
         // A component that shares a volume may have been bound or moved since the plan was made.
         let planned = planned.filter(|planned| {
             let mut others = sharers

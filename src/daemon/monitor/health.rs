@@ -78,8 +78,8 @@ impl Monitor {
         let failure = sleep.and_then(|status| status.failure);
         let is_first = || {
             let definitions = self.context.catalog.read();
-            let members = (component.home_project().into_iter())
-                .flat_map(|project| definitions.direct_services(project));
+            let members = (component.locality().project().into_iter())
+                .flat_map(|project| definitions.colocated_services(project));
             let mut running = members.filter(|it| !it.is_completed() && !it.overrides.is_stopped);
             running.next().is_some_and(|first| first.name == *name)
         };
@@ -225,8 +225,8 @@ impl Monitor {
             return false;
         };
         let definitions = self.context.catalog.read();
-        let group = match component.home_project() {
-            Some(project) => definitions.direct_services(project),
+        let group = match component.locality().project() {
+            Some(project) => definitions.colocated_services(project),
             None => vec![component],
         };
         let now = Clock::wall();

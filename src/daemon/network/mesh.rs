@@ -293,7 +293,7 @@ impl MeshState {
         let instance = instance.clone();
         let is_own_call = live.0.sleeps_with_project()
             && (self.agent.context.catalog.live(&caller.component()))
-                .is_some_and(|(from, _)| from.sleep_project == live.0.sleep_project);
+                .is_some_and(|(from, _)| from.sleeps_with() == live.0.sleeps_with());
         let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
         let port = requested_port.and_then(|port| live.0.port_for_caller(port));
         if port.is_none() && live.0.speaks_http() {

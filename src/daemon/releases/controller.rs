@@ -621,11 +621,7 @@ impl Pass<'_> {
 /// The phase of the project that a release wakes, if there is one.
 fn sleep_phase(context: &Context, observed: &ObservedRelease) -> Option<SleepPhase> {
     let sleeper = context.catalog.read().first_sleeper(&observed.name)?;
-    if !context
-        .catalog
-        .read()
-        .is_releasing(sleeper.sleep_project.as_ref()?)
-    {
+    if !context.catalog.read().is_releasing(sleeper.sleeps_with()?) {
         return None;
     }
     Some(context.view.status().sleep_status(&sleeper)?.phase)

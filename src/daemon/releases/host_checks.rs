@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_model::Component;
-use maelstrom_model::component::ProjectNetwork;
+use maelstrom_model::component::{Locality, ProjectNetwork};
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
 use maelstrom_runtime::docker::{ExistingNetwork, Inventory};
 
@@ -102,7 +102,7 @@ pub(crate) async fn host_conflicts(
         let old = definitions.component(&new.name);
         let old = old.map(|old| Claim::of(&old.value)).unwrap_or_default();
         let added = Claim::of(new).into_iter().filter(|it| !old.contains(it));
-        let node = direct_node.filter(|_| new.home_project().is_some());
+        let node = direct_node.filter(|_| new.locality().is_colocated());
         claims.extend(added.map(|claim| (claim, node.or_else(|| home(new)))));
     }
     let mut conflicts = BTreeSet::new();
@@ -137,8 +137,9 @@ pub(crate) async fn check_subnets(
     for component in group.components.values() {
         let networks = component.network_options.iter().map(|it| &it.network);
         for network in networks.filter(|network| !network.subnets.is_empty()) {
-            let claim = Claim::Subnets(network.clone());
-            claims.extend(component.direct_project().map(|project| (project, claim)));
+            if let Locality::Direct(project) = component.locality() {
+                claims.insert((project, Claim::Subnets(network.clone())));
+            }
         }
     }
     if claims.is_empty() {

@@ -29,7 +29,7 @@ impl ProjectNodeController {
         if current.is_some_and(|node| restarting.contains_key(&node)) {
             return None;
         }
-        let members = definitions.direct_services(project);
+        let members = definitions.colocated_services(project);
         let members: Vec<_> = members.iter().map(|member| &**member).collect();
         let avoid = definitions.conflicting_nodes(&members);
         drop(definitions);

@@ -99,7 +99,7 @@ fn pinned_by_ports(
     project: &ProjectName,
     node: NodeId,
 ) -> Option<VolumeGroup> {
-    let members = definitions.direct_services(project);
+    let members = definitions.colocated_services(project);
     let is_pinned = definitions.project_nodes.node(project) == Some(node)
         && members.iter().any(|member| member.uses_node_address())
         && !members.iter().any(|member| member.anchors_project());

@@ -474,7 +474,7 @@ impl Scenario {
             .or_else(|| self.facts.deployed.get(name));
         let declared = service.into_iter().flat_map(|it| it.depends_on.keys());
         let steps = &self.plan.forward.updates;
-        let is_direct = self.new[name].component.direct_project().is_some();
+        let is_direct = self.new[name].component.locality().is_direct();
         let own = steps
             .iter()
             .filter(|step| is_direct && step.component == *name);

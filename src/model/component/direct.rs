@@ -1,8 +1,5 @@
 //! Direct services: the services of a project that run together on one node, on the project's own
 //! Docker networks. All other components are reached through the service mesh.
-//!
-//! The definition alone decides which kind a component is, so that it does not change when nodes
-//! join or leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -18,18 +15,10 @@ use crate::validation::ValueError;
 pub const HOST_NUMBERS: RangeInclusive<u32> = 2..=127;
 
 impl Component {
-    /// The project of a direct service. `None` if the component is in the service mesh.
-    pub fn direct_project(&self) -> Option<&ProjectName> {
-        let min = self.min_instances;
-        let max = self.max_instances.get();
-        let is_direct = is_static(self.kind, min, max, self.freeze_after);
-        self.project.as_ref().filter(|_| is_direct)
-    }
-
     /// Whether the container stays when its instance stops, and is started again under the same
     /// instance ID. Each run of a job gets a new one.
     pub fn keeps_container(&self) -> bool {
-        self.direct_project().is_some()
+        self.locality().is_direct()
             && self.kind != Kind::Job
             && matches!(self.workload, Workload::Image(_))
     }
@@ -37,7 +26,7 @@ impl Component {
     /// The Docker networks that a direct service joins, each with the service's names on it.
     pub fn project_networks(&self) -> BTreeMap<&str, BTreeSet<&str>> {
         let mut networks = BTreeMap::<_, BTreeSet<_>>::new();
-        if self.direct_project().is_some() && self.network.is_none() {
+        if self.locality().is_direct() && self.network.is_none() {
             for alias in &self.network_aliases {
                 let names = networks.entry(alias.network.as_str()).or_default();
                 names.insert(alias.name.as_str());

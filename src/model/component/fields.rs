@@ -136,7 +136,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Project on whose node and Docker networks the component runs as a direct service, unless it
     /// has replicas, scales to zero or freezes. Set by `maelctl deploy`
     // The fingerprint covers these four fields while they are in effect.
-    project: live "project" parsed(direct::project_name),
+    network_project: live "project" parsed(direct::project_name),
     /// Last byte of a direct service's fixed address on its project's networks. Set by Maelstrom
     host_number: live "host_number" whole(HOST_NUMBERS),
     /// Options and static addresses of a direct service's networks. Set by `maelctl deploy`

@@ -303,7 +303,7 @@ impl Component {
             network_aliases: _,
             network_links: _,
             // The registry writer checks that the component belongs to this project.
-            project: _,
+            network_project: _,
             sleep_project: _,
             sleep_after: _,
             host_number: _,

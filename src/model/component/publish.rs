@@ -110,7 +110,7 @@ impl Component {
         self.uses_node_address()
             && !self.spans_nodes()
             && !self.is_stateful()
-            && self.home_project().is_none()
+            && !self.locality().is_colocated()
             && self.named_node().is_none()
     }
 

@@ -32,7 +32,7 @@ impl Component {
             let problem = "must not refer to the component itself";
             top.get("before").reject(e, problem, "the name of a job");
         }
-        if let Some(project) = self.project.as_ref().or(self.sleep_project.as_ref())
+        if let Some(project) = self.declared_project()
             && !self.name.as_str().starts_with(&format!("{project}-"))
         {
             let allowed = "PROJECT, for a component named PROJECT-SERVICE";
@@ -93,7 +93,7 @@ impl Component {
             ("peers", !self.peers.is_empty()),
             ("network_aliases", !self.network_aliases.is_empty()),
             ("network_links", !self.network_links.is_empty()),
-            ("project", self.project.is_some()),
+            ("project", self.network_project.is_some()),
             ("port_variable", !self.port_variable),
             (
                 "restart_policy",

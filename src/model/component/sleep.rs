@@ -21,12 +21,9 @@ impl Component {
         self.sleep_project.is_some()
     }
 
-    /// The project on whose node the component runs, because it is a direct service or sleeps with
-    /// that project.
-    pub fn home_project(&self) -> Option<&ProjectName> {
-        self.sleep_project
-            .as_ref()
-            .or_else(|| self.direct_project())
+    /// The project with which the component sleeps and wakes.
+    pub fn sleeps_with(&self) -> Option<&ProjectName> {
+        self.sleep_project.as_ref()
     }
 
     pub(super) fn check_sleep(&self, top: &Object<'_>, e: &mut Errors) {
@@ -42,7 +39,11 @@ impl Component {
             "is not supported in a project that sleeps, because its traffic cannot wake it";
         let (field, problem, allowed) = if self.sleep_after.is_none() {
             ("sleep.project", "requires `sleep.after`", "both fields")
-        } else if self.project.as_ref().is_some_and(|own| own != project) {
+        } else if self
+            .network_project
+            .as_ref()
+            .is_some_and(|own| own != project)
+        {
             ("sleep.project", "differs from `project`", "the same name")
         } else if self.is_global {
             let allowed = "a number of replicas, or `--idle never`";

@@ -47,10 +47,10 @@ struct Group<'a> {
 }
 
 impl Group<'_> {
-    fn has_direct_services(&self) -> bool {
+    fn has_colocated_services(&self) -> bool {
         self.components
             .iter()
-            .any(|component| component.home_project().is_some())
+            .any(|component| component.locality().is_colocated())
     }
 
     /// The key by which new data is placed. It depends on the data alone, so that components that are
@@ -62,7 +62,7 @@ impl Group<'_> {
 
     /// Whether the components stay where they are placed, unlike those that the scheduler places.
     fn is_pinned(&self) -> bool {
-        !self.sources.is_empty() || self.has_direct_services()
+        !self.sources.is_empty() || self.has_colocated_services()
     }
 }
 
@@ -86,7 +86,7 @@ impl NodeDirectory<'_> {
             let mut members = group.components.iter();
             // A release moves the project's address only for data or a constraint.
             if group.anchors.is_empty()
-                && members.any(|it| it.home_project().is_some() && it.uses_node_address())
+                && members.any(|it| it.locality().is_colocated() && it.uses_node_address())
             {
                 let needs = combined_needs(&group.components);
                 group.anchors.extend(direct_node.filter(|node| {
@@ -125,7 +125,7 @@ impl NodeDirectory<'_> {
                 .filter(|component| component.workload.publishes_ports());
             let current = publishers.filter_map(|component| self.running(component));
             let mut favorites = direct_node
-                .filter(|_| group.has_direct_services())
+                .filter(|_| group.has_colocated_services())
                 .into_iter()
                 .chain(current)
                 .chain(used)
@@ -155,7 +155,7 @@ impl NodeDirectory<'_> {
             if group.anchors.len() != 1 {
                 result.default_node.get_or_insert(node);
             }
-            if group.has_direct_services() {
+            if group.has_colocated_services() {
                 result.direct_node = Some(node);
             }
             if group.is_pinned() {
@@ -337,7 +337,7 @@ fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a
             continue;
         }
         let (joined, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(|group| {
-            (component.home_project().is_some() && group.has_direct_services())
+            (component.locality().is_colocated() && group.has_colocated_services())
                 || sources.iter().any(|source| touches(&group.sources, source))
         });
         let mut group = Group {

@@ -143,7 +143,7 @@ async fn ask(
     let live = components
         .and_then(|all| all.live(component))
         .ok_or_else(|| Failure::NoComponent(component.clone()))?;
-    let wake = live.0.sleep_project.as_ref().map(|_| live.0.start_timeout);
+    let wake = live.0.sleeps_with().map(|_| live.0.start_timeout);
     let limit = (live.0.request_timeout).min(TIMEOUT + wake.unwrap_or_default());
     // A probe must not wake the project of its auth service either.
     let probe = is_probe.then(|| (headers::PROBE, http::HeaderValue::from_static("1")));

@@ -49,9 +49,9 @@ impl ProjectNodeRows {
         Some(self.0.get(project)?.node)
     }
 
-    /// The binding of a direct service that has none of its own.
+    /// The binding of a colocated service that has none of its own.
     pub fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
-        let binding = self.0.get(component.home_project()?);
+        let binding = self.0.get(component.locality().project()?);
         // A binding replaces the `node=NAME` constraint, so only its own may apply.
         binding
             .filter(|_| component.named_node().is_none())
@@ -60,23 +60,25 @@ impl ProjectNodeRows {
 }
 
 impl Definitions {
-    /// The direct services of a project, or all its components if it sleeps.
-    pub fn direct_services(&self, project: &ProjectName) -> Vec<Arc<Component>> {
+    /// The services that run on a project's node: the direct ones, or all if it sleeps.
+    pub fn colocated_services(&self, project: &ProjectName) -> Vec<Arc<Component>> {
         let names = self.names_in(project);
         let members = names.iter().filter_map(|name| self.component(name));
-        let direct = members.filter(|entry| entry.value.home_project() == Some(project));
-        direct.map(|entry| Arc::clone(&entry.value)).collect()
+        members
+            .filter(|entry| entry.value.locality().project() == Some(project))
+            .map(|entry| Arc::clone(&entry.value))
+            .collect()
     }
 
-    /// Whether a component is a direct service whose project leaves `node` without being asked.
+    /// Whether a component is a colocated service whose project leaves `node` without being asked.
     pub fn leaves_with_project(
         &self,
         component: &Component,
         node: NodeId,
         placement: &PlacementSummary,
     ) -> bool {
-        component.home_project().is_some_and(|project| {
-            let members = self.direct_services(project);
+        component.locality().project().is_some_and(|project| {
+            let members = self.colocated_services(project);
             let members: Vec<_> = members.iter().map(|member| &**member).collect();
             !members
                 .iter()
@@ -122,7 +124,7 @@ impl Definitions {
             Some((name.clone(), number))
         });
         // A service gets another number if a static address takes its own.
-        let current = self.direct_services(project).into_iter();
+        let current = self.colocated_services(project).into_iter();
         let current = current.filter_map(|it| Some((it.name.clone(), it.host_number?)));
         numbers.chain(current).collect()
     }

@@ -159,7 +159,7 @@ impl Definitions {
     /// A component that stands for the project which a release of `owner` wakes.
     pub fn first_sleeper(&self, owner: &ReleaseOwner) -> Option<Arc<Component>> {
         let members = match owner {
-            ReleaseOwner::Project(project) => self.direct_services(project),
+            ReleaseOwner::Project(project) => self.colocated_services(project),
             ReleaseOwner::Component(name) => vec![Arc::clone(&self.component(name)?.value)],
         };
         members.into_iter().find(|it| it.sleeps_with_project())
@@ -171,7 +171,7 @@ impl Definitions {
         self.projects.open().any(|(owner, row)| {
             let target = (self.releases).get(&owner, row.release.id, ReleaseSide::Target);
             let sleeper = self.first_sleeper(&owner);
-            sleeper.is_some_and(|it| it.sleep_project.as_ref() == Some(name))
+            sleeper.is_some_and(|it| it.sleeps_with() == Some(name))
                 && !target.is_some_and(|target| target.is_removal())
         })
     }

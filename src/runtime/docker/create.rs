@@ -199,7 +199,7 @@ pub(super) fn body(
     // A project's own proxy finds the port of a container among those that it exposes.
     let declared = component
         .declared_ports()
-        .filter(|_| component.direct_project().is_some());
+        .filter(|_| component.locality().is_direct());
     let exposed: BTreeSet<_> = published
         .chain(declared.map(|port| format!("{port}/tcp")))
         .collect();

@@ -81,7 +81,7 @@ impl ParkedContainers {
             && component.named_volumes().next().is_none()
             && volumes.all(|volume| volume.kind != VolumeKind::Bind || volume.read_only)
             && matches!(component.network.as_deref(), None | Some("bridge"))
-            && component.direct_project().is_none()
+            && !component.locality().is_direct()
             && component.fixed_container_name().is_none()
             && image.pull != PullPolicy::Always
             && image.container.publish.is_empty()

@@ -15,7 +15,7 @@ use bollard::models::{
 };
 use ipnet::{IpNet, Ipv4Net};
 use maelstrom_base::id::{NodeId, ProjectName};
-use maelstrom_model::component::{BRIDGE_NAME_OPTION, ProjectNetwork};
+use maelstrom_model::component::{BRIDGE_NAME_OPTION, Locality, ProjectNetwork};
 
 use super::Shared;
 use super::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
@@ -127,7 +127,7 @@ impl Endpoints {
         let component = &*spec.component;
         let mut endpoints = Self::default();
         let names = component.project_networks();
-        let Some(project) = component.direct_project() else {
+        let Locality::Direct(project) = component.locality() else {
             return Ok(endpoints);
         };
         for endpoint in component.endpoints() {

@@ -99,7 +99,7 @@ impl InstanceTask {
                     .await;
             }
             if service.min_instances == 0 {
-                return match service.home_project() {
+                return match service.locality().project() {
                     // This is the project's own call, which must not wait for the project to wake.
                     Some(_) => agent.event_sender.warm(name, limit).await.is_ok(),
                     None => agent.warm(name, limit).await.is_ok(),

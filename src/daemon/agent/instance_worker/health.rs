@@ -253,7 +253,7 @@ impl DeclaredPorts<'_> {
     /// Records whether a project's worker listens at all. It declares no ports.
     async fn record_worker(&self) {
         if self.component.kind == Kind::Worker
-            && self.component.home_project().is_some()
+            && self.component.locality().is_colocated()
             && let Some(open) = self.reachable().await
             && open.is_empty() != self.recorded().is_empty()
         {

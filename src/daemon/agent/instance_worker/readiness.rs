@@ -434,7 +434,7 @@ impl InstanceTask {
         let is_awaited = !is_new && !on_demand.lock().contains(&component.name);
         // Half of the time is left for the request that waits.
         if is_awaited
-            && component.home_project().is_some()
+            && component.locality().is_colocated()
             && timeout(limit / 2, ports.until_worker_listens())
                 .await
                 .is_err()

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_model::component::Locality;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_registry::access::{shared_aliases, visible_names};
 use maelstrom_registry::rows::Definitions;
@@ -177,7 +178,7 @@ fn fixed_address(
 ) -> Option<Ipv4Addr> {
     let project = mesh.project.as_ref()?;
     let callee = definitions.current_or_planned(callee)?;
-    let is_neighbor = callee.direct_project() == Some(project)
+    let is_neighbor = callee.locality() == Locality::Direct(project)
         && callee.home.as_ref().is_none_or(|home| home.node == me);
     let number = callee.fixed_host_number().filter(|_| is_neighbor)?;
     callee.endpoints().iter().find_map(|endpoint| {

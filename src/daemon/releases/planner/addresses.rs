@@ -40,7 +40,7 @@ impl ReleasePlanner<'_> {
                     .flat_map(Endpoint::static_addresses)
                     .count()
                     == 0;
-            if new.direct_project().is_some() && new.kind != Kind::Job && !rolls {
+            if new.locality().is_direct() && new.kind != Kind::Job && !rolls {
                 fixed.push((name.clone(), endpoints));
             }
         }

@@ -169,7 +169,7 @@ impl ReleasePlanner<'_> {
 pub(crate) fn describe_ports(component: &Component) -> Option<String> {
     let mappings = component.workload.published_ports();
     let place = match &component.home {
-        Some(binding) if component.direct_project().is_some() => format!(
+        Some(binding) if component.locality().is_direct() => format!(
             "is open to other machines and projects on node {}, pins its project there",
             binding.name
         ),

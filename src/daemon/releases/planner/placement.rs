@@ -44,7 +44,7 @@ impl ReleasePlanner<'_> {
             let is_new = |source: &str| {
                 old.is_none_or(|old| old.value.data_sources().all(|it| it != source))
             };
-            let is_free = component.named_node().is_none() && component.home_project().is_none();
+            let is_free = component.named_node().is_none() && !component.locality().is_colocated();
             owner.scope() == Scope::Project || (is_free && component.data_sources().any(is_new))
         });
         components
@@ -80,10 +80,10 @@ impl ReleasePlanner<'_> {
             ))
             .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
         })?;
-        let direct = components.iter().filter(|it| it.home_project().is_some());
+        let colocated = components.iter().filter(|it| it.locality().is_colocated());
         self.check_room(
             owner.as_str(),
-            &direct.collect::<Vec<_>>(),
+            &colocated.collect::<Vec<_>>(),
             placed.direct_node,
         )?;
         target.bindings = placed.bindings;
@@ -106,7 +106,7 @@ impl ReleasePlanner<'_> {
         plan.node = target.direct_node.as_ref().map(|(_, name)| name.clone());
         let (direct, mesh): (Vec<_>, Vec<_>) = components
             .iter()
-            .partition(|component| component.direct_project().is_some());
+            .partition(|component| component.locality().is_direct());
         [plan.direct, plan.mesh] = [direct, mesh].map(|all| {
             all.iter()
                 .map(|component| component.name.to_string())

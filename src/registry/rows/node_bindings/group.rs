@@ -90,7 +90,7 @@ impl Definitions {
         loop {
             let members = group.components.values();
             let projects: BTreeSet<_> = members
-                .filter_map(|member| member.home_project().cloned())
+                .filter_map(|member| member.locality().project().cloned())
                 .collect();
             if projects == group.projects {
                 return group;
@@ -98,7 +98,7 @@ impl Definitions {
             let nodes = group.nodes();
             let mut siblings: Vec<_> = projects
                 .iter()
-                .flat_map(|project| self.direct_services(project))
+                .flat_map(|project| self.colocated_services(project))
                 .collect();
             // Data on another node has nothing to do with this move.
             siblings.retain(|sibling| sibling.home.iter().any(|home| nodes.contains(&home.node)));
