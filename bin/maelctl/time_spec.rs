@@ -34,7 +34,9 @@ impl FromStr for TimeSpec {
             text => text.parse().ok(),
         };
         let day = |word| time(text.strip_prefix(word)?);
-        (parse_duration(text).ok().map(Self::Ago))
+        parse_duration(text)
+            .ok()
+            .map(Self::Ago)
             .or_else(|| Wall::parse(text).map(Self::Exact))
             .or_else(|| text.parse().ok().map(Self::Local))
             .or_else(|| day("yesterday").map(Self::Yesterday))

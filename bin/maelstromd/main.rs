@@ -40,7 +40,8 @@ const EXIT_CLONED_DATA_DIR: u8 = 78;
 const COMPLETE_ENV_VAR: &str = "MAELSTROMD_COMPLETE";
 
 fn main() -> ExitCode {
-    let is_exec = (std::env::args_os().nth(1))
+    let is_exec = std::env::args_os()
+        .nth(1)
         .is_some_and(|first| maelstrom_supervisor::exec::is_role(&first));
     if is_exec || std::env::var_os(maelstrom_supervisor::VARIABLE).is_some() {
         // Act as a job's supervisor, in place of the standalone binary.

@@ -176,8 +176,9 @@ async fn run(shared: Arc<ServerContext>, tcp: Option<TcpListener>, unix: Option<
                 // All local users share the loopback address, so treat it as a proxy address, whose
                 // active requests are never evicted.
                 let is_proxy = peer.ip().to_canonical().is_loopback();
-                let admitted =
-                    (shared.admission).admit(peer.ip().into(), is_proxy, &Arc::default());
+                let admitted = shared
+                    .admission
+                    .admit(peer.ip().into(), is_proxy, &Arc::default());
                 tcp_connection(Arc::clone(&shared), stream, admitted)
             };
             let class = if shared.options.is_public {

@@ -132,7 +132,10 @@ fn message(
 ) -> String {
     let label = revisions::label(definitions, name);
     let problem = problem.unwrap_or("unknown reason");
-    if (definitions.component(name)).is_some_and(|entry| entry.value.is_completed()) {
+    if definitions
+        .component(name)
+        .is_some_and(|entry| entry.value.is_completed())
+    {
         return format!("{label} has completed (exited with code 0)");
     }
     match state {

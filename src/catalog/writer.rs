@@ -329,7 +329,8 @@ impl WriterThread {
                 }
                 Output::Merged(keys) => {
                     let registry = self.writer.replica().registry();
-                    (self.cascade_deletes).note(registry, &self.catalog.read(), &keys);
+                    self.cascade_deletes
+                        .note(registry, &self.catalog.read(), &keys);
                     let parsed = std::mem::take(&mut self.parsed);
                     self.define(parsed, &keys);
                     self.announce(&keys);
@@ -371,7 +372,11 @@ impl WriterThread {
         self.parsed = run_both(
             keys.len() > PARALLEL_THRESHOLD,
             || read(registry, &keys),
-            || stored = (self.store).commit_with(changes, forgotten, commit.hlc, saved.as_deref()),
+            || {
+                stored = self
+                    .store
+                    .commit_with(changes, forgotten, commit.hlc, saved.as_deref())
+            },
         );
         if let Err(error) = &stored {
             self.disk_error = error.to_string();
@@ -379,14 +384,16 @@ impl WriterThread {
                 tracing::error!(%error, "cannot write cluster state changes to disk");
             }
         }
-        (self.writer).handle_commit(commit, stored.is_ok(), self.clock.now());
+        self.writer
+            .handle_commit(commit, stored.is_ok(), self.clock.now());
         self.report_disk();
     }
 
     /// Publishes disk health, clearing any past stall reported by [`watch_disk`].
     fn report_disk(&self) {
         let is_healthy = self.writer.disk_works();
-        (self.disk).send_if_modified(|known| std::mem::replace(known, is_healthy) != is_healthy);
+        self.disk
+            .send_if_modified(|known| std::mem::replace(known, is_healthy) != is_healthy);
     }
 
     fn report_synced(&self) {

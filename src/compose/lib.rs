@@ -222,7 +222,9 @@ impl ComposeFiles {
         let in_file = root
             .get("name")
             .map(|name| variables.interpolated(name, diagnostics));
-        let mut name = (options.name.as_deref())
+        let mut name = options
+            .name
+            .as_deref()
             .or_else(|| variables.get("COMPOSE_PROJECT_NAME"))
             .or_else(|| in_file.as_ref()?.text())
             .map_or_else(|| project_name_from_dir(&dir), str::to_owned);

@@ -458,7 +458,7 @@ pub(super) fn route_host(
             let field =
                 |name: &str, text: String| (name.to_owned(), port.node.with(Value::Text(text)));
             let mut http = vec![field("port", port.target.to_string())];
-            let is_https = (port.app_protocol()).map_or_else(
+            let is_https = port.app_protocol().map_or_else(
                 || HTTPS_PORTS.contains(&port.target),
                 |name| name == "https",
             );

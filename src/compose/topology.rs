@@ -79,7 +79,9 @@ impl Service<'_> {
     }
 
     pub(super) fn replicas(&self) -> Option<&Node> {
-        (self.node.get("deploy.replicas")).or_else(|| self.node.get("scale"))
+        self.node
+            .get("deploy.replicas")
+            .or_else(|| self.node.get("scale"))
     }
 
     /// The minimum and maximum number of instances. `None` for a global service.
@@ -149,8 +151,10 @@ impl Service<'_> {
 
     /// The `restart_policy` of a service with a fixed number of containers.
     pub(super) fn restart_policy(&self) -> &'static str {
-        let given =
-            (self.node.get("restart")).or_else(|| self.node.get("deploy.restart_policy.condition"));
+        let given = self
+            .node
+            .get("restart")
+            .or_else(|| self.node.get("deploy.restart_policy.condition"));
         let limit = given.filter(|at| at.text().is_some_and(|text| text.contains(':')));
         if let Some(at) = limit.or_else(|| self.node.get("deploy.restart_policy.max_attempts")) {
             let text = "restarts cannot be limited: a failed service is restarted with backoff, unless it has `restart: \"no\"`";
@@ -217,7 +221,9 @@ impl<'n> Topology<'_, 'n> {
             return Kind::Job;
         }
         let has_port = !service.declared_ports().is_empty()
-            || (SERVER_KEYS.split(' ')).any(|key| service.extension(key).is_some());
+            || SERVER_KEYS
+                .split(' ')
+                .any(|key| service.extension(key).is_some());
         if has_port || self.is_queue_server(service) || service.runs_on_demand() {
             Kind::Service
         } else {

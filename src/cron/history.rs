@@ -444,7 +444,9 @@ impl RunHistory {
 
     /// Whether this attempt or a later one has finished, with any outcome.
     pub(crate) fn has_ended(&self, run: &Run) -> bool {
-        (self.ended.iter()).any(|ended| ended.id() == run.id() && ended.attempt >= run.attempt)
+        self.ended
+            .iter()
+            .any(|ended| ended.id() == run.id() && ended.attempt >= run.attempt)
     }
 
     /// Adds a run, or replaces the previous attempt of it.

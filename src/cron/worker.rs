@@ -227,7 +227,9 @@ impl Worker {
 
     /// Whether another attempt follows if this one fails.
     pub fn will_retry(&self, run: &Run, kind: Kind) -> bool {
-        (self.rules.as_ref()).is_some_and(|policy| policy.will_retry(run, kind))
+        self.rules
+            .as_ref()
+            .is_some_and(|policy| policy.will_retry(run, kind))
     }
 
     /// Whether this node has to release the partition and has not done so yet.

@@ -160,7 +160,9 @@ impl ClusterBlobs {
             }
             left -= filled as u64;
             on_progress(filled as u64);
-            new = (self.on_disk(move |_| new.write(&bytes).map(|()| new))).await?;
+            new = self
+                .on_disk(move |_| new.write(&bytes).map(|()| new))
+                .await?;
         }
         self.on_disk(move |store| store.keep(new, digest)).await
     }

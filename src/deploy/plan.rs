@@ -484,7 +484,10 @@ fn jobs<'a>(facts: &Facts, request: &'a Request) -> BTreeSet<&'a ComponentName> 
     let changed = request.services.iter().filter(|(name, new)| {
         // A halted release may have run none of them.
         facts.is_halted
-            || (facts.deployed.get(*name)).is_none_or(|old| new.differs_beyond_peers(old))
+            || facts
+                .deployed
+                .get(*name)
+                .is_none_or(|old| new.differs_beyond_peers(old))
     });
     changed
         .flat_map(|(name, service)| service.depends_on.keys().chain([name]))

@@ -40,7 +40,7 @@ impl FromStr for Seed {
 
     fn from_str(text: &str) -> Result<Self, ValueError> {
         let stripped = text.strip_suffix(",empty");
-        let (index, archive) = (stripped.unwrap_or(text).split_once(',')).ok_or_else(|| {
+        let (index, archive) = stripped.unwrap_or(text).split_once(',').ok_or_else(|| {
             ValueError::new(
                 "is not a valid volume seed",
                 "two digests, separated by a comma",

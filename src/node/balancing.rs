@@ -60,7 +60,9 @@ impl Node {
                     .load(name, *node)
                     .is_some_and(|load| load.permits > 0)
         });
-        let backends: Vec<&PassiveHealth> = (local.iter().map(|endpoint| &endpoint.health))
+        let backends: Vec<&PassiveHealth> = local
+            .iter()
+            .map(|endpoint| &endpoint.health)
             .chain(peers.iter().map(|(_, route)| &route.health))
             .collect();
         let mut ready = status

@@ -223,13 +223,16 @@ impl Node {
             project.gate = None;
             return;
         };
-        let gate = (project.gate).get_or_insert_with(|| Gate::new(seen.has_instances, now));
+        let gate = project
+            .gate
+            .get_or_insert_with(|| Gate::new(seen.has_instances, now));
         let report = gate.handle(&seen, now);
         if let Some(reason) = gate.expiry(&seen, now.mono) {
             self.put_to_sleep(name, reason, now);
         }
         if let Some((kind, text)) = report {
-            (self.outputs).push_back(Output::Project(name.clone(), kind, text));
+            self.outputs
+                .push_back(Output::Project(name.clone(), kind, text));
         }
     }
 
@@ -264,7 +267,8 @@ impl Node {
                 self.give_orders(&name, now);
                 let members = self.members(&name).map(|it| it.component().name.clone());
                 for member in members.collect::<Vec<_>>() {
-                    (self.instances).handle(member, ActivationInput::RejectHeld(None), now);
+                    self.instances
+                        .handle(member, ActivationInput::RejectHeld(None), now);
                 }
             }
         }
@@ -272,7 +276,10 @@ impl Node {
             self.projects.next_pressure_check = now.mono.after(PRESSURE_INTERVAL);
             self.relieve_pressure(now);
         }
-        let has_idle = (self.projects.gates()).any(|(_, gate)| gate.idle_since().is_some());
+        let has_idle = self
+            .projects
+            .gates()
+            .any(|(_, gate)| gate.idle_since().is_some());
         let short = self.instances.short_of_memory().filter(|_| has_idle);
         let short = short.filter_map(|it| {
             let wanted = it.kept_memory(now.mono) + it.missing_memory()?;

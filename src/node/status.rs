@@ -284,7 +284,9 @@ impl ComponentLoad {
     }
 
     pub(super) fn ready_instances(&self) -> impl Iterator<Item = &InstanceStatus> {
-        (self.instances.iter()).filter(|instance| instance.state == InstanceState::Ready)
+        self.instances
+            .iter()
+            .filter(|instance| instance.state == InstanceState::Ready)
     }
 
     fn running(&self, fingerprint: &str, events: u32) -> InstanceCounts {
@@ -554,7 +556,9 @@ impl StatusView {
     /// including those last seen before a restart.
     pub(crate) fn has_quorum(&self, nodes: &BTreeMap<NodeId, Node>, others: usize) -> bool {
         let abstains = |id| self.nodes.get(id).is_some_and(|info| info.abstains);
-        let voters = (nodes.iter()).filter(|(id, node)| node.presence.can_act() && !abstains(id));
+        let voters = nodes
+            .iter()
+            .filter(|(id, node)| node.presence.can_act() && !abstains(id));
         voters.count() * 2 > others + 1
     }
 

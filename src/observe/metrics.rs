@@ -62,7 +62,10 @@ impl MetricCounters {
     fn merge(&mut self, other: &Self, level: fn(u64, u64) -> u64) {
         let add = |(sum, more): (&mut u64, &u64)| *sum = sum.saturating_add(*more);
         self.classes.iter_mut().zip(&other.classes).for_each(add);
-        (self.cold_micros.iter_mut().zip(&other.cold_micros)).for_each(add);
+        self.cold_micros
+            .iter_mut()
+            .zip(&other.cold_micros)
+            .for_each(add);
         add((&mut self.micros, &other.micros));
         add((&mut self.cold_starts, &other.cold_starts));
         add((&mut self.processor_micros, &other.processor_micros));

@@ -233,7 +233,9 @@ impl CertificateRecord {
         }
         match &self.order {
             Some(order) => Some(AcmeAction::Complete(order.clone())),
-            None => (self.certificate.as_ref())
+            None => self
+                .certificate
+                .as_ref()
                 .is_none_or(|certificate| certificate.is_due(now))
                 .then_some(AcmeAction::Order),
         }
@@ -332,7 +334,9 @@ impl From<Certificate> for CertificateRecord {
 
 /// Looks up a host's entry, falling back to the matching wildcard.
 pub fn covering<'a, T>(by_name: &'a BTreeMap<String, T>, host: &str) -> Option<&'a T> {
-    (by_name.get(host)).or_else(|| by_name.get(&format!("*.{}", host.split_once('.')?.1)))
+    by_name
+        .get(host)
+        .or_else(|| by_name.get(&format!("*.{}", host.split_once('.')?.1)))
 }
 
 /// Selects the event source hosts to order certificates for. Excludes wildcards, IP addresses,

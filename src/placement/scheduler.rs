@@ -242,7 +242,10 @@ impl ObservedComponent {
             .definition
             .as_ref()
             .map_or(0, |definition| definition.reserve);
-        let counts = (self.running.iter()).map(|(id, there)| (*id, there.ready + there.starting));
+        let counts = self
+            .running
+            .iter()
+            .map(|(id, there)| (*id, there.ready + there.starting));
         counts.map(move |(id, count)| (id, each.saturating_mul(count.into())))
     }
 }
@@ -355,7 +358,11 @@ impl Scheduler {
         let elections: Vec<NodeId> = moved.into_iter().filter(|id| !same(id)).collect();
         self.nodes = nodes;
         let is_global = |entry: &ScheduledComponent| {
-            (entry.observed.definition.iter()).any(|definition| definition.is_global)
+            entry
+                .observed
+                .definition
+                .iter()
+                .any(|definition| definition.is_global)
         };
         let global = self.entries.iter().filter(|(_, entry)| is_global(entry));
         self.touched.extend(global.map(|(name, _)| name.clone()));
@@ -536,7 +543,7 @@ impl Scheduler {
                 // count. Do so only for a limited time, because the owner may never have received
                 // that count.
                 None => {
-                    let kept = (entry.kept).filter(|(owner, _)| Some(*owner) == entry.owner);
+                    let kept = entry.kept.filter(|(owner, _)| Some(*owner) == entry.owner);
                     entry.kept = kept.or_else(|| Some((entry.owner?, now.after(WINDOW))));
                     let until = entry.kept.map(|(_, until)| until).unwrap_or_default();
                     let is_kept = entry.wanted.count > 0 && now < until;
@@ -776,8 +783,11 @@ impl Scheduler {
         let Some(entry) = self.entries.get_mut(name) else {
             return;
         };
-        let is_job =
-            (entry.observed.definition.as_ref()).is_some_and(|definition| definition.is_job);
+        let is_job = entry
+            .observed
+            .definition
+            .as_ref()
+            .is_some_and(|definition| definition.is_job);
         let spread = if is_job { targets } else { Targets::new() };
         if spread != entry.spread {
             entry.spread.clone_from(&spread);
@@ -866,7 +876,9 @@ fn substitute(
     };
     loop {
         let planned = |id: &NodeId| targets.get(id).copied().unwrap_or(0);
-        let surplus = (running.iter()).filter(|(id, there)| kept(id, there) > planned(id));
+        let surplus = running
+            .iter()
+            .filter(|(id, there)| kept(id, there) > planned(id));
         let to = surplus.map(|(id, _)| *id).min_by_key(planned);
         let mut all = targets.iter_mut();
         let from =

@@ -129,7 +129,11 @@ impl TrustedProxies {
         for text in values.flat_map(|value| value.to_str().unwrap_or_default().rsplit(',')) {
             // Some proxies add the port.
             let with_port = |_| text.trim().parse().map(|end: SocketAddr| end.ip());
-            client = (text.trim().parse().or_else(with_port)).unwrap_or_else(|_| [0; 4].into());
+            client = text
+                .trim()
+                .parse()
+                .or_else(with_port)
+                .unwrap_or_else(|_| [0; 4].into());
             if !self.contains(client) {
                 break;
             }

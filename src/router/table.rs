@@ -64,7 +64,9 @@ impl RouteTarget {
             guards: (http.guards != AccessPolicy::default()).then(|| Box::new(http.guards.clone())),
             options: (http.options != RouteOptions::default())
                 .then(|| Box::new(http.options.clone())),
-            upstream_tls: (http.options.upstream_tls)
+            upstream_tls: http
+                .options
+                .upstream_tls
                 .then(|| http.host.clone().unwrap_or_default()),
             is_local: http.host.as_deref().is_some_and(pattern::is_localhost),
             is_own_call: false,
@@ -76,7 +78,10 @@ impl RouteTarget {
         let mut probes = self.options.iter().flat_map(|options| &options.probes);
         probes.any(|probe| probe == path)
             && matches!(method, "GET" | "HEAD")
-            && (self.live.as_ref()).is_some_and(|live| live.0.sleeps_with_project())
+            && self
+                .live
+                .as_ref()
+                .is_some_and(|live| live.0.sleeps_with_project())
     }
 
     /// Whether the route exists for this client. A `localhost` name looks private, but anyone can

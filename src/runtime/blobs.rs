@@ -104,7 +104,9 @@ impl BlobStore {
     pub fn touch(&self, digest: Digest, now: Wall) -> bool {
         let time = UNIX_EPOCH + Duration::from_millis(now.0);
         // Ignore errors: GC cannot delete from a read-only disk either.
-        (File::open(self.path(digest)).map(|file| file.set_modified(time))).is_ok()
+        File::open(self.path(digest))
+            .map(|file| file.set_modified(time))
+            .is_ok()
     }
 
     /// Returns the digests of an artifact's blobs, or `None` for an image whose manifest is not
@@ -218,7 +220,9 @@ impl BlobStore {
         let mut removed = 0;
         for entry in fs::read_dir(&self.0).into_iter().flatten().flatten() {
             let path = entry.path();
-            let digest = (path.file_stem()).and_then(|name| Digest::from_hex(name.to_str()?));
+            let digest = path
+                .file_stem()
+                .and_then(|name| Digest::from_hex(name.to_str()?));
             let blob = digest.map_or_else(|| path.clone(), |digest| self.path(digest));
             let time = blob.metadata().and_then(|found| found.modified()).ok();
             let time = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -260,7 +264,9 @@ mod tests {
         header.set_mode(0o600);
         header.set_uid(1234);
         header.set_gid(1234);
-        (archive.append_data(&mut header, CONTENT_ENTRY, &b"hi"[..])).expect("packed");
+        archive
+            .append_data(&mut header, CONTENT_ENTRY, &b"hi"[..])
+            .expect("packed");
         put(store, &archive.into_inner().expect("packed"))
     }
 

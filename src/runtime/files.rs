@@ -123,8 +123,10 @@ impl InstanceFiles {
         reader: FileAccess,
         names: Option<MeshNames>,
     ) -> Result<SettingsFiles, RuntimeError> {
-        let has_files =
-            (spec.cfg.iter()).any(|given| matches!(given.to, InjectionMode::File { .. }));
+        let has_files = spec
+            .cfg
+            .iter()
+            .any(|given| matches!(given.to, InjectionMode::File { .. }));
         let Some(root) = &self.root else {
             if !has_files && spec.component.uses.is_empty() {
                 return Ok(SettingsFiles::default());
@@ -244,7 +246,9 @@ impl InstanceFiles {
             .iter()
             .filter_map(|(path, variable)| Some((variable.as_ref()?.clone(), (*path).clone())));
         SettingsFiles {
-            dir: (self.root.as_ref())
+            dir: self
+                .root
+                .as_ref()
                 .filter(|_| !files.is_empty())
                 .map(|root| root.join(spec.id.as_str()).join(NAMED_SETTINGS_DIR)),
             files: Vec::new(),

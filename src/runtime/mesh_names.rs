@@ -169,7 +169,10 @@ impl MeshNames {
             name: dependency.name.clone(),
             component: dependency.component.clone(),
             address: address(number),
-            ports: (dependency.ports.iter().map(|port| port.get()))
+            ports: dependency
+                .ports
+                .iter()
+                .map(|port| port.get())
                 .chain(texts().flat_map(|text| dependency.ports_in(text)))
                 .collect(),
         });

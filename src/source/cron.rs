@@ -240,7 +240,11 @@ impl ScheduleTask {
         // Treat the cluster view as stale if the partition must be released, since another node may
         // own it after a stall. The stop token is canceled before the view is marked current, so
         // check it after reading the context.
-        if (self.stop.as_ref()).is_some_and(CancellationToken::is_cancelled) {
+        if self
+            .stop
+            .as_ref()
+            .is_some_and(CancellationToken::is_cancelled)
+        {
             context.current_since = None;
         }
         self.worker.handle(input, &context);
@@ -431,7 +435,10 @@ fn outcome(response: &EventResponse) -> Outcome {
             None => Status::Ok,
             Some(_) => Status::Failed,
         },
-        http: (response.exit_code.is_none()).then(|| response.status.as_u16()),
+        http: response
+            .exit_code
+            .is_none()
+            .then(|| response.status.as_u16()),
         instance: response
             .timing
             .as_ref()

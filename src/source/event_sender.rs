@@ -275,7 +275,9 @@ impl EventSender {
         component: &ComponentName,
         delivery: &str,
     ) -> Result<Option<EventResponse>, Failure> {
-        let is_job = (self.component(component)).is_some_and(|found| found.kind == Kind::Job);
+        let is_job = self
+            .component(component)
+            .is_some_and(|found| found.kind == Kind::Job);
         let now = || self.forwarder.admission().now();
         let result = delivery::result(&*self.deliveries, component, delivery, now);
         if is_job {
@@ -287,7 +289,10 @@ impl EventSender {
 
     /// Terminates the job handling an abandoned delivery.
     pub(crate) async fn end(&self, component: &ComponentName, delivery: &str) {
-        if (self.component(component)).is_some_and(|found| found.kind == Kind::Job) {
+        if self
+            .component(component)
+            .is_some_and(|found| found.kind == Kind::Job)
+        {
             self.deliveries.end(component, delivery).await;
         }
     }
@@ -368,7 +373,7 @@ impl EventSender {
         if is_lost {
             // Try to recover the job's result: the connection may have broken only because the
             // daemon on its node is being upgraded.
-            (self.result(&component, &delivery).await?).map_or(sent, Ok)
+            self.result(&component, &delivery).await?.map_or(sent, Ok)
         } else {
             sent
         }
@@ -448,7 +453,9 @@ impl EventSender {
             delivery,
         } = event;
         let live = self.components.live(&component);
-        let is_job = (live.as_ref()).is_some_and(|(component, _)| component.kind == Kind::Job);
+        let is_job = live
+            .as_ref()
+            .is_some_and(|(component, _)| component.kind == Kind::Job);
         if let Some(id) = delivery.and_then(|id| HeaderValue::try_from(id).ok())
             && is_job
         {

@@ -177,10 +177,9 @@ impl Client {
 
     fn take_from_quota(&self) -> bool {
         let less = |left: u64| left.checked_sub(1);
-        (self
-            .quota
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less))
-        .is_ok()
+        self.quota
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less)
+            .is_ok()
     }
 }
 
@@ -441,7 +440,8 @@ impl Prober {
                 && result.done - result.planned < PROBE_DEADLINE
         };
         let results = self.0.results();
-        (results.iter())
+        results
+            .iter()
             .filter(|result| result.planned.elapsed() >= PROBE_DEADLINE)
             .map(|result| (result.planned, is_success(result)))
             .collect()

@@ -181,7 +181,12 @@ impl Load {
                     .has_adaptive_concurrency()
             {
                 let since = *request.abandoned.get_or_insert(now);
-                if (self.endpoint.limiter.lock()).may_be_queued(request.started, since, now) {
+                if self
+                    .endpoint
+                    .limiter
+                    .lock()
+                    .may_be_queued(request.started, since, now)
+                {
                     let next = request.done.min(now.after(STEP * 50));
                     let outcome = if next < request.done {
                         outcome

@@ -35,7 +35,8 @@ pub(super) async fn connect(
         Target::Tcp { host, port, is_tls } => {
             with_connect_timeout(tcp((host, *port), *is_tls, token)).await
         }
-        Target::Unix(path) => (with_connect_timeout(UnixStream::connect(path)).await)
+        Target::Unix(path) => with_connect_timeout(UnixStream::connect(path))
+            .await
             .map(|stream| Box::new(stream) as _),
         Target::Ssh {
             destination,

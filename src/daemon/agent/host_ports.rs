@@ -35,7 +35,7 @@ pub(crate) struct HostPorts {
 impl HostPorts {
     pub(crate) fn starts(&self, id: &InstanceId) {
         if self.wildcard_binders.lock().contains(&id.component()) {
-            (self.yielded).send_modify(|all| _ = all.insert(id.clone()));
+            self.yielded.send_modify(|all| _ = all.insert(id.clone()));
         }
     }
 

@@ -160,7 +160,9 @@ pub(crate) async fn follow_runtime(mut events: mpsc::Receiver<RuntimeEvent>, age
         match event {
             RuntimeEvent::Exited(id, exit) => {
                 if !exit.is_graceful_stop
-                    && (exit.code).is_some_and(|code| is_final(&agent.context.catalog, &id, code))
+                    && exit
+                        .code
+                        .is_some_and(|code| is_final(&agent.context.catalog, &id, code))
                 {
                     // Waiting for Docker and the disk must not delay other events.
                     telemetry::spawn(

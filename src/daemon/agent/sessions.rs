@@ -393,7 +393,10 @@ pub(crate) async fn relay(
         sleep(END_TIMEOUT).await;
     };
     let down = async {
-        if (tokio::io::copy(&mut far.receive, &mut client.send).await).is_err() {
+        if tokio::io::copy(&mut far.receive, &mut client.send)
+            .await
+            .is_err()
+        {
             // The client disconnected; discard output while `far` shuts down.
             let _ = tokio::io::copy(&mut far.receive, &mut tokio::io::sink()).await;
         }

@@ -79,7 +79,9 @@ impl Caller {
     /// Whether a component is or was in a project within the caller's scope.
     pub(super) fn sees(&self, definitions: &Definitions, component: &str) -> bool {
         self.has_all()
-            || (component.parse()).is_ok_and(|name| self.has(definitions.owner_of(&name)))
+            || component
+                .parse()
+                .is_ok_and(|name| self.has(definitions.owner_of(&name)))
     }
 
     /// Whether a volume belongs to a project within the caller's scope.

@@ -87,7 +87,10 @@ impl ApiContext {
         let members = self.cluster.members.load();
         let mut peers = members.known.others.union(&members.known.stopped);
         peers.any(|node| !removed.contains(node))
-            && (members.all.iter()).all(|member| member.state != MemberState::Alive)
+            && members
+                .all
+                .iter()
+                .all(|member| member.state != MemberState::Alive)
     }
 }
 

@@ -280,12 +280,15 @@ async fn put(
     }
     let id = planned.begin.release.id;
     let waits = !planned.is_single_edit();
-    let _upgrade_waits = (waits.then(|| context.deploys.try_read()).transpose()).map_err(|_| {
-        busy(
-            name.as_str(),
-            "cannot be changed while this node is being upgraded",
-        )
-    })?;
+    let _upgrade_waits = waits
+        .then(|| context.deploys.try_read())
+        .transpose()
+        .map_err(|_| {
+            busy(
+                name.as_str(),
+                "cannot be changed while this node is being upgraded",
+            )
+        })?;
     let (plan, mut edited) = context.submit(planned, precondition).await?;
     if waits {
         let release = context.await_release(&owner, id).await?;

@@ -53,7 +53,9 @@ pub(super) async fn get_events(
     let filter = Filter {
         component: query.component.map(|name| name.to_string()),
         nodes: nodes.unwrap_or_default(),
-        since: (query.since).max(query.since_ms.map(|since| Wall(now.saturating_sub(since)))),
+        since: query
+            .since
+            .max(query.since_ms.map(|since| Wall(now.saturating_sub(since)))),
         until: query.until,
     };
     check_range(query.since, query.until)?;

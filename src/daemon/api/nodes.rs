@@ -292,8 +292,12 @@ fn peer_view(
     let info = view.peers.get(&peer.node);
     let now = context.clock.mono();
     let answered = reported.is_some();
-    let runtime_lost =
-        (context.view.status().nodes.get(&peer.node)).is_some_and(|info| info.is_runtime_lost);
+    let runtime_lost = context
+        .view
+        .status()
+        .nodes
+        .get(&peer.node)
+        .is_some_and(|info| info.is_runtime_lost);
     let reported = reported.unwrap_or_else(|| NodeView {
         version: info
             .map(|info| info.hello.version.clone())

@@ -134,7 +134,9 @@ pub(super) async fn get_spec(
                 .filter(|service| !service.is_empty())
                 .unwrap_or_else(|| name.to_string()),
             definition: wanted.doc,
-            depends_on: (wanted.depends_on.into_iter())
+            depends_on: wanted
+                .depends_on
+                .into_iter()
                 .map(|(name, entry)| (name.to_string(), entry))
                 .collect(),
             runs: wanted.runs,

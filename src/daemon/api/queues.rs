@@ -87,8 +87,12 @@ fn find_queue<'a>(context: &'a ApiContext, name: &str) -> Result<EmbeddedQueue<'
         return Err(ApiError::new(ErrorCode::NotFound, message)
             .hint("run `maelctl queue ls`; for an SQS queue, use `aws sqs`"));
     };
-    let has_events =
-        (context.catalog.read().queued_events.components()).any(|name| *name == component);
+    let has_events = context
+        .catalog
+        .read()
+        .queued_events
+        .components()
+        .any(|name| *name == component);
     if !has_events && context.agent.event_sender.component(&component).is_none() {
         return Err(context.unknown_component(&component));
     }

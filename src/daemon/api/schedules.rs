@@ -155,8 +155,10 @@ pub(super) fn run_views(
     name: &SourceName,
 ) -> Result<Vec<RunView>, ApiError> {
     let (source, history) = find_schedule(catalog, name)?;
-    let component =
-        (catalog.read().component(&source.component)).map(|entry| Arc::clone(&entry.value));
+    let component = catalog
+        .read()
+        .component(&source.component)
+        .map(|entry| Arc::clone(&entry.value));
     let slots = component.map_or(0, |component| slots(view, &component));
     let mut open: Vec<_> = history
         .open()

@@ -102,7 +102,12 @@ pub(super) async fn put_source(
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
     context.preflight(|change| _ = change.sources.insert(name.clone(), Some(new.clone())))?;
-    let old_type = (context.catalog.read().sources.get(&name)).map(|old| old.value.trigger.name());
+    let old_type = context
+        .catalog
+        .read()
+        .sources
+        .get(&name)
+        .map(|old| old.value.trigger.name());
     if let Some(old_type) = old_type.filter(|old| *old != new.trigger.name()) {
         let message = format!(
             "event source {name} is of type {old_type}, and cannot be changed to {}",

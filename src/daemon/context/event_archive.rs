@@ -61,7 +61,10 @@ pub(crate) fn selection(filter: &Filter, tail: usize) -> LogFilter {
         since: filter.since,
         until: filter.until,
         // Component names need no JSON or regex escaping.
-        grep: (filter.component.as_ref()).map(|name| format!("\"component\":\"{name}\"")),
+        grep: filter
+            .component
+            .as_ref()
+            .map(|name| format!("\"component\":\"{name}\"")),
         tail,
         ..LogFilter::default()
     }

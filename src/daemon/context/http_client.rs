@@ -74,7 +74,9 @@ fn config(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, Cli
             store.add_parsable_certificates(roots.iter().cloned());
             builder.with_root_certificates(store)
         }
-        None => (builder.with_native_roots()).map_err(ClientError::SystemRoots)?,
+        None => builder
+            .with_native_roots()
+            .map_err(ClientError::SystemRoots)?,
     };
     Ok(builder.with_no_client_auth())
 }

@@ -73,7 +73,9 @@ pub(super) async fn adopt(predecessor: Option<OwnedFd>, agent: &Agent) {
             .component()
             .and_then(|name| agent.context.catalog.live(&name));
         // The handover does not name the caller, which is most likely of the same project.
-        let is_own = (connection.local_addr()).is_ok_and(|at| mesh_names::is_mesh_address(&at));
+        let is_own = connection
+            .local_addr()
+            .is_ok_and(|at| mesh_names::is_mesh_address(&at));
         let forwarder = Arc::clone(&agent.forwarder);
         workers::spawn("inherited connection", async move {
             if let Err(failure) = forwarder.serve_connection(connection, live, is_own).await {

@@ -171,13 +171,13 @@ impl Monitor {
     /// Names the limit to raise for an overloaded component.
     pub(super) fn scaling_limit(&self, name: &str) -> Option<String> {
         let component = self.definition(&name.parse().ok()?)?;
-        let is_standalone = (self
+        let is_standalone = self
             .context
             .catalog
             .read()
             .projects
-            .containing(&component.name))
-        .is_none();
+            .containing(&component.name)
+            .is_none();
         let placement = self.context.view.placement();
         let needs = needs(&component);
         let status = self.context.view.status();

@@ -98,7 +98,9 @@ impl QueueHealthTracker {
                  with `maelctl stop INSTANCE`."
             )
         });
-        let stuck = (unreadable.or(orphans)).or_else(|| self.is_filling.then(fills));
+        let stuck = unreadable
+            .or(orphans)
+            .or_else(|| self.is_filling.then(fills));
         let dead = self
             .last_dead
             .filter(|last| now.since(*last) < DEAD_LETTER_TIME);
@@ -240,7 +242,9 @@ impl Monitor {
 
     fn outlier_problems(&self) -> Vec<LocalProblem> {
         let mut outliers = Vec::new();
-        (self.context.catalog.endpoint_sets)
+        self.context
+            .catalog
+            .endpoint_sets
             .for_each(|set| outliers.extend_from_slice(&set.outliers()));
         let mut texts = BTreeMap::<ComponentName, Vec<String>>::new();
         for outlier in outliers {

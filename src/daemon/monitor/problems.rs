@@ -361,7 +361,10 @@ impl Monitor {
     /// The component that a problem affects.
     fn component_of(&self, problem: &LocalProblem) -> Option<String> {
         match templates::of(problem).0 {
-            "queue" => (problem.subject.strip_suffix(QUEUE_SUFFIX)).map(str::to_owned),
+            "queue" => problem
+                .subject
+                .strip_suffix(QUEUE_SUFFIX)
+                .map(str::to_owned),
             "component" => Some(problem.subject.clone()),
             "volume" => self
                 .context

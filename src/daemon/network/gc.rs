@@ -42,7 +42,10 @@ impl NetworkController {
         let members = catalog.read().colocated_services(&owner.project);
         members.iter().any(|member| {
             member.home.as_ref().is_none_or(|home| home.node == me)
-                && (member.endpoints().iter()).any(|endpoint| endpoint.network == owner.network)
+                && member
+                    .endpoints()
+                    .iter()
+                    .any(|endpoint| endpoint.network == owner.network)
         })
     }
 }

@@ -263,7 +263,9 @@ impl SourcePorts {
     /// Closes the sockets whose port fails `is_wanted`.
     pub(crate) fn retain(&self, is_wanted: impl Fn(u16) -> bool) {
         let is_kept = |at: &SocketAddr| at.ip() == self.ip && is_wanted(at.port());
-        (self.open.lock()).retain(|open| matches!(&open.address, Address::Tcp(at) if is_kept(at)));
+        self.open
+            .lock()
+            .retain(|open| matches!(&open.address, Address::Tcp(at) if is_kept(at)));
     }
 }
 

@@ -292,7 +292,11 @@ impl MeshState {
         }
         let instance = instance.clone();
         let is_own_call = live.0.sleeps_with_project()
-            && (self.agent.context.catalog.live(&caller.component()))
+            && self
+                .agent
+                .context
+                .catalog
+                .live(&caller.component())
                 .is_some_and(|(from, _)| from.sleeps_with() == live.0.sleeps_with());
         let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
         let port = requested_port.and_then(|port| live.0.port_for_caller(port));
@@ -307,14 +311,14 @@ impl MeshState {
             };
             return self.requests.serve(async move {
                 let forwarder = Arc::clone(&this.agent.forwarder);
-                (call.serve(
+                call.serve(
                     stream,
                     connection_info,
                     forwarder,
                     this.options.clone(),
                     Arc::clone(&this.call_admission),
                     requests,
-                ))
+                )
                 .await;
                 drop(permit);
             });

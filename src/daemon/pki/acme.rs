@@ -168,7 +168,7 @@ async fn reconcile(
             format!("certificate request to the CA timed out after {STEP_TIMEOUT:?}"),
         ),
     };
-    let after = (before.clone().unwrap_or_default()).after(
+    let after = before.clone().unwrap_or_default().after(
         outcome,
         authority.id,
         Clock::wall(),

@@ -33,7 +33,8 @@ pub(crate) fn secrets(catalog: &Catalog) -> Vec<String> {
         OffsiteRows::key(&RowName::Config)
             .is_ok_and(|row_key| key.is_exposed(&row_key, &row_of(&config.sealed)))
     });
-    let exposed = (settings.map(|(name, _)| name.to_string()))
+    let exposed = settings
+        .map(|(name, _)| name.to_string())
         .chain(own.map(|(name, _)| format!("the key of certificate {name}")))
         .chain(alerts.map(|(name, _)| format!("the URL of alert {name}")))
         .chain(offsite.map(|_| "the password and credentials of the off-site backup".to_owned()))

@@ -130,7 +130,10 @@ impl Controller for ReleaseController {
         };
         let context = &self.agent.context;
         // The release waits for a node that can read it, because this one would roll it back.
-        (context.catalog.read()).require_readable_release(&key.owner, &observed.project)?;
+        context
+            .catalog
+            .read()
+            .require_readable_release(&key.owner, &observed.project)?;
         let me = context.view.me();
         let result = if observed.project.release.driver == me {
             driver.advance(&self.agent, &observed).await
@@ -270,7 +273,9 @@ impl ReleaseProgress {
                     };
                 }
             }
-            let mut stops = (plan.forward.components(Operation::Stop))
+            let mut stops = plan
+                .forward
+                .components(Operation::Stop)
                 .chain(plan.rollback.components(Operation::Stop));
             if wanted.is_none() || stops.any(|stopped| stopped == name) {
                 seen.presence = health::presence(&pass.agent.context, name).await;
@@ -480,7 +485,9 @@ pub(crate) fn put_component(
     // Record a restored definition as an undo, so that no automatic rollback restores the bad revision.
     let restored = is_undo.then(|| revisions::matching(&context.catalog.read(), &component));
     Ok(PutComponent {
-        reason: (restored.flatten()).map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
+        reason: restored
+            .flatten()
+            .map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
         component,
         has_explicit_kind: true,
         precondition: WritePrecondition::Any,

@@ -109,5 +109,7 @@ impl Rpc for HasStopped {
 /// Whether a component exists and is not stopped.
 pub(super) fn is_enabled(catalog: &Catalog, name: &ComponentName) -> bool {
     let definitions = catalog.read();
-    (definitions.component(name)).is_some_and(|entry| !entry.value.overrides.is_stopped)
+    definitions
+        .component(name)
+        .is_some_and(|entry| !entry.value.overrides.is_stopped)
 }

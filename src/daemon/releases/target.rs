@@ -141,7 +141,9 @@ async fn check_component(
     let mut wanted = DesiredComponent {
         service: spec.service,
         doc: canonical,
-        depends_on: (spec.depends_on.into_iter())
+        depends_on: spec
+            .depends_on
+            .into_iter()
             .map(|(name, entry)| Ok((parsed("depends_on", &name)?, entry)))
             .collect::<Result<_, ApiError>>()?,
         runs: spec.runs,

@@ -222,8 +222,10 @@ impl Rpc for RemoveVolume {
 pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
     let definitions = catalog.read();
     let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let (unattached, bindings): (Vec<_>, Vec<_>) =
-        (definitions.node_bindings.iter()).partition(|(row, _)| node_bindings::is_unattached(row));
+    let (unattached, bindings): (Vec<_>, Vec<_>) = definitions
+        .node_bindings
+        .iter()
+        .partition(|(row, _)| node_bindings::is_unattached(row));
     for volume in unattached.iter().flat_map(|(_, binding)| &binding.volumes) {
         users.entry(volume.clone()).or_default();
     }

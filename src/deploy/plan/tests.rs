@@ -93,7 +93,9 @@ fn random_request(rng: &mut Rng) -> (Facts, Request) {
             let mut new = new.clone();
             new.depends_on.clone_from(&old.depends_on);
             new.component.peers.clone_from(&old.component.peers);
-            (new.component.network_options).clone_from(&old.component.network_options);
+            new.component
+                .network_options
+                .clone_from(&old.component.network_options);
             request.services = [(name.clone(), new)].into();
             request.scope = Scope::Component;
         }
@@ -455,7 +457,10 @@ impl Scenario {
             }
             let valid = self.host.addresses(&service.component);
             for peer in &service.component.peers {
-                let is_stale = (instance.cached.get(&peer.name).zip(valid.get(&peer.name)))
+                let is_stale = instance
+                    .cached
+                    .get(&peer.name)
+                    .zip(valid.get(&peer.name))
                     .is_some_and(|(cached, valid)| !valid.contains(cached));
                 check(!is_stale || self.waits_for(&peer.component, name), || {
                     format!("{name} has the current address of {}", peer.name)

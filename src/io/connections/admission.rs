@@ -82,7 +82,10 @@ impl Admitted {
         let count = bytes / SLOT_BYTES;
         held.truncate(count);
         while held.len() < count {
-            let slot = (self.admission.memory).take(self.client, false, &self.activity);
+            let slot = self
+                .admission
+                .memory
+                .take(self.client, false, &self.activity);
             if let Some(client) = slot.displaced {
                 (self.admission.on_eviction)(
                     client,

@@ -296,7 +296,9 @@ fn resource(text: &str) -> Result<String, ValueError> {
     const ALL: &str = "core, cpu, data, fsize, locks, memlock, msgqueue, nice, nofile, nproc, rss, \
                        rtprio, rttime, sigpending, stack";
     let known = ALL.split(", ").find(|name| *name == text);
-    (known.map(str::to_owned)).ok_or_else(|| ValueError::new("is not a known ulimit", ALL))
+    known
+        .map(str::to_owned)
+        .ok_or_else(|| ValueError::new("is not a known ulimit", ALL))
 }
 
 /// Parses `LIMIT` or `SOFT:HARD` into soft and hard limits. -1 means unlimited.

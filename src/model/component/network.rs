@@ -127,8 +127,12 @@ impl Endpoint {
         let subnets: Vec<_> = subnets.collect();
         let name = object.get("name");
         Some(Self {
-            ipv4_address: (object.get("ipv4_address")).parsed(e, |it| address_in(&subnets, it)),
-            ipv6_address: (object.get("ipv6_address")).parsed(e, |it| address_in(&subnets, it)),
+            ipv4_address: object
+                .get("ipv4_address")
+                .parsed(e, |it| address_in(&subnets, it)),
+            ipv6_address: object
+                .get("ipv6_address")
+                .parsed(e, |it| address_in(&subnets, it)),
             network: ProjectNetwork {
                 internal: object.get("internal").flag(e).unwrap_or_default(),
                 enable_ipv6: object.get("enable_ipv6").flag(e).unwrap_or_default(),

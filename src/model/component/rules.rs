@@ -36,7 +36,8 @@ impl Component {
             && !self.name.as_str().starts_with(&format!("{project}-"))
         {
             let allowed = "PROJECT, for a component named PROJECT-SERVICE";
-            (top.get("project")).reject(e, "does not match the component's name", allowed);
+            top.get("project")
+                .reject(e, "does not match the component's name", allowed);
         }
         let port = fixed_port(&self.workload, self.named_port(), &self.network);
         let order = top.get("update_order");
@@ -82,7 +83,8 @@ impl Component {
         ] {
             if is_given && health.path.is_none() {
                 let problem = "requires `health.path`, which is not set";
-                (top.get(field)).reject(e, problem, "omit this field, or set `health.path`");
+                top.get(field)
+                    .reject(e, problem, "omit this field, or set `health.path`");
             }
         }
         let is_process = matches!(self.workload, Workload::Command(_));
@@ -103,7 +105,8 @@ impl Component {
             if is_given && is_process {
                 let problem =
                     "requires an image; it applies only to containers, not to host processes";
-                (top.at(field)).reject(e, problem, "omit this field, or set an image");
+                top.at(field)
+                    .reject(e, problem, "omit this field, or set an image");
             }
         }
     }
@@ -143,7 +146,7 @@ impl Component {
         ];
         let mut reject = |fields: &[(&'static str, bool)], problem: &str, kind: &str| {
             for (field, _) in fields.iter().filter(|(_, is_given)| *is_given) {
-                (top.get(field)).reject(
+                top.get(field).reject(
                     e,
                     problem,
                     format!("omit this field, or set `kind: {kind}`"),
@@ -221,23 +224,27 @@ impl Component {
         if (1..MEMORY_RESERVE_MIN).contains(&reserve) {
             let least = format_bytes(MEMORY_RESERVE_MIN);
             let problem = "is too small (a number without a unit is interpreted as bytes)";
-            (top.get("memory.reserve")).reject(e, problem, format!("0, or at least {least}"));
+            top.get("memory.reserve")
+                .reject(e, problem, format!("0, or at least {least}"));
         }
         if self.memory_limit.is_some_and(|limit| limit < reserve) {
             let reserve = format_bytes(reserve);
             let problem = format!("must not be less than `memory.reserve` ({reserve})");
-            (top.get("memory.limit")).reject(e, problem, format!("{reserve} or more"));
+            top.get("memory.limit")
+                .reject(e, problem, format!("{reserve} or more"));
         }
         let limit = self.max_concurrency();
         if self.concurrency_target > limit {
             let problem = format!("must not exceed `concurrency.limit` ({limit})");
-            (top.get("concurrency.target")).reject(e, problem, format!("1 to {limit}"));
+            top.get("concurrency.target")
+                .reject(e, problem, format!("1 to {limit}"));
         }
         let min = self.min_instances;
         let max = self.max_instances.get();
         if max < min {
             let problem = format!("must not be less than the minimum instance count ({min})");
-            (top.get("instances.max")).reject(e, problem, format!("{min} or more"));
+            top.get("instances.max")
+                .reject(e, problem, format!("{min} or more"));
         }
         for (field, number) in [("instances.min", min), ("instances.max", max)] {
             let field = top.get(field);
@@ -252,7 +259,8 @@ impl Component {
         if self.freeze_after.is_some_and(|freeze| freeze >= stop) {
             let stop = format_duration(stop);
             let problem = format!("must be less than `idle.stop` ({stop})");
-            (top.get("idle.freeze")).reject(e, problem, format!("less than {stop}, or `never`"));
+            top.get("idle.freeze")
+                .reject(e, problem, format!("less than {stop}, or `never`"));
         }
         if self.queue_limit == 0 && min == 0 {
             let problem = "is too small to queue a request during a cold start";

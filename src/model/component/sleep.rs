@@ -30,7 +30,8 @@ impl Component {
         let Some(project) = &self.sleep_project else {
             if self.sleep_after.is_some() {
                 let allowed = "omit this field, and deploy a project with `--idle`";
-                (top.get("sleep.after")).reject(e, "requires `sleep.project`", allowed);
+                top.get("sleep.after")
+                    .reject(e, "requires `sleep.project`", allowed);
             }
             return;
         };

@@ -970,7 +970,9 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
 fn any_json() -> impl Strategy<Value = Value> {
     let all = good(json!({"image": "nginx"})).redacted();
     let names = paths(&all);
-    let names: Vec<String> = (names.iter().filter_map(|path| path.rsplit('.').next()))
+    let names: Vec<String> = names
+        .iter()
+        .filter_map(|path| path.rsplit('.').next())
         .chain(["min", "max", "source", "target"])
         .map(str::to_owned)
         .collect();
@@ -1067,7 +1069,9 @@ fn any_doc() -> impl Strategy<Value = Value> {
     ];
     (what, fields).prop_map(|(mut doc, fields)| {
         let top = doc.as_object_mut().expect("an object");
-        (fields.into_iter().flatten())
+        fields
+            .into_iter()
+            .flatten()
             .for_each(|(name, value)| FieldSet::All.put(top, name, value));
         doc
     })

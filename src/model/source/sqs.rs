@@ -129,21 +129,33 @@ impl TriggerSection for Sqs {
             window.reject(e, "does not apply to a FIFO queue", "omit this field");
         } else if self.batch == 1 && !self.window.is_zero() {
             let allowed = "omit this field, or set `sqs.batch`";
-            (object.get("window")).reject(e, "has no effect without batches", allowed);
+            object
+                .get("window")
+                .reject(e, "has no effect without batches", allowed);
         }
         if self.credentials.is_some() && self.endpoint.is_none() && self.region.is_none() {
             let problem = "is required if `sqs.credentials` is set";
-            (object.get("region")).reject(e, problem, "a region such as eu-central-1");
+            object
+                .get("region")
+                .reject(e, problem, "a region such as eu-central-1");
         }
         let differs = |region: &&str| self.region.as_deref() != Some(*region);
         if let Some(region) = region_of(&self.queue).filter(differs) {
             let problem = format!("does not match the region in the queue URL ({region})");
-            (object.get("region")).reject(e, problem, format!("{region}, or omit this field"));
+            object
+                .get("region")
+                .reject(e, problem, format!("{region}, or omit this field"));
         } else if let Some(region) = &self.region
-            && (self.endpoint.as_deref().and_then(region_of)).is_some_and(|at| differs(&at))
+            && self
+                .endpoint
+                .as_deref()
+                .and_then(region_of)
+                .is_some_and(|at| differs(&at))
         {
             let problem = format!("is in a different region from the queue, which is in {region}");
-            (object.get("endpoint")).reject(e, problem, "an endpoint in the queue's region");
+            object
+                .get("endpoint")
+                .reject(e, problem, "an endpoint in the queue's region");
         }
     }
 }

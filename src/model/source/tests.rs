@@ -584,7 +584,10 @@ fn any_doc() -> impl Strategy<Value = Value> {
             (section, path(), fields, any::<bool>()).prop_map(
                 move |(mut section, path, fields, enabled)| {
                     section["path"] = path.into();
-                    (fields.into_iter().flatten()).for_each(|(name, value)| section[name] = value);
+                    fields
+                        .into_iter()
+                        .flatten()
+                        .for_each(|(name, value)| section[name] = value);
                     json!({"component": "api", "enabled": enabled, name: section})
                 },
             )

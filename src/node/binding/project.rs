@@ -287,7 +287,9 @@ pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
         component.memory_reserve.saturating_mul(count.into())
     });
     NodeRequirements {
-        engine: (components.first()).map_or(Engine::Docker, |component| needs(component).engine),
+        engine: components
+            .first()
+            .map_or(Engine::Docker, |component| needs(component).engine),
         constraints: Cow::Owned(
             constraints
                 .filter(|constraint| !constraint.names_node())

@@ -61,7 +61,9 @@ impl NodeDirectory<'_> {
         if bindings.len() > 1 {
             return Err(VolumeNodeConflict(bindings));
         }
-        let node = (bindings.first().copied())
+        let node = bindings
+            .first()
+            .copied()
             .or_else(|| all.iter().find_map(|member| self.running(member)))
             .or_else(|| self.node_with_volumes(&volumes))
             .or_else(|| self.fitting(&all, placement));

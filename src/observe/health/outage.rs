@@ -74,7 +74,10 @@ impl Episode {
     }
 
     fn is_over(&self, now: Mono) -> bool {
-        let has_succeeded = (self.window.front()).is_some_and(|(at, _)| *at > self.last_failure);
+        let has_succeeded = self
+            .window
+            .front()
+            .is_some_and(|(at, _)| *at > self.last_failure);
         let quiet = if has_succeeded {
             RECOVERY_TIME
         } else {

@@ -122,7 +122,8 @@ impl Forwarder {
         let id = TunnelId::read(&head.headers)?;
         let connected = async {
             let dispatch = DispatchState::new(DispatchScope::Node, head.instance.clone());
-            (self.deliver_connection(&live?, head.port, dispatch, head.remaining, false)).await
+            self.deliver_connection(&live?, head.port, dispatch, head.remaining, false)
+                .await
         };
         let (instance, permit) = match connected.await {
             Ok(DeliveryOutcome::Responded(TcpUpstream::Local(instance, permit))) => {

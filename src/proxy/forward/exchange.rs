@@ -86,12 +86,13 @@ impl HttpSender<'_> {
                 upstream: &mut upstream,
                 permit,
                 start,
-                invocation: (self.invocation_deadline.filter(|_| is_to_supervisor)).map(
-                    |deadline| Invocation {
+                invocation: self
+                    .invocation_deadline
+                    .filter(|_| is_to_supervisor)
+                    .map(|deadline| Invocation {
                         deadline,
                         _running: self.forwarder.invocations.token(),
-                    },
-                ),
+                    }),
             };
             let response = {
                 let response = pin!(guard.upstream.exchange(request));

@@ -47,7 +47,12 @@ async fn watch(mut stream: MaybeTlsStream, permit: Permit, start: AttemptStart) 
     }
     let endpoint = permit.endpoint();
     let since = permit.now();
-    let may_be_queued = || (endpoint.limiter.lock()).may_be_queued(start.at, since, permit.now());
+    let may_be_queued = || {
+        endpoint
+            .limiter
+            .lock()
+            .may_be_queued(start.at, since, permit.now())
+    };
     while !endpoint.is_ending() && may_be_queued() {
         let Ok(first_byte) = tokio::time::timeout(POLL_INTERVAL, stream.read_u8()).await else {
             continue;

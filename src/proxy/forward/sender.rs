@@ -134,8 +134,10 @@ impl Forwarder {
             if let Some(event) = text(headers::EVENT) {
                 return format!("an event for {} ({event})", component.name);
             }
-            let client =
-                (self.options.trusted_proxies).client_behind([127, 0, 0, 1].into(), headers);
+            let client = self
+                .options
+                .trusted_proxies
+                .client_behind([127, 0, 0, 1].into(), headers);
             format!(
                 "{:.10} {:.80} from {client}",
                 request.method().as_str(),
@@ -237,7 +239,9 @@ impl ProtocolSender for HttpSender<'_> {
             origin,
             delivery.is_balanced,
         );
-        self.orphan_start = (attempt.start()).filter(|_| component.has_adaptive_concurrency());
+        self.orphan_start = attempt
+            .start()
+            .filter(|_| component.has_adaptive_concurrency());
         let result = {
             let timer = ResponseTimer::new(limit, self.upload(delivery));
             let exchange = pin!(self.exchange(component, &permit, request));

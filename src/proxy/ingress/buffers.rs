@@ -152,7 +152,9 @@ impl BodyBuffers {
         if length.is_none() && is_complete && !spool.has_trailers() {
             // Set `Content-Length` as nginx does. WSGI and CGI applications ignore a body without
             // it.
-            (request.headers_mut()).insert(header::CONTENT_LENGTH, HeaderValue::from(read));
+            request
+                .headers_mut()
+                .insert(header::CONTENT_LENGTH, HeaderValue::from(read));
             length = Some(read);
         }
         let is_small = is_complete && read <= BODY_MEMORY_LIMITS.0 as u64;

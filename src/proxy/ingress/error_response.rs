@@ -311,7 +311,9 @@ fn client_message(
 /// Sets `Retry-After` in whole seconds, never 0, which would make clients retry in a tight loop.
 fn set_retry_after(response: &mut Response<Body>, after: Duration) {
     let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
-    (response.headers_mut()).insert(header::RETRY_AFTER, HeaderValue::from(seconds.max(1)));
+    response
+        .headers_mut()
+        .insert(header::RETRY_AFTER, HeaderValue::from(seconds.max(1)));
 }
 
 /// The response to a request that is rejected. With `close` an HTTP/1 connection ends after it,
@@ -332,7 +334,9 @@ pub(crate) fn rejected(
     };
     let mut response = build(status, &problem, format);
     if let RequestRejection::Unauthorized(scheme) = rejection {
-        (response.headers_mut()).insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme));
+        response
+            .headers_mut()
+            .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme));
     } else if let RequestRejection::RateLimited(after) = rejection {
         set_retry_after(&mut response, after);
     } else if status == StatusCode::TOO_MANY_REQUESTS {
@@ -369,7 +373,9 @@ pub(crate) fn text(text: String) -> Response<Body> {
 /// value.
 pub(crate) fn redirect(url: &str) -> Option<Response<Body>> {
     let mut response = plain(StatusCode::PERMANENT_REDIRECT, "text/plain", Bytes::new());
-    (response.headers_mut()).insert(header::LOCATION, HeaderValue::try_from(url).ok()?);
+    response
+        .headers_mut()
+        .insert(header::LOCATION, HeaderValue::try_from(url).ok()?);
     Some(response)
 }
 

@@ -32,7 +32,9 @@ impl Unread {
     pub(crate) fn consume(&self, frame: &Frame<Bytes>) {
         if frame.data_ref().is_some_and(|data| !data.is_empty()) {
             let rest = |unread: usize| unread.checked_sub(1);
-            _ = (self.0).fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest);
+            _ = self
+                .0
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest);
         }
     }
 }

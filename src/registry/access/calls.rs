@@ -104,10 +104,14 @@ pub(super) fn check_invoke(
 ) -> Result<(), Denied> {
     let is_known = |caller: &Component| {
         caller.uses.iter().any(|used| used.component == *function)
-            || (visible_names(definitions, caller).values()).any(|name| name == function)
+            || visible_names(definitions, caller)
+                .values()
+                .any(|name| name == function)
     };
     if definitions.project_of(caller) == definitions.project_of(function)
-        || (definitions.component(caller)).is_some_and(|entry| is_known(&entry.value))
+        || definitions
+            .component(caller)
+            .is_some_and(|entry| is_known(&entry.value))
     {
         return Ok(());
     }

@@ -103,7 +103,10 @@ impl<'a> Change<'a> {
         let wanted = target.members().settings;
         for name in present.chain(&wanted) {
             if let Some(key) = CfgKey::from_row_name(name)
-                && (key.component.iter()).any(|component| target.components.contains_key(component))
+                && key
+                    .component
+                    .iter()
+                    .any(|component| target.components.contains_key(component))
             {
                 self.settings.insert(key, wanted.contains(name));
             }

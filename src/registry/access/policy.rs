@@ -206,7 +206,12 @@ impl Change<'_> {
     fn check_previews(&self) -> Result<(), Denied> {
         let is_preview = |project: &str| {
             (self.is_preview && self.project.iter().any(|name| name.as_str() == project))
-                || (self.before.previews.0.keys()).any(|name| name.as_str() == project)
+                || self
+                    .before
+                    .previews
+                    .0
+                    .keys()
+                    .any(|name| name.as_str() == project)
         };
         for project in self.projects().into_iter().filter(|name| is_preview(name)) {
             let scope = Scope::Preview(project);

@@ -124,10 +124,10 @@ impl Model {
 
     fn edit(&mut self, actor: &str, edit: Edit) -> Result<(), EditError> {
         self.now.0 += 1;
-        let writes = (edit
+        let writes = edit
             .by(principal(actor))
-            .authorized(&self.definitions, self.now))?
-        .writes;
+            .authorized(&self.definitions, self.now)?
+            .writes;
         let keys: Vec<_> = writes.iter().map(|write| write.key.clone()).collect();
         self.registry.write(writes, self.now)?;
         for key in &keys {

@@ -179,7 +179,9 @@ impl Definitions {
     /// Returns the project, or an error if it does not exist.
     pub fn require_project(&self, name: &ProjectName) -> Result<&Arc<Project>, EditError> {
         let names = self.projects.keys().map(ProjectName::as_str);
-        (self.projects.get(name)).ok_or_else(|| not_found("project", name.as_str(), names))
+        self.projects
+            .get(name)
+            .ok_or_else(|| not_found("project", name.as_str(), names))
     }
 
     /// The releases of a project or component. The creation of a component writes no row, because most
@@ -506,7 +508,9 @@ impl ObservedRelease {
             }
             change(definitions, &mut project);
             project.release.generation += u64::from(!edit_outcome.writes.is_empty());
-            (edit_outcome.writes).push(ProjectRows::write(&name, Some(json_row(&project)))?);
+            edit_outcome
+                .writes
+                .push(ProjectRows::write(&name, Some(json_row(&project)))?);
             Ok(edit_outcome)
         })
     }
@@ -588,7 +592,9 @@ impl ObservedRelease {
             let names: BTreeSet<_> = present.keys().chain(wanted.settings.keys()).collect();
             for setting in names {
                 let row = wanted.settings.get(setting).map(|row| row.row());
-                (edit_outcome.writes).push(SettingRows::write(&format!("{name}/{setting}"), row)?);
+                edit_outcome
+                    .writes
+                    .push(SettingRows::write(&format!("{name}/{setting}"), row)?);
             }
             Ok(edit_outcome)
         });

@@ -276,7 +276,10 @@ impl Definitions {
                 name: name.clone(),
             };
             let row = self.settings.get(&key)?.row()?;
-            (members.settings.contains(&key.row_name())).then(|| (name.to_string(), row.into()))
+            members
+                .settings
+                .contains(&key.row_name())
+                .then(|| (name.to_string(), row.into()))
         };
         self.settings.own(component).filter_map(row).collect()
     }

@@ -71,7 +71,8 @@ pub fn propose(restore: &VolumeRestore) -> Edit {
     let volumes = restore.volumes();
     let epoch = restore.epoch();
     Edit::new(move |definitions, _| {
-        let writes = (epochs(definitions, &volumes).into_iter())
+        let writes = epochs(definitions, &volumes)
+            .into_iter()
             .filter(|(_, known)| known.proposed < epoch)
             .map(|(volume, _)| RestoreProposalRows::write(&volume, Some(json_row(&epoch))));
         Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))

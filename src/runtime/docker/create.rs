@@ -169,7 +169,11 @@ pub(super) fn body(
         init: image.init.then_some(true),
         ..options(&image.container, component.uses_host_network())
     };
-    for volume in (component.volumes.iter()).chain(component.persistent_image_volumes()) {
+    for volume in component
+        .volumes
+        .iter()
+        .chain(component.persistent_image_volumes())
+    {
         mount(volume, &mut host_config);
     }
     let container = &image.container;

@@ -32,7 +32,9 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
     let login = login::find(image, &reference).await;
     let mut response = query(login.clone().map(|login| login.credentials)).await;
     if login.is_some_and(|login| login.is_from_node)
-        && (response.as_ref()).is_err_and(|error| is_denied(&error.message))
+        && response
+            .as_ref()
+            .is_err_and(|error| is_denied(&error.message))
     {
         // Retry anonymously, as pulls do.
         response = query(None).await;

@@ -97,7 +97,9 @@ async fn copy_supervisor(shared: &Shared, container: &str) -> Result<(), ExecErr
     let options = UploadToContainerOptionsBuilder::new().path("/").build();
     let copied = shared.client.call("copy", LONG_TIMEOUT, async |docker| {
         let body = bollard::body_full(archive.into());
-        (docker.upload_to_container(container, Some(options), body)).await
+        docker
+            .upload_to_container(container, Some(options), body)
+            .await
     });
     Ok(copied.await.map_err(RuntimeError::from)?)
 }

@@ -257,7 +257,9 @@ async fn pools(shared: &Shared) -> Result<Vec<Ipv4Net>, CallError> {
     if let Some(pool) = shared.network.pool.get() {
         return Ok(vec![*pool]);
     }
-    let call = (shared.client).call("info", LONG_TIMEOUT, async |docker| docker.info().await);
+    let call = shared
+        .client
+        .call("info", LONG_TIMEOUT, async |docker| docker.info().await);
     let configured = call.await?.default_address_pools.into_iter().flatten();
     let configured: Vec<_> = configured
         .filter_map(|pool| pool.base?.parse().ok())

@@ -120,7 +120,8 @@ impl LogStore {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
         let text = format!("{:020}\n", uptime.as_millis());
-        _ = (options.open(shared.dir.join(UPTIME_FILE)))
+        _ = options
+            .open(shared.dir.join(UPTIME_FILE))
             .and_then(|file| file.write_all_at(text.as_bytes(), 0));
 
         let part = |time: Duration| time.as_millis() / retention.period().as_millis();

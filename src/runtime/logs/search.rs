@@ -347,7 +347,11 @@ impl Search {
 
     /// Continues a scan with the lines of the next older segment, from `floor` on.
     fn scan(&self, text: &[u8], floor: Wall, scan: &mut Scan) {
-        if (self.needle.as_ref()).is_some_and(|needle| needle.find(text).is_none()) {
+        if self
+            .needle
+            .as_ref()
+            .is_some_and(|needle| needle.find(text).is_none())
+        {
             return;
         }
         let is_selected =
@@ -406,7 +410,10 @@ impl LogStore {
         let mut logs: Vec<LogName> = if selection.names.is_empty() {
             segments::list(&self.shared.dir).unwrap_or_default()
         } else {
-            (selection.names.iter().cloned())
+            selection
+                .names
+                .iter()
+                .cloned()
                 .map(|name| LogName { kind, name })
                 .collect()
         };

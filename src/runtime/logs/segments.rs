@@ -190,7 +190,9 @@ impl Segments {
 
     /// Whether older segments than `sealed` were deleted.
     pub(super) fn is_truncated(&self, sealed: &[SealedSegment]) -> bool {
-        (sealed.first()).map_or_else(|| self.sealed_dir.exists(), |oldest| oldest.number > 1)
+        sealed
+            .first()
+            .map_or_else(|| self.sealed_dir.exists(), |oldest| oldest.number > 1)
     }
 
     /// Removes the oldest segments until none is expired and a full active segment fits within

@@ -117,8 +117,9 @@ impl PollerTask {
         loop {
             let now = self.me.event_sender.now();
             if let Some(component) = self.me.event_sender.component(&self.component) {
-                let capacity =
-                    (component.max_concurrency()).saturating_mul(component.max_instances);
+                let capacity = component
+                    .max_concurrency()
+                    .saturating_mul(component.max_instances);
                 self.poller.handle_capacity(capacity.get());
             }
             while let Some(output) = self.poller.poll_output(now) {
@@ -489,10 +490,16 @@ impl PollerTask {
                 .attributes
                 .as_ref()
                 .map(|attributes| attributes.visible),
-            oldest_ms: (queue.consumer.oldest()).map(|sent| wall.0.saturating_sub(sent.0)),
+            oldest_ms: queue
+                .consumer
+                .oldest()
+                .map(|sent| wall.0.saturating_sub(sent.0)),
             oldest_run_ms: queue.oldest_delivery().map(|at| millis(now.since(at))),
             orphans: queue.consumer.orphans() as u64,
-            problem: (self.problems.get(&queue.found.name)).map(SqsError::with_hint),
+            problem: self
+                .problems
+                .get(&queue.found.name)
+                .map(SqsError::with_hint),
             counters: queue.consumer.counters(),
         };
         let mut statuses: Vec<QueueStatus> = self.poller.queues().map(status).collect();

@@ -86,7 +86,10 @@ async fn handle_request(
         last.responded.set(Some(clock::now()));
         return Ok(full_response(StatusCode::NO_CONTENT, ""));
     }
-    let is_series = (last.responded.get()).is_some_and(|at| clock::now() - at < SERIES_GAP);
+    let is_series = last
+        .responded
+        .get()
+        .is_some_and(|at| clock::now() - at < SERIES_GAP);
     let over = CancellationToken::new();
     last.over.set(Some(over.clone()));
     let mut response = invoke(instance, request, raw_head, over.clone().drop_guard()).await?;

@@ -10,7 +10,8 @@ use crate::support::load::{Client, Load, RequestResult};
 
 /// The names of the components whose put was acknowledged.
 fn acknowledged_puts(results: &[RequestResult]) -> BTreeSet<String> {
-    (results.iter())
+    results
+        .iter()
         .filter(|result| (200..300).contains(&result.status()))
         .map(|result| format!("c{}", result.id))
         .collect()

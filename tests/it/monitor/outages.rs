@@ -361,8 +361,11 @@ impl Observation {
     }
 
     fn has_alert(&self, component: &str) -> bool {
-        let is_node_down =
-            (self.problems.iter().flatten()).any(|problem| takes_down(problem, component));
+        let is_node_down = self
+            .problems
+            .iter()
+            .flatten()
+            .any(|problem| takes_down(problem, component));
         self.alerts.iter().any(|alert| {
             let labels = &alert["labels"];
             let is_own = labels["component"] == component && labels["kind"] != "rollback";

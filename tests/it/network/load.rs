@@ -54,7 +54,11 @@ fn sticky_cookie(instance: &str) -> String {
 fn overload(address: SocketAddr, is_awaited: impl Fn(&HttpResponse) -> bool) -> Vec<HttpResponse> {
     let client = Client::new(&[address], |_| request("/work?ms=100", ""));
     let load = Load::open_loop(client, Duration::from_millis(50), 0);
-    while !(load.results().iter()).any(|result| result.response.as_ref().is_ok_and(&is_awaited)) {
+    while !load
+        .results()
+        .iter()
+        .any(|result| result.response.as_ref().is_ok_and(&is_awaited))
+    {
         let sent = load.results().len();
         assert!(sent <= 1_000, "still waiting after {sent} requests");
         thread::sleep(Duration::from_millis(10));

@@ -224,7 +224,9 @@ impl CustomerLoad {
         let since = Instant::now();
         let is_new = |result: &RequestResult| result.status() == 200 && result.done > since;
         cluster.until("all customers are served", || {
-            (self.customers.iter()).all(|(_, load)| load.results().iter().any(is_new))
+            self.customers
+                .iter()
+                .all(|(_, load)| load.results().iter().any(is_new))
         });
         for (name, load) in &self.customers {
             let results = load.results();

@@ -194,7 +194,7 @@ impl Fleet {
         self.ok(owner, &format!("volume snapshot {volume}"));
         self.until("the snapshot is replicated", || {
             let expected = self.node(owner).get_json("/v1/snapshots");
-            (self.running())
+            self.running()
                 .all(|node| node.get_json("/v1/snapshots")["items"] == expected["items"])
         });
     }
@@ -291,7 +291,9 @@ impl Fleet {
                     && instance["node"] == format!("n{host}")
             };
             self.cluster.on_host(*host).is_some()
-                && (self.running()).all(|node| node.instances().iter().any(is_match))
+                && self
+                    .running()
+                    .all(|node| node.instances().iter().any(is_match))
         };
         let mut host = None;
         self.until(&format!("{component} is ready"), || {
@@ -305,7 +307,7 @@ impl Fleet {
     fn await_membership(&self) {
         let expected = self.running().count();
         self.until("membership has converged", || {
-            (self.running())
+            self.running()
                 .all(|node| count(node, "alive") == expected && count(node, "suspect") == 0)
         });
     }

@@ -66,7 +66,9 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     let put = async |(name, value): &(CfgName, Vec<u8>)| {
         let key = args.scope.key(name);
         let response =
-            (context.client).put_setting(&key, value.clone(), args.secret, &expect, args.dry_run);
+            context
+                .client
+                .put_setting(&key, value.clone(), args.secret, &expect, args.dry_run);
         context.put(what, response.await, args.dry_run)
     };
     context.each(&all, put).await

@@ -46,5 +46,8 @@ async fn redirect(component: &str, host: &str, context: &Context) -> Option<Stri
     let response = context.client.invoke(component, &request).await.ok()?;
     let location = response.headers.get(LOCATION)?.to_str().ok()?;
     let location = location.trim_end_matches('/').trim_end_matches(":443");
-    (response.status.is_redirection()).then(|| location.to_owned())
+    response
+        .status
+        .is_redirection()
+        .then(|| location.to_owned())
 }

@@ -135,7 +135,9 @@ impl Directory {
         for (name, callees) in &self.shared_aliases {
             // As in Docker, a stopped service drops out.
             let running = callees.iter().filter(|callee| {
-                (self.replicas.get(*callee)).is_some_and(|instances| !instances.is_empty())
+                self.replicas
+                    .get(*callee)
+                    .is_some_and(|instances| !instances.is_empty())
             });
             for address in running.filter_map(|callee| address_of.get(callee)) {
                 let addresses = table.shared_aliases.entry(name.clone()).or_default();

@@ -90,12 +90,16 @@ impl HealthTracker {
         if self.started.get(name) == Some(&current) {
             return true;
         }
-        let mut has_started = (context.catalog.read().component(name))
+        let mut has_started = context
+            .catalog
+            .read()
+            .component(name)
             .is_some_and(|entry| entry.value.overrides.completed > 0);
         let mut starting = BTreeSet::new();
         {
             let status = context.view.status();
-            has_started |= (status.start_failures(name))
+            has_started |= status
+                .start_failures(name)
                 .any(|failure| failure.fingerprint == current && failure.phase >= Phase::Ready);
             for report in status.instance_reports(name) {
                 if report.fingerprint == current {
@@ -132,8 +136,9 @@ impl HealthTracker {
         let reports = status.instance_reports(name);
         let failures = status.start_failures(name);
         let (_, nodes) = progress(revision, Some(0), reports, failures);
-        let is_pulling =
-            (status.instance_reports(name)).any(|report| report.state == InstanceState::Pulling);
+        let is_pulling = status
+            .instance_reports(name)
+            .any(|report| report.state == InstanceState::Pulling);
         let fitting = status
             .nodes
             .keys()
@@ -238,7 +243,11 @@ pub(crate) async fn presence(context: &Context, name: &ComponentName) -> Presenc
         let can_learn = |node: &NodeId| status.nodes.get(node).is_some_and(|it| !it.lacks_disk);
         nodes.extend(status.hosts(name).filter(can_learn));
     }
-    let home = (context.catalog.read().component(name)).and_then(|it| it.value.home.clone());
+    let home = context
+        .catalog
+        .read()
+        .component(name)
+        .and_then(|it| it.value.home.clone());
     let home = home.map(|binding| binding.node);
     nodes.extend(home.filter(|node| !context.catalog.removed.borrow().contains(node)));
     let answers = context

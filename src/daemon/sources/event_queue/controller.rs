@@ -100,7 +100,8 @@ impl EventQueueController {
             .count();
         let free = capacity.min(DELIVERIES_MAX).saturating_sub(delivering);
         let list = |state| definitions.queued_events.list(name, state);
-        let excess = (definitions.queued_events)
+        let excess = definitions
+            .queued_events
             .excess_dead_letters(name, COMPONENT_BACKLOG_MAX, BACKLOG_MAX)
             .count();
         // Delivering a dead letter deletes it.

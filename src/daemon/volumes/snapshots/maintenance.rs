@@ -274,7 +274,9 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
         run(manager, &volume, &mut Requested::default()).await?;
     }
     // A backup may have asked for more in the meantime.
-    let _ = (store.wanted).compare_exchange(wanted, 0, Ordering::Relaxed, Ordering::Relaxed);
+    let _ = store
+        .wanted
+        .compare_exchange(wanted, 0, Ordering::Relaxed, Ordering::Relaxed);
     Ok(())
 }
 

@@ -221,7 +221,9 @@ impl Host {
     }
 
     pub(super) fn has_started(&self, name: &ComponentName) -> bool {
-        (self.definitions.get(name)).is_some_and(|it| self.started.contains(&it.fingerprint))
+        self.definitions
+            .get(name)
+            .is_some_and(|it| self.started.contains(&it.fingerprint))
     }
 
     /// Observes a component, for which the release is heading for the state `goal`.

@@ -182,7 +182,7 @@ impl File {
         let neighbors = neighbors.filter(|other| !other.networks.is_disjoint(&entry.networks));
         let peers = neighbors
             .flat_map(|other| other.names().map(|name| format!("{name}={}", other.name())));
-        let aliases = (entry.networks.iter()).flat_map(|network| {
+        let aliases = entry.networks.iter().flat_map(|network| {
             entry
                 .names()
                 .map(move |name| format!("{name}@net{network}"))

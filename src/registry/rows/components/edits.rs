@@ -213,7 +213,11 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         }
         // Keep a binding that locates data: it outlives the component, and another component may
         // mount it.
-        if (definitions.node_bindings.own(&name)).is_some_and(|binding| !binding.locates_data()) {
+        if definitions
+            .node_bindings
+            .own(&name)
+            .is_some_and(|binding| !binding.locates_data())
+        {
             writes.push(node_bindings::write(&name, None)?);
         }
         writes.extend(volume_claims::orphan(definitions, &name)?);

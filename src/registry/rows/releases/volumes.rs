@@ -51,7 +51,9 @@ impl Definitions {
             let is_done = project.release.stage == Stage::Done;
             if let Some(snapshot) = snapshots.and_then(|all| all.find(id))
                 && !(is_done && snapshot.epoch < epoch)
-                && (reverted.iter()).any(|release| self.has_run_with(owner, release, volume))
+                && reverted
+                    .iter()
+                    .any(|release| self.has_run_with(owner, release, volume))
             {
                 by_id.entry(id).or_default().push(volume);
             }

@@ -286,7 +286,9 @@ impl VolumeCopier {
                 let docker = bollard::Docker::clone(&docker).with_timeout(UPLOAD_TIMEOUT);
                 let archive =
                     bollard::body_try_stream(ReaderStream::with_capacity(archive, 1 << 20));
-                (docker.upload_to_container(helper, Some(options), archive)).await
+                docker
+                    .upload_to_container(helper, Some(options), archive)
+                    .await
             });
         call.await?;
         on_disk(rustix::fs::sync).await;

@@ -31,10 +31,8 @@ struct Bank<'a> {
 
 impl<'a> Bank<'a> {
     fn deploy(fleet: &'a Fleet, database: &'a str, megabytes: u32) -> Self {
-        let script = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../tests/it/volumes/snapshots/bank.py"
-        );
+        let path = maelstrom_testing::root().join("tests/it/volumes/snapshots/bank.py");
+        let script = path.display();
         let mut volumes = super::host_programs();
         volumes.push(format!("{script}:{script}:ro"));
         volumes.push(format!("{database}:/data"));
@@ -177,7 +175,9 @@ impl<'a> Bank<'a> {
         drop(lock);
         fleet.ok(host, "stop api");
         fleet.until("the database has stopped", || {
-            (fleet.machines.engines[host].containers()).is_ok_and(|all| all.is_empty())
+            fleet.machines.engines[host]
+                .containers()
+                .is_ok_and(|all| all.is_empty())
         });
         let live = fleet.volume_dir(host, database);
         std::fs::remove_dir_all(&live).expect("removed");
