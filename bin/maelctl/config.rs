@@ -47,7 +47,9 @@ impl ClientConfig {
         // Treat an empty token as absent: CI systems expand an unset secret to an empty string.
         let token = token.filter(|token| !token.is_empty()).map(str::to_owned);
         let mut nodes = nodes.to_vec();
-        if let Some(token) = token.as_ref().filter(|_| nodes.is_empty()) {
+        if let Some(token) = &token
+            && nodes.is_empty()
+        {
             let addresses = token.parse::<ApiToken>()?.addresses.into_iter();
             nodes.extend(addresses.filter_map(|address| format!("https://{address}").parse().ok()));
         }

@@ -41,7 +41,13 @@ impl FromStr for TimeSpec {
             .or_else(|| text.parse().ok().map(Self::Local))
             .or_else(|| day("yesterday").map(Self::Yesterday))
             .or_else(|| day("today").map(Self::Today))
-            .or_else(|| time(text).filter(|_| text.contains(':')).map(Self::Today))
+            .or_else(|| {
+                if text.contains(':') {
+                    time(text).map(Self::Today)
+                } else {
+                    None
+                }
+            })
             .ok_or(FORMAT_HINT)
     }
 }

@@ -272,11 +272,10 @@ impl Instance {
 
     /// The drain deadline: `until`, or later if a job's timeout was extended.
     pub(super) fn drain_end(&self, until: Mono) -> Mono {
-        let endpoint = self
-            .endpoint
-            .as_ref()
-            .filter(|_| !self.is_stopped_by_operator());
-        endpoint.map_or(until, |endpoint| until.max(endpoint.held_until()))
+        match &self.endpoint {
+            Some(endpoint) if !self.is_stopped_by_operator() => until.max(endpoint.held_until()),
+            _ => until,
+        }
     }
 
     /// Completion time of the last request, or the time the instance became ready.

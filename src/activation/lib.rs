@@ -213,7 +213,11 @@ impl Activation {
 
     /// The request counts for the component's owner, which judges the rollout.
     pub fn bake_report(&self) -> Option<BakeReport> {
-        self.bake.report().filter(|_| !self.removed)
+        if self.removed {
+            None
+        } else {
+            self.bake.report()
+        }
     }
 
     /// Consecutive start failures of the current definition, excluding those caused by an

@@ -165,12 +165,10 @@ impl Activation {
                 phase,
                 limit: waiter.deadline.since(waiter.since),
             };
-            let memory_failure = self
-                .memory
-                .failure
-                .as_ref()
-                .filter(|_| waiter.waits_for_memory);
-            let failure = memory_failure.cloned().unwrap_or_else(late);
+            let failure = match &self.memory.failure {
+                Some(failure) if waiter.waits_for_memory => failure.clone(),
+                _ => late(),
+            };
             out.push(Effect::Reject(waiter.ticket, failure));
         }
     }

@@ -139,8 +139,10 @@ impl StartBackoff {
 
     /// Describes the current backoff, if any.
     pub(super) fn waits_for(&self, now: Mono) -> Option<String> {
-        let StartFailureDetails { phase, reason, .. } =
-            self.problem().filter(|_| self.next_try > now)?;
+        if self.next_try <= now {
+            return None;
+        }
+        let StartFailureDetails { phase, reason, .. } = self.problem()?;
         let wait = self.next_try.since(now).as_millis();
         Some(format!(
             "the restart backoff to expire ({wait} ms remaining); the last start failed in phase `{phase}`: {reason}"

@@ -35,7 +35,11 @@ impl Activation {
             .instances
             .values()
             .any(|instance| instance.state != State::Stopping);
-        self.singleton_lease.filter(|_| runs && self.is_strict())
+        if runs && self.is_strict() {
+            self.singleton_lease
+        } else {
+            None
+        }
     }
 
     /// Requests the lease while an instance exists or is desired on this node, and releases it
@@ -45,7 +49,9 @@ impl Activation {
         let wants_lease = self.is_strict() && (is_wanted || !self.instances.is_empty());
         if wants_lease != self.wants_lease {
             self.wants_lease = wants_lease;
-            self.singleton_lease = self.singleton_lease.filter(|_| wants_lease);
+            if !wants_lease {
+                self.singleton_lease = None;
+            }
             out.push(Effect::RequestLease(wants_lease));
         }
     }

@@ -162,7 +162,10 @@ impl Store {
     pub fn holder(dir: &Path) -> Option<u32> {
         let lock = dir.join("lock");
         let is_locked = File::open(&lock).ok()?.try_lock_shared().is_err();
-        holder(&lock).filter(|_| is_locked)
+        if !is_locked {
+            return None;
+        }
+        holder(&lock)
     }
 
     /// Checks that the daemon holding the directory lock uses the same file format as this binary.

@@ -363,7 +363,11 @@ impl WriterThread {
         // Parse large batches of replicated rows in parallel with the disk write, since both take
         // about as long.
         let is_replicated = commit.edits().len() == 0;
-        let keys: Vec<Key> = commit.keys().filter(|_| is_replicated).cloned().collect();
+        let keys: Vec<Key> = if is_replicated {
+            commit.keys().cloned().collect()
+        } else {
+            Vec::new()
+        };
         let registry = self.writer.replica().registry();
         let mut stored = Ok(());
         let saved = commit.saved.as_ref().map(SyncState::encode);

@@ -161,12 +161,15 @@ impl Loader<'_> {
                     .unwrap_or(&original)
                     .get("services")
                     .and_then(|all| all.child(name));
-                let Some(mut base) = base.filter(|_| depth < CHAIN_MAX).cloned() else {
-                    let text = format!(
-                        "extends: service {name:?} does not exist, or the reference is circular"
-                    );
-                    self.diagnostics.error(&extends, text);
-                    return None;
+                let mut base = match base {
+                    Some(base) if depth < CHAIN_MAX => base.clone(),
+                    _ => {
+                        let text = format!(
+                            "extends: service {name:?} does not exist, or the reference is circular"
+                        );
+                        self.diagnostics.error(&extends, text);
+                        return None;
+                    }
                 };
                 self.diagnostics.charge(base.size()).then_some(())?;
                 base.location = service.location.clone();

@@ -89,10 +89,11 @@ impl<'a> Mount<'a> {
 
     /// Replaces a named volume that binds a relative path with that path.
     fn resolve_device(&mut self, top: &'a Node) {
-        let declared = self
-            .source
-            .filter(|_| !self.is_path)
-            .and_then(|name| top.get("volumes")?.child(name));
+        let declared = if self.is_path {
+            None
+        } else {
+            self.source.and_then(|name| top.get("volumes")?.child(name))
+        };
         if let Some(declared) = declared
             && let Some(device) = bind_device(declared).filter(|path| !path.starts_with('/'))
         {
@@ -105,7 +106,10 @@ impl<'a> Mount<'a> {
 
     /// The local path. `None` for volumes and for host paths on the nodes.
     fn local_path(&self, files: &ComposeFiles) -> Option<PathBuf> {
-        let source = self.source.filter(|_| self.is_path)?;
+        if !self.is_path {
+            return None;
+        }
+        let source = self.source?;
         let path = normal(&match source.strip_prefix('~') {
             Some(rest) => PathBuf::from(format!("{}{rest}", files.variables.get("HOME")?)),
             None => files.dir.join(source),

@@ -120,9 +120,8 @@ impl Service<'_> {
             Some((_, Some(size @ 1..))) => self.set("memswap_limit", at, size),
             // By default, Docker allows as much swap as memory.
             None | Some((_, Some(0))) => {
-                if let Some(limit) = self.doc["memory"]["limit"]
-                    .as_u64()
-                    .filter(|_| self.doc["image"].is_string())
+                if let Some(limit) = self.doc["memory"]["limit"].as_u64()
+                    && self.doc["image"].is_string()
                 {
                     self.set("memswap_limit", at, limit.saturating_mul(2));
                 }

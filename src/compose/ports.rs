@@ -247,7 +247,9 @@ impl Service<'_> {
             }
             let given = number(section.and_then(|section| section.get("port")));
             let port = given.or(main).or_else(|| self.only_port(&source));
-            routed.extend(port.filter(|_| section.is_some()));
+            if section.is_some() {
+                routed.extend(port);
+            }
             let Some(port) = port else { continue };
             if declared.contains(&port) {
                 // Docker's published ports have no limit on the size of a request body.

@@ -122,9 +122,10 @@ impl Preview {
             .iter()
             .map(|name| name.trim_start_matches("*."))
             .min_by_key(|name| name.len());
-        let old = shortest
-            .filter(|_| hosts.iter().all(|name| subdomain(name, host).is_none()))
-            .unwrap_or(host);
+        let old = match shortest {
+            Some(shortest) if hosts.iter().all(|name| subdomain(name, host).is_none()) => shortest,
+            _ => host,
+        };
         let new = match &project.spec.host {
             Some(_) => format!("{}.{host}", self.name),
             None if old == host => {

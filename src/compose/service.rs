@@ -429,7 +429,9 @@ impl Service<'_> {
                 continue;
             };
             for (name, value) in files.variables.secrets_in(node) {
-                if let Some(setting) = argument_setting(&name, value).filter(|_| key != "labels") {
+                if let Some(setting) = argument_setting(&name, value)
+                    && key != "labels"
+                {
                     self.secrets.insert(setting, Some(value.into()));
                     continue;
                 }
@@ -529,12 +531,13 @@ impl Service<'_> {
         new.dockerfile = inline.map(str::to_owned);
         new.platform = node.get_text("platform").map(str::to_owned);
         // Services share a build only if its arguments are equal, so omit the default file.
-        let named = build.get_text("dockerfile");
-        let named = named.filter(|_| is_remote || file != dir.join("Dockerfile"));
-        let local = file.to_string_lossy();
-        let named = named.map(|name| if is_remote { name } else { &local });
-        new.arguments
-            .extend(named.map(|file| format!("--file={file}")));
+        if let Some(name) = build.get_text("dockerfile")
+            && (is_remote || file != dir.join("Dockerfile"))
+        {
+            let local = file.to_string_lossy();
+            let path = if is_remote { name } else { &local };
+            new.arguments.push(format!("--file={path}"));
+        }
         let values = ["target", "network", "shm_size", "isolation"]
             .iter()
             .filter_map(|key| {

@@ -16,7 +16,11 @@ const PREVIEW_IDLE: &str = "5m";
 impl ComposeFiles {
     /// The time without use after which the project sleeps. `top` has the top-level keys.
     pub(super) fn sleep_after(&self, top: &Node, diagnostics: &Diagnostics) -> Option<Duration> {
-        let in_file = top.get("x-maelstrom.idle").filter(|_| self.idle.is_none());
+        let in_file = if self.idle.is_none() {
+            top.get("x-maelstrom.idle")
+        } else {
+            None
+        };
         let given = in_file.map(|node| node.text().unwrap_or("a map or list"));
         // An empty variable leaves the default.
         let given = given.filter(|text| !text.is_empty());

@@ -48,6 +48,9 @@ impl Service<'_> {
         let mut shared = self.networks();
         let theirs = caller.networks();
         shared.retain(|name, _| theirs.contains_key(name));
+        if shared.is_empty() {
+            return BTreeSet::new();
+        }
         let aliases = shared
             .values()
             .flatten()
@@ -62,12 +65,11 @@ impl Service<'_> {
         let own = ["container_name", "hostname"]
             .iter()
             .filter_map(|key| self.node.get_text(key));
-        let all = aliases
+        aliases
             .chain(links)
             .chain(own)
             .chain([self.name])
-            .filter(|_| !shared.is_empty());
-        all.map(str::to_ascii_lowercase)
+            .map(str::to_ascii_lowercase)
             .filter(|name| ServiceDependency::is_valid_name(name))
             .collect()
     }

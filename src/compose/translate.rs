@@ -452,7 +452,7 @@ impl Service<'_> {
         if is_fixed {
             self.set("instances.max", at, replicas.clone());
         }
-        count(&replicas).filter(|_| is_fixed)
+        if is_fixed { count(&replicas) } else { None }
     }
 
     /// The routes of `x-maelstrom.http`, unless it is a single map for a prefix route.

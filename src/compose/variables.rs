@@ -350,9 +350,9 @@ fn interpolate(
     while let Some((before, after)) = rest.split_once('$') {
         filled.push_str(before);
         let (expression, next) = match after.strip_prefix('{') {
-            Some(inner) => match closing_brace(inner).filter(|_| depth < DEPTH_MAX) {
-                Some(end) => (&inner[..end], &inner[end + 1..]),
-                None => {
+            Some(inner) => match closing_brace(inner) {
+                Some(end) if depth < DEPTH_MAX => (&inner[..end], &inner[end + 1..]),
+                _ => {
                     report(
                         Severity::Error,
                         "unterminated `${`; add the closing `}`, or use `$$` for a literal dollar sign".to_owned(),

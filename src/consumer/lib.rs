@@ -434,11 +434,16 @@ impl Consumer {
     /// When to call [`Consumer::handle_tick`].
     pub(crate) fn poll_timeout(&self) -> Option<Mono> {
         let first = |set: &BTreeSet<(Mono, u64)>| set.first().map(|(at, _)| *at);
-        let window = self.window_end().filter(|_| self.paused.is_none());
-        let receive = self
-            .polls
-            .timeout()
-            .filter(|_| self.paused.is_none() && self.can_receive());
+        let window = if self.paused.is_none() {
+            self.window_end()
+        } else {
+            None
+        };
+        let receive = if self.paused.is_none() && self.can_receive() {
+            self.polls.timeout()
+        } else {
+            None
+        };
         let deletes = self.deletes.timeout();
         let releases = self.releases_timeout();
         [

@@ -388,7 +388,7 @@ impl Poller {
         let queues = self
             .queues()
             .filter_map(|queue| queue.consumer.poll_timeout());
-        let list = self.list_at.filter(|_| !self.is_stopping);
+        let list = if self.is_stopping { None } else { self.list_at };
         queues.chain(list).fold(self.backlog_check_at, Mono::min)
     }
 

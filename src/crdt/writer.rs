@@ -232,7 +232,11 @@ impl<R> Writer<R> {
     /// The deadline for the next call to [`Writer::poll_output`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Mono> {
-        let replica = self.replica.poll_timeout().filter(|_| !self.is_blocked());
+        let replica = if self.is_blocked() {
+            None
+        } else {
+            self.replica.poll_timeout()
+        };
         replica.into_iter().chain(self.retry_at).min()
     }
 

@@ -311,8 +311,9 @@ impl Worker {
     }
 
     fn handle_recorded(&mut self, is_recorded: bool, now: Now) {
-        let Some(write) = self.writing.take().filter(|_| is_recorded) else {
-            return;
+        let write = match self.writing.take() {
+            Some(write) if is_recorded => write,
+            _ => return,
         };
         self.fetched.clear();
         self.unwritten = None;
@@ -510,12 +511,18 @@ impl Worker {
                 None => new.end(run, now.wall, outcome.clone()),
             }
         }
-        let policy = self.rules.as_ref().filter(|_| self.may_decide(context));
+        let policy = if self.may_decide(context) {
+            self.rules.as_ref()
+        } else {
+            None
+        };
         let soon = now.wall.after(LEAD_TIME);
         let is_lost = |run: &Run| self.is_lost(run, context);
-        let taken = match policy.filter(|_| context.kind == Kind::Job) {
-            Some(policy) => policy.take_over(&mut new, self.me, &is_lost),
-            None => Vec::new(),
+        let taken = match policy {
+            Some(policy) if context.kind == Kind::Job => {
+                policy.take_over(&mut new, self.me, &is_lost)
+            }
+            _ => Vec::new(),
         };
         let is_taken = |run: &Run| taken.iter().any(|taken| taken.key() == run.key());
         let is_lost = |run: &Run| is_lost(run) && !is_taken(run);

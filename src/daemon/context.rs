@@ -62,8 +62,11 @@ impl Context {
     /// The edit was rejected.
     pub(crate) async fn audited_edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
         let mut edited = self.registry_writer.edit(edit).await?;
-        for entry in edited.audit.drain(..).filter(|_| edited.changed) {
-            self.audit(entry);
+        let entries = std::mem::take(&mut edited.audit);
+        if edited.changed {
+            for entry in entries {
+                self.audit(entry);
+            }
         }
         Ok(edited)
     }

@@ -142,7 +142,9 @@ impl Daemon {
             self.agent.forwarder.tcp().close(FINAL_DRAIN_TIMEOUT).await;
         }
         // A successor removes the remaining ones, and must not be kept waiting.
-        if let Some(parked) = parked.filter(|_| !has_successor) {
+        if let Some(parked) = parked
+            && !has_successor
+        {
             parked.removed().await;
         }
         // Detach from the instances that keep running, so that the next daemon can adopt them.

@@ -81,7 +81,11 @@ pub fn decide(
         }
         _ if is_baking && let Some(problem) = bake_problem(bake?, observed, rollout.deadline) => {
             let good = all.good_before(number, &observed.serving);
-            let back_to = good.filter(|_| may_roll_back).map(|good| good.number);
+            let back_to = if may_roll_back {
+                good.map(|good| good.number)
+            } else {
+                None
+            };
             (problem, back_to, |problem| Outcome::Errors { problem })
         }
         StartupVerdict::Pending => return None,
@@ -104,7 +108,7 @@ pub fn decide(
     }
     Some(RolloutDecision {
         outcome: outcome(problem),
-        back_to: back_to.filter(|_| !is_setting),
+        back_to: if is_setting { None } else { back_to },
     })
 }
 
@@ -188,10 +192,12 @@ fn evaluate_revision(
         return StartupVerdict::Pending;
     };
     let can_roll_back = may_roll_back && revision.why == ChangeReason::Put;
-    let back_to = all
-        .good_before(number, &observed.serving)
-        .filter(|_| can_roll_back)
-        .map(|good| good.number);
+    let back_to = if can_roll_back {
+        all.good_before(number, &observed.serving)
+            .map(|good| good.number)
+    } else {
+        None
+    };
     StartupVerdict::Failed { problem, back_to }
 }
 

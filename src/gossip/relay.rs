@@ -125,7 +125,7 @@ impl Membership {
         let bytes = packet.clone();
         self.outputs.push_back(Output::Send { to, bytes });
         let known = self.routes.relays.get(&to.node).copied();
-        let relays = [known, candidate.filter(|_| candidate != known)];
+        let relays = [known, if candidate != known { candidate } else { None }];
         for relay in relays.into_iter().flatten() {
             if let Some(relay) = self.members.live(relay) {
                 let relayed = Packet::Relayed {

@@ -110,7 +110,10 @@ pub(crate) fn parse_prefix(text: &str) -> Result<String, ValueError> {
     } else {
         text
     };
-    for segment in path.split('/').skip(1).filter(|_| text != "/") {
+    if text == "/" {
+        return Ok(text.to_owned());
+    }
+    for segment in path.split('/').skip(1) {
         let plain = segment.replace("%2e", ".").replace("%2E", ".");
         match plain.as_str() {
             "" => return reject("contains an empty path segment"),

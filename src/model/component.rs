@@ -288,7 +288,11 @@ impl Component {
     /// Returns the idle time after which the node freezes an instance. Functions are frozen by
     /// their supervisor instead.
     pub fn freezes_after(&self) -> Option<Duration> {
-        self.freeze_after.filter(|_| self.kind == Kind::Service)
+        if self.kind == Kind::Service {
+            self.freeze_after
+        } else {
+            None
+        }
     }
 }
 

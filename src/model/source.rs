@@ -117,7 +117,10 @@ impl Source {
         let Trigger::Tcp(tcp) = &self.trigger else {
             return None;
         };
-        tcp.listen.filter(|_| self.enabled).map(u16::from)
+        if !self.enabled {
+            return None;
+        }
+        tcp.listen.map(u16::from)
     }
 
     /// Returns the forward auth endpoint of an HTTP source.

@@ -312,8 +312,9 @@ mod tests {
         #[test]
         fn formatted_values_are_parsed_back(millis: u64, bytes: u64) {
             let duration = Duration::from_millis(millis);
-            prop_assert_eq!(parse_duration(&format_duration(duration)).ok().filter(|_| millis < 1 << 60),
-                Some(duration).filter(|_| millis < 1 << 60));
+            if millis < 1 << 60 {
+                prop_assert_eq!(parse_duration(&format_duration(duration)).ok(), Some(duration));
+            }
             let bytes = bytes >> 5;
             prop_assert_eq!(parse_bytes(&format_bytes(bytes)).ok(), Some(bytes));
         }

@@ -124,7 +124,11 @@ impl VolumeMove {
             stage: Stage::Done,
             problem: None,
             stale: former.into_iter().collect(),
-            diverged: former.filter(|_| !is_reachable).into_iter().collect(),
+            diverged: if is_reachable {
+                Default::default()
+            } else {
+                former.into_iter().collect()
+            },
         };
         if let Some(last) = last {
             next.fence(last);

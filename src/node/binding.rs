@@ -45,10 +45,12 @@ impl NodeDirectory<'_> {
         if component.home.is_some() || component.named_node().is_some() {
             return self.initial_binding(component);
         }
+        if !component.is_stateful() {
+            return None;
+        }
         // Bind to the node that serves the component. Existing volumes indicate the right node only
         // before the first start, because starting an instance creates them.
         let serving = self.serving(component).next();
-        let serving = serving.filter(|_| component.is_stateful());
         serving.map(|node| self.binding_for(component, node))
     }
 
@@ -197,8 +199,8 @@ pub fn overlaps(path: &str, other: &str) -> bool {
 
 /// Returns the iterator's only item, or `None` if it has none or several.
 fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
-    let first = items.next();
-    first.filter(|_| items.next().is_none())
+    let first = items.next()?;
+    items.next().is_none().then_some(first)
 }
 
 #[cfg(test)]

@@ -43,10 +43,11 @@ impl BootstrapTracker {
             };
             all_seeds.extend(seeds);
         }
-        all_seeds
-            .first()
-            .copied()
-            .filter(|_| all_seeds.is_subset(known))
+        if all_seeds.is_subset(known) {
+            all_seeds.first().copied()
+        } else {
+            None
+        }
     }
 }
 

@@ -265,11 +265,9 @@ impl InstanceManager {
             next.push(WorkItem::OfferMemory(short.map(|_| name)));
         } else {
             next.push(WorkItem::SetAwaitingMemory(name.clone(), short.is_some()));
-            next.extend(
-                short
-                    .filter(|_| is_new)
-                    .map(|bytes| WorkItem::Evict(name, bytes)),
-            );
+            if is_new && let Some(bytes) = short {
+                next.push(WorkItem::Evict(name, bytes));
+            }
         }
         next
     }
@@ -297,7 +295,11 @@ impl InstanceManager {
             self.changed.insert(name.clone());
         }
         // Defer past deadlines to the next tick, so that each tick handles a component once.
-        let due = activation.poll_timeout().filter(|_| !is_gone);
+        let due = if is_gone {
+            None
+        } else {
+            activation.poll_timeout()
+        };
         self.timers
             .set(name, due.map(|due| due.max(Mono(now.mono.0 + 1))));
         if is_gone {

@@ -100,8 +100,10 @@ impl StatusSync {
 
     /// Returns a status row of another node, unless that node's rows are stale.
     pub(super) fn get(&self, owner: NodeId, key: &Key) -> Option<&Row> {
-        let row = self.replica.get(owner, key);
-        row.filter(|_| !self.stale.contains(&owner))
+        if self.stale.contains(&owner) {
+            return None;
+        }
+        self.replica.get(owner, key)
     }
 
     /// Applies a delta of a peer, and returns the keys that changed.

@@ -70,7 +70,11 @@ impl Node {
 
     /// Returns the next deadline for [`Self::settle`].
     pub fn poll_timeout(&self) -> Option<Mono> {
-        let assignments = self.assignments.as_ref().filter(|_| self.has_planned);
+        let assignments = if self.has_planned {
+            self.assignments.as_ref()
+        } else {
+            None
+        };
         let deadlines = [
             self.membership.poll_timeout(),
             self.instances.poll_timeout(),

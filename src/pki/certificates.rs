@@ -377,9 +377,11 @@ pub fn next(
     let new = wanted.iter().filter(|name| !records.contains_key(*name));
     let known = records.iter().filter_map(|(name, record)| {
         let is_wanted = wanted.contains(name);
-        let migration = ca
-            .filter(|_| is_wanted)
-            .and_then(|ca| record.migration_step(ca, now));
+        let migration = if is_wanted {
+            ca.and_then(|ca| record.migration_step(ca, now))
+        } else {
+            None
+        };
         let step = migration
             .or_else(|| record.step(is_wanted, now))
             .or_else(|| {

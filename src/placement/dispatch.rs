@@ -204,7 +204,10 @@ impl DispatchState {
     /// Schedules a retry of a mesh call after a transient failure. Returns false if the failure is
     /// final.
     fn retry_mesh_call(&mut self, failure: &Failure) -> bool {
-        let Some(call) = self.call.as_mut().filter(|_| is_transient(failure)) else {
+        if !is_transient(failure) {
+            return false;
+        }
+        let Some(call) = &mut self.call else {
             return false;
         };
         call.rounds += 1;
@@ -283,7 +286,9 @@ impl DispatchState {
         let bound_node = self.call.and_then(|call| call.home);
         let bound_node = bound_node
             .filter(|bound_node| self.failure.is_some() && !self.tried.contains(bound_node));
-        if let Some(node) = node.or(bound_node).filter(|_| self.peers_left > 0) {
+        if let Some(node) = node.or(bound_node)
+            && self.peers_left > 0
+        {
             self.peers_left -= 1;
             self.tried.push(node);
             return DispatchAction::Forward(node);

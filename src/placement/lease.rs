@@ -319,11 +319,12 @@ impl SingletonLeases {
             .checked_sub(back + 1)
             .and_then(|index| self.request_times.get(index))
             .copied();
-        let Some(requested_at) =
-            requested_at.filter(|_| number <= self.last_number && self.known.contains(&from))
-        else {
+        let Some(requested_at) = requested_at else {
             return;
         };
+        if number > self.last_number || !self.known.contains(&from) {
+            return;
+        }
         self.known_by_voter.insert(from, response.known);
         for (component, claim) in self
             .claims
@@ -358,12 +359,14 @@ impl SingletonLeases {
         };
         join_acks.insert(from, join_ack);
         // Inheriting its own votes would extend them forever.
-        for (component, holder) in response.votes.iter().filter(|_| from != self.me) {
-            let vote = Vote {
-                to: *holder,
-                until: now.after(VOTE_DURATION),
-            };
-            self.votes.insert(component.clone(), vote);
+        if from != self.me {
+            for (component, holder) in &response.votes {
+                let vote = Vote {
+                    to: *holder,
+                    until: now.after(VOTE_DURATION),
+                };
+                self.votes.insert(component.clone(), vote);
+            }
         }
         // Nodes that have not responded must be assumed to be established voters.
         let others = self.known.iter().filter(|node| **node != self.me);
@@ -374,7 +377,11 @@ impl SingletonLeases {
             .collect();
         // So must nodes that only a peer knows: after a restart, it does not gossip those that are
         // down.
-        let unknown = largest.filter(|_| !self.has_left).unwrap_or(0);
+        let unknown = if self.has_left {
+            0
+        } else {
+            largest.unwrap_or(0)
+        };
         let voters = established.len() + unknown.saturating_sub(self.known.len());
         let counted = established.iter().flatten().filter(|ack| ack.is_counted);
         if mutants::is(Mutant::NewcomersWait) {
@@ -522,20 +529,19 @@ mod tests {
                     let Some(request) = node.and_then(|node| node.poll_request(now)) else {
                         continue;
                     };
-                    let others = together
-                        .iter()
-                        .map(|node| NodeId(*node))
-                        .filter(|_| together.contains(&id.0));
-                    for other in others.filter(|other| *other != id) {
-                        let now = self.clock(other);
-                        let Some(voter) = self.nodes.get_mut(&other) else {
-                            continue;
-                        };
-                        let response = voter.handle_request(id, &request, now);
-                        let number = request.number.1;
-                        let now = self.clock(id);
-                        let requester = self.nodes.get_mut(&id).expect("there");
-                        requester.handle_response(other, number, &response, now);
+                    if together.contains(&id.0) {
+                        let others = together.iter().map(|node| NodeId(*node));
+                        for other in others.filter(|other| *other != id) {
+                            let now = self.clock(other);
+                            let Some(voter) = self.nodes.get_mut(&other) else {
+                                continue;
+                            };
+                            let response = voter.handle_request(id, &request, now);
+                            let number = request.number.1;
+                            let now = self.clock(id);
+                            let requester = self.nodes.get_mut(&id).expect("there");
+                            requester.handle_response(other, number, &response, now);
+                        }
                     }
                 }
                 for (id, node) in &mut self.nodes {

@@ -595,8 +595,11 @@ impl Scheduler {
                 node.mode == NodeMode::Cordoned && node.presence.keeps_instances()
             })
         });
-        let cordoned = cordoned.filter(|_| !definition.needs().is_pinned());
-        let covered = cordoned.fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready));
+        let covered = if definition.needs().is_pinned() {
+            0
+        } else {
+            cordoned.fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready))
+        };
         let planned = entry.wanted.count.saturating_sub(covered);
         let mut want = definition.want(planned, entry.wanted.because);
         // The only instance of a woken component has found its memory already, wherever it is.
@@ -678,8 +681,11 @@ impl Scheduler {
         // A cordoned node keeps its ready instances as if they were placed there. Together,
         // cordoned nodes keep at most the desired count.
         let is_before = |id: &NodeId| {
-            let node = self.nodes.get(id).filter(|_| *id < self.me);
-            node.is_some_and(|node| node.mode == NodeMode::Cordoned)
+            *id < self.me
+                && self
+                    .nodes
+                    .get(id)
+                    .is_some_and(|node| node.mode == NodeMode::Cordoned)
         };
         let kept = if is_cordoned {
             let before = others().filter(|(id, _)| is_before(id));
@@ -724,11 +730,12 @@ impl Scheduler {
             full_elsewhere: elsewhere >= max && max > 0,
             keep_old: here.has_old()
                 && definition.is_some_and(|definition| self.must_wait(entry, definition, targets)),
-            fingerprint_hash: definition
-                .filter(|_| count.max(last) > 0 || here != InstanceCounts::default())
-                .map_or(0, |definition| {
+            fingerprint_hash: match definition {
+                Some(definition) if count.max(last) > 0 || here != InstanceCounts::default() => {
                     hash64(definition.fingerprint.as_bytes()).max(1)
-                }),
+                }
+                _ => 0,
+            },
             lacks_majority: is_strict && !self.planner.sees_majority(),
             is_awaited: count > 0
                 && here.ready == 0

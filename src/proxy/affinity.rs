@@ -34,7 +34,11 @@ impl StickySession {
         };
         let proto = parts.headers.get("x-forwarded-proto");
         Self {
-            instance: instance.filter(|_| affinity != Affinity::None),
+            instance: if affinity != Affinity::None {
+                instance
+            } else {
+                None
+            },
             affinity,
             may_be_cached: matches!(parts.method, Method::GET | Method::HEAD),
             is_https: proto.is_some_and(|proto| proto == "https"),

@@ -262,7 +262,7 @@ impl Forwarder {
         // Exempt gRPC from the body size limit: streams may have any length, and gRPC servers limit
         // each message instead.
         let is_grpc = request.version() == Version::HTTP_2 && headers::is_grpc(request.headers());
-        let max_body = component.max_body.filter(|_| !is_grpc);
+        let max_body = if is_grpc { None } else { component.max_body };
         let too_large = |limit| {
             let component = component.name.clone();
             self.admission.too_large(&component);

@@ -116,13 +116,16 @@ impl RetryBudget {
                 "the instance's health checks are failing".to_owned(),
             ),
         };
-        let request = request
-            .filter(|_| self.left > 0)
-            .ok_or_else(|| Failure::Upstream {
-                component: component.clone(),
-                sent,
-                reason,
-            })?;
+        let request = match request {
+            Some(request) if self.left > 0 => request,
+            _ => {
+                return Err(Failure::Upstream {
+                    component: component.clone(),
+                    sent,
+                    reason,
+                });
+            }
+        };
         self.left -= 1;
         Ok(request)
     }

@@ -35,7 +35,10 @@ pub fn checked(
     let before = definitions.component(&new.name);
     let was_worker = before.is_some_and(|before| before.value.kind == Kind::Worker);
     let stays = was_worker && !has_explicit_kind && sources.is_empty();
-    Ok(new.as_worker().filter(|_| stays).unwrap_or(new))
+    if stays && let Some(worker) = new.as_worker() {
+        return Ok(worker);
+    }
+    Ok(new)
 }
 
 /// Converts a service to a worker. `None` if there is evidence of a server: a port, health check,

@@ -535,7 +535,10 @@ pub fn conflict<'s>(
     candidate: &Source,
     others: impl IntoIterator<Item = &'s Source>,
 ) -> Option<&'s SourceName> {
-    let (http, host) = route_of(candidate).filter(|_| candidate.enabled)?;
+    if !candidate.enabled {
+        return None;
+    }
+    let (http, host) = route_of(candidate)?;
     others
         .into_iter()
         .filter(|other| other.enabled && other.name != candidate.name)

@@ -144,10 +144,11 @@ impl DockerRuntime {
             &info,
             client.is_local() && on_disk(has_hook).await == Some(true),
         );
-        let data_root = info
-            .docker_root_dir
-            .filter(|_| client.is_local())
-            .map(PathBuf::from);
+        let data_root = if client.is_local() {
+            info.docker_root_dir.map(PathBuf::from)
+        } else {
+            None
+        };
         let volumes_dir = data_root.as_ref().map(|root| root.join("volumes"));
         let volumes_dir = on_disk(move || volumes_dir.filter(|dir| dir.is_dir()))
             .await
@@ -429,7 +430,10 @@ impl Runtime for DockerRuntime {
 
     fn listening<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Vec<SocketAddr>>> {
         Box::pin(async move {
-            let instance = self.0.table.get(id).filter(|_| self.0.client.is_local())?;
+            if !self.0.client.is_local() {
+                return None;
+            }
+            let instance = self.0.table.get(id)?;
             // Skip containers with host networking, where the list would include the sockets of
             // unrelated processes.
             let pid = Some(instance.pid()).filter(|pid| *pid != 0 && !instance.is_on_host())?;
@@ -487,7 +491,10 @@ impl Runtime for DockerRuntime {
 
     fn queued<'a>(&'a self, id: &'a InstanceId, port: u16) -> BoxFuture<'a, Option<u32>> {
         Box::pin(async move {
-            let instance = self.0.table.get(id).filter(|_| self.0.client.is_local())?;
+            if !self.0.client.is_local() {
+                return None;
+            }
+            let instance = self.0.table.get(id)?;
             let pid = Some(instance.pid()).filter(|pid| *pid != 0)?;
             let count = move || listening::queued(Some(pid), port);
             tokio::task::spawn_blocking(count).await.ok()?

@@ -246,11 +246,13 @@ impl InstanceFiles {
             .iter()
             .filter_map(|(path, variable)| Some((variable.as_ref()?.clone(), (*path).clone())));
         SettingsFiles {
-            dir: self
-                .root
-                .as_ref()
-                .filter(|_| !files.is_empty())
-                .map(|root| root.join(spec.id.as_str()).join(NAMED_SETTINGS_DIR)),
+            dir: if files.is_empty() {
+                None
+            } else {
+                self.root
+                    .as_ref()
+                    .map(|root| root.join(spec.id.as_str()).join(NAMED_SETTINGS_DIR))
+            },
             files: Vec::new(),
             variables: variables.collect(),
             calls: self.root.as_ref().and_then(|root| {

@@ -125,7 +125,9 @@ pub(super) fn qualified_hostname(component: &Component) -> Option<&str> {
     };
     let hostname = image.container.hostname.as_deref();
     // In the node's UTS namespace, restoring the hostname would rename the node.
-    let hostname = hostname.filter(|_| image.container.uts.is_none());
+    if image.container.uts.is_some() {
+        return None;
+    }
     hostname.filter(|name| name.contains('.') && is_on_shared_network(component))
 }
 
@@ -223,20 +225,22 @@ impl MeshNames {
     /// images give variables like `REDIS_PORT` their own meaning.
     pub(super) fn variables(&self, spec: &InstanceSpec, own_port: u16) -> Vec<(String, String)> {
         let mut all = Vec::new();
-        for (dependency, address) in self.hosts(spec).filter(|_| self.is_on_host) {
-            let port = match address {
-                Ipv4Addr::LOCALHOST => own_port,
-                _ => CALL_PORT,
-            };
-            let prefix = dependency.variable_prefix();
-            let host = format!("{prefix}_HOST");
-            let set = spec.variables();
-            // Set the `_PORT` variable only if the user has not pointed `_HOST` elsewhere, where
-            // the mesh port would be wrong.
-            if set.get(&*host).is_none_or(|host| *host == dependency.name) {
-                all.push((format!("{prefix}_PORT"), port.to_string()));
+        if self.is_on_host {
+            for (dependency, address) in self.hosts(spec) {
+                let port = match address {
+                    Ipv4Addr::LOCALHOST => own_port,
+                    _ => CALL_PORT,
+                };
+                let prefix = dependency.variable_prefix();
+                let host = format!("{prefix}_HOST");
+                let set = spec.variables();
+                // Set the `_PORT` variable only if the user has not pointed `_HOST` elsewhere,
+                // where the mesh port would be wrong.
+                if set.get(&*host).is_none_or(|host| *host == dependency.name) {
+                    all.push((format!("{prefix}_PORT"), port.to_string()));
+                }
+                all.push((host, address.to_string()));
             }
-            all.push((host, address.to_string()));
         }
         let url = |address| format!("http://{address}:{CALL_PORT}");
         all.extend(
@@ -254,12 +258,15 @@ impl MeshNames {
     /// The file system is full, or a mesh address collides with another instance's. The next start
     /// picks new addresses.
     pub(super) fn write(&self, spec: &InstanceSpec, dir: &Path) -> io::Result<()> {
-        let addresses = self.callees.iter().map(|callee| callee.address);
-        for address in addresses.chain(self.invoke_api).filter(|_| self.is_on_host) {
-            TcpListener::bind((address, CALL_PORT)).map_err(|error| {
-                let text = format!("the service mesh cannot bind {address}:{CALL_PORT}: {error}");
-                io::Error::new(error.kind(), text)
-            })?;
+        if self.is_on_host {
+            let addresses = self.callees.iter().map(|callee| callee.address);
+            for address in addresses.chain(self.invoke_api) {
+                TcpListener::bind((address, CALL_PORT)).map_err(|error| {
+                    let text =
+                        format!("the service mesh cannot bind {address}:{CALL_PORT}: {error}");
+                    io::Error::new(error.kind(), text)
+                })?;
+            }
         }
         if matches!(spec.component.workload, Workload::Command(_)) {
             let mut hosts = String::new();

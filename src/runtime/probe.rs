@@ -111,7 +111,10 @@ pub async fn wait_ready(
             return Ok(());
         };
         let is_cut_off = allowed < subject.health.timeout && started.elapsed() >= allowed;
-        let seen = last.take().filter(|_| is_cut_off).unwrap_or(new);
+        let seen = match last.take() {
+            Some(previous) if is_cut_off => previous,
+            _ => new,
+        };
         let time = begun.elapsed();
         let error = ProbeError {
             target: subject.to_string(),

@@ -126,8 +126,9 @@ pub(super) struct LaunchOptions<'a> {
 pub(super) fn calls(names: &MeshNames, folder: Option<&Path>, hosts: Option<&Path>) -> Value {
     let has_names = names.has_names();
     let invoke_api = names.invoke_api.map(|at| SocketAddr::from((at, CALL_PORT)));
+    let needs_folder = has_names || invoke_api.is_some();
     json!({
-        "folder": folder.filter(|_| has_names || invoke_api.is_some()),
+        "folder": if needs_folder { folder } else { None },
         "hosts": hosts, "invoke_api": invoke_api, "has_names": has_names,
     })
 }

@@ -309,7 +309,9 @@ impl ScheduleTask {
                 && (result.is_ok() || !context.is_stopping);
             let component = event_sender.component(&source.component);
             let to = component.and_then(|component| component.dead_letter.clone());
-            if let Some(to) = to.filter(|_| is_abandoned) {
+            if let Some(to) = to
+                && is_abandoned
+            {
                 let id = identity(&source, &run);
                 let dead_letter = DeadLetter {
                     id: &id,

@@ -85,12 +85,14 @@ impl DnsTable {
         let shared = self.shared_aliases.get(&name);
         let records = if let Some(addresses) = shared.or_else(|| self.names.get(&name)) {
             // Other types get an empty answer: NXDOMAIN for AAAA would make musl discard the name.
-            let addresses = addresses
-                .iter()
-                .filter(|_| matches!(kind, RecordType::A | RecordType::ANY));
-            addresses
-                .map(|&ip| RData::A(A(if ip == OWN_ADDRESS { own_address() } else { ip })))
-                .collect::<Vec<_>>()
+            if matches!(kind, RecordType::A | RecordType::ANY) {
+                addresses
+                    .iter()
+                    .map(|&ip| RData::A(A(if ip == OWN_ADDRESS { own_address() } else { ip })))
+                    .collect::<Vec<_>>()
+            } else {
+                Vec::new()
+            }
         } else if kind == RecordType::PTR {
             vec![RData::PTR(PTR(self.reverse(&name)?))]
         } else {

@@ -154,8 +154,11 @@ fn serve(
             ready();
         } else if message[0] == Message::New as u8 {
             let flags = SocketFlags::CLOEXEC;
-            let created = net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None);
-            let created = created.ok().filter(|_| held.len() < SOCKETS_MAX);
+            let created = if held.len() < SOCKETS_MAX {
+                net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None).ok()
+            } else {
+                None
+            };
             let sent = send(daemon, created.as_ref());
             held.extend(created);
             sent?;

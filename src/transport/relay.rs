@@ -229,7 +229,11 @@ pub(super) fn serve(inner: &Arc<Inner>, peer: NodeId, stream: DataStream) {
 async fn relay(inner: Arc<Inner>, peer: NodeId, mut from: DataStream) {
     let mut head = [0; HEADER_LEN];
     let read = tokio::time::timeout(HEADER_TIMEOUT, from.receive.read_exact(&mut head)).await;
-    let head = read_head(&head).filter(|_| matches!(read, Ok(Ok(()))));
+    let head = if matches!(read, Ok(Ok(()))) {
+        read_head(&head)
+    } else {
+        None
+    };
     match head {
         Some((RelayStreamKind::Stream, node, address)) => {
             let opened = data::open_direct(&inner, node, ConnectionKind::Data, address);

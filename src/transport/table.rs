@@ -197,18 +197,22 @@ impl PeerTable {
     ) -> Option<Duration> {
         let peer = self.peer(node);
         peer.dial = None;
-        let delay = failed.filter(|_| peer.links.is_empty()).map(|error| {
-            peer.waiting.clear();
-            peer.backing_off = true;
-            peer.is_port_closed = matches!(error, DialError::PortClosed);
-            peer.failures = peer.failures.saturating_add(1);
-            let backoff = if error.is_rejection() {
-                REJECTED_BACKOFF
-            } else {
-                UNREACHABLE_BACKOFF
-            };
-            backoff.pause(peer.failures, random)
-        });
+        let delay = if peer.links.is_empty() {
+            failed.map(|error| {
+                peer.waiting.clear();
+                peer.backing_off = true;
+                peer.is_port_closed = matches!(error, DialError::PortClosed);
+                peer.failures = peer.failures.saturating_add(1);
+                let backoff = if error.is_rejection() {
+                    REJECTED_BACKOFF
+                } else {
+                    UNREACHABLE_BACKOFF
+                };
+                backoff.pause(peer.failures, random)
+            })
+        } else {
+            None
+        };
         if delay.is_none() {
             self.remove_idle(node);
         }

@@ -255,11 +255,10 @@ impl DeployArgs {
             .clone()
             .or_else(|| files.host())
             .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
-        let deployed = before.as_ref().ok().filter(|_| !files.sets_idle());
-        files.idle = self
-            .idle
-            .clone()
-            .or_else(|| deployed?.as_ref()?.idle.clone());
+        files.idle = self.idle.clone().or_else(|| match &before {
+            Ok(Some(deployed)) if !files.sets_idle() => deployed.idle.clone(),
+            _ => None,
+        });
         if let Some(preview) = &files.preview {
             notes.print("note: preview environments ignore .env, shell variables and secret files; use --env-file to set variables", context);
             if host.is_none() {

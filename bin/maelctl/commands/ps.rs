@@ -21,7 +21,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let names: Vec<_> = args.component.iter().map(ToString::to_string).collect();
     let targets = super::targets::resolve(&names, context).await?;
     let is_project = targets.iter().any(|target| target.spec.is_some());
-    let component = targets.first().filter(|_| !is_project);
+    let component = if is_project { None } else { targets.first() };
     let component: Option<ComponentName> = component.and_then(|target| target.name.parse().ok());
     let mut list = context.client.instances(component.as_ref()).await?;
     if is_project {

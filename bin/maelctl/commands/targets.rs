@@ -72,7 +72,10 @@ pub(super) async fn expand_sources(
     for name in names.into_iter().filter(|name| find(name).is_none()) {
         let full = format!("{prefix}{name}");
         let mut of_service = sources.iter().filter(|source| source.component == full);
-        let only = of_service.next().filter(|_| of_service.next().is_none());
+        let only = match (of_service.next(), of_service.next()) {
+            (Some(only), None) => Some(only),
+            _ => None,
+        };
         if let Some(source) = find(&full).or(only)
             && let Some(service) = source.component.strip_prefix(&prefix)
             && files.component(service).is_some()

@@ -55,7 +55,11 @@ impl PeerSyncState {
 
     /// Deadline of the next hash exchange or fetch. Fetches are deferred while another is running.
     pub(super) fn due(&self, is_fetching: bool) -> Option<Mono> {
-        let pull = self.pull.map(|(at, _)| at).filter(|_| !is_fetching);
+        let pull = if is_fetching {
+            None
+        } else {
+            self.pull.map(|(at, _)| at)
+        };
         [self.check, pull].into_iter().flatten().min()
     }
 }

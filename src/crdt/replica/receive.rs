@@ -245,7 +245,10 @@ impl Replica {
             return;
         };
         self.stats.repairs += 1;
-        let context = pull.context.take().filter(|_| pull.is_clean);
+        let context = match pull.context.take() {
+            Some(context) if pull.is_clean => Some(context),
+            _ => None,
+        };
         let peer = pull.peer;
         let mut has_changed = pull.has_changed;
         if let Some(context) = context {
@@ -294,7 +297,9 @@ impl Replica {
             return true;
         }
         let name = key.clone();
-        if let Some(pull) = self.pull.as_mut().filter(|_| !by_pull) {
+        if let Some(pull) = &mut self.pull
+            && !by_pull
+        {
             pull.on_concurrent_push(&theirs, self.registry.context());
         }
         match self.registry.merge(key, theirs) {
@@ -305,7 +310,9 @@ impl Replica {
                     return true;
                 }
                 self.dirty.insert(change.key.into(), change.encoded);
-                if let Some(pull) = self.pull.as_mut().filter(|_| by_pull) {
+                if let Some(pull) = &mut self.pull
+                    && by_pull
+                {
                     pull.has_changed = true;
                 }
                 true

@@ -94,7 +94,7 @@ pub(crate) async fn inspect(
         let mut all = ports.exposed.lock();
         let was_open = all.remove(name).is_some();
         all.retain(|name, _| context.catalog.read().component(name).is_some());
-        let open = open.filter(|_| all.len() < MAX_REPORTED);
+        let open = if all.len() < MAX_REPORTED { open } else { None };
         all.extend(open.map(|at| (name.clone(), at)));
         if was_open == open.is_some() {
             return;

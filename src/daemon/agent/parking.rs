@@ -180,11 +180,14 @@ impl LocalController for ParkingController {
     async fn reconcile(&mut self) -> Result<(), BoxError> {
         loop {
             self.prune().await;
+            if self.parked.len() >= self.capacity {
+                return Ok(());
+            }
             let missing = self
                 .wanted()
                 .into_iter()
                 .find(|name| !self.parked.contains_key(name));
-            let Some(name) = missing.filter(|_| self.parked.len() < self.capacity) else {
+            let Some(name) = missing else {
                 return Ok(());
             };
             if let Err(error) = self.park(name.clone()).await {

@@ -97,13 +97,12 @@ impl Caller {
     /// Builds an authorization error. `what` completes the phrase "may not ...".
     fn deny(&self, what: &str) -> ApiError {
         let name = self.token.as_ref().map_or("", |(name, _)| name);
-        let only =
-            Some(format!(", scoped to {}", self.patterns().join(","))).filter(|_| !self.has_all());
-        let message = format!(
-            "token {name} (role {}{}) may not {what}",
-            self.role(),
-            only.unwrap_or_default()
-        );
+        let only = if self.has_all() {
+            String::new()
+        } else {
+            format!(", scoped to {}", self.patterns().join(","))
+        };
+        let message = format!("token {name} (role {}{only}) may not {what}", self.role());
         ApiError::new(ErrorCode::Unauthorized, message)
     }
 
@@ -177,7 +176,9 @@ pub(super) async fn check(
     }
     let answer = async {
         let response = next.run(request).await;
-        if let Some(action) = action.filter(|_| response.status().as_u16() < 300) {
+        if let Some(action) = action
+            && response.status().as_u16() < 300
+        {
             action.log(&context.event_log);
         }
         response

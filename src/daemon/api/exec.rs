@@ -78,7 +78,11 @@ fn place_session(
     context.may_run(name)?;
     // The instances of a project that is going to sleep are about to exit.
     let is_asleep = context.view.status().is_asleep(&component);
-    let found = best_instance(&context.view, name, wanted.as_ref()).filter(|_| !is_asleep);
+    let found = if is_asleep {
+        None
+    } else {
+        best_instance(&context.view, name, wanted.as_ref())
+    };
     let (node, instance) = match (found, wanted) {
         // Use the instance's node, which has the image and that instance's volumes.
         (Some((node, instance)), _) => {

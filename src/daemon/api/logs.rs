@@ -195,10 +195,8 @@ async fn select_run(
         .and_then(|(name, _)| name.parse::<SourceName>().ok());
     if let Some(name) = &schedule {
         let definitions = context.catalog.read();
-        if let Some(source) = definitions
-            .sources
-            .get(name)
-            .filter(|_| selection.names.is_empty())
+        if let Some(source) = definitions.sources.get(name)
+            && selection.names.is_empty()
         {
             selection.names.insert(source.value.component.clone());
         }
@@ -272,9 +270,11 @@ fn attempt_span(
         .as_ref()
         .and_then(|id| context.agent.event_sender.component(&id.component()));
     let is_job = component.is_some_and(|component| component.kind == Kind::Job);
-    let until = ended
-        .filter(|_| !is_job)
-        .map(|ended| ended.after(READ_DELAY));
+    let until = if is_job {
+        None
+    } else {
+        ended.map(|ended| ended.after(READ_DELAY))
+    };
     LogTimeRange {
         instance,
         since: if is_job { Wall(0) } else { since },

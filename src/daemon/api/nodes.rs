@@ -253,7 +253,9 @@ async fn set_mode(
         );
     }
     let of = id(&node)?;
-    if let Some(project) = move_project.filter(|_| mode == NodeMode::Draining) {
+    if let Some(project) = move_project
+        && mode == NodeMode::Draining
+    {
         let (project, group, to) = project_move(context, &project, of)?;
         check_subnets(context, &group, to).await?;
         let name = context.node_bindings().name(to);
@@ -314,17 +316,22 @@ fn peer_view(
         peer: peer.address.to_string(),
         own: false,
         since_ms: millis(now.since(since)),
-        rtt_ms: transport
-            .rtt(peer.node)
-            .filter(|_| is_live)
-            .map(|rtt| rtt.as_secs_f64() * 1e3),
-        registry_lag_ms: lag.filter(|_| is_live).and_then(|lag| {
-            if lag.differs {
-                lag.equal_at.map(|at| millis(now.since(at)))
-            } else {
-                lag.equal_at.map(|_| 0)
-            }
-        }),
+        rtt_ms: if is_live {
+            transport.rtt(peer.node).map(|rtt| rtt.as_secs_f64() * 1e3)
+        } else {
+            None
+        },
+        registry_lag_ms: if is_live {
+            lag.and_then(|lag| {
+                if lag.differs {
+                    lag.equal_at.map(|at| millis(now.since(at)))
+                } else {
+                    lag.equal_at.map(|_| 0)
+                }
+            })
+        } else {
+            None
+        },
         clock_offset_ms: info.map(|info| info.clock_offset_ms),
         answered,
         mode: context.catalog.node_mode(peer.node),

@@ -97,7 +97,11 @@ fn view(catalog: &Catalog) -> ApiResult<OffsiteView> {
 
 /// Reads the global setting that holds a storage credential.
 fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
-    let key = name.parse().ok().filter(|_| CREDENTIALS.contains(&name));
+    let key = if CREDENTIALS.contains(&name) {
+        name.parse().ok()
+    } else {
+        None
+    };
     let key = key
         .map(|name| CfgKey {
             component: None,

@@ -371,7 +371,9 @@ impl ApiContext {
         project.members.sources = self.catalog.read().sources.of(name).cloned().collect();
         // Pass empty counters, because the bake statistics are not shown.
         let rollout = rollout_view::status(&self.catalog, &self.view, name, &Default::default());
-        if let Some(rollout) = rollout.filter(|_| project.release.stage == Stage::Done) {
+        if let Some(rollout) = rollout
+            && project.release.stage == Stage::Done
+        {
             project.release.stage = match rollout.state {
                 RolloutState::Rolling | RolloutState::Failing => Stage::Rolling,
                 RolloutState::Failed => Stage::Halted(ReleaseFailure::of(

@@ -69,7 +69,9 @@ impl ApiContext {
         if query.dry_run || planned.plan.changes.is_empty() {
             // This lets a migration be previewed while Docker Compose still runs the project.
             planned.plan.warnings.extend(planned.conflicts);
-            if let Some(preview) = planned.begin.target.preview.filter(|_| !query.dry_run) {
+            if let Some(preview) = planned.begin.target.preview
+                && !query.dry_run
+            {
                 self.edit(previews::renew(preview)).await?;
             }
             return Ok(planned.plan);

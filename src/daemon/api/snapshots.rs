@@ -52,7 +52,9 @@ pub(super) async fn list_snapshots(
         }
     }
     drop(definitions);
-    if let Some(volume) = query.volume.filter(|_| found.is_empty()) {
+    if let Some(volume) = query.volume
+        && found.is_empty()
+    {
         require_volume(&context, &volume)?;
     }
     let views = found

@@ -225,9 +225,11 @@ fn source_view(
     entry: &Entry<Source>,
 ) -> SourceView {
     let source = &entry.value;
-    let history = definitions
-        .run_history(&source.name)
-        .filter(|_| matches!(source.trigger, Trigger::Cron(_)));
+    let history = if matches!(source.trigger, Trigger::Cron(_)) {
+        definitions.run_history(&source.name)
+    } else {
+        None
+    };
     let winner = context.catalog.shadowed_by(&source.name);
     let shadowed = winner.map(|winner| {
         format!("event source {winner} has the same host, path and method, and takes precedence")
@@ -249,9 +251,11 @@ fn source_view(
             other.map(|other| other.with_defaults())
         }),
         updated_at: rfc3339(entry.updated),
-        next_at: schedules::next_times(source, 1)
-            .pop()
-            .filter(|_| !is_stopped),
+        next_at: if is_stopped {
+            None
+        } else {
+            schedules::next_times(source, 1).pop()
+        },
         next: Vec::new(),
         problem: shadowed
             .or(closed)

@@ -176,7 +176,7 @@ impl ClusterBlobs {
                 }
             }
         }
-        problem.filter(|_| missing > 0)
+        if missing > 0 { problem } else { None }
     }
 
     async fn request_replica(&self, node: NodeId, artifact: Artifact) -> Result<(), TransferError> {

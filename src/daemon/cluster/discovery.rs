@@ -137,10 +137,10 @@ impl Discovery {
             .given
             .iter_mut()
             .map(|(text, seed)| (text.parse().ok(), Some(&*text), seed));
-        let places = self
-            .addresses
-            .iter_mut()
-            .filter(|_| is_alone || is_missing)
+        let places = (is_alone || is_missing)
+            .then_some(&mut self.addresses)
+            .into_iter()
+            .flatten()
             .map(|(at, seed)| (Some(*at), None, seed));
         let due = given
             .chain(places)

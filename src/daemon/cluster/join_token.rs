@@ -100,9 +100,10 @@ pub(super) fn write(data_dir: &Path, name: &str, token: &Token) -> std::io::Resu
 pub(crate) fn last_cluster(data_dir: &Path) -> Option<Token> {
     let peers = std::fs::read_to_string(data_dir.join(PEERS_FILE)).ok()?;
     let seeds: Vec<String> = peers.lines().map(str::to_owned).collect();
-    let token = read(data_dir, TOKEN_FILE)
-        .ok()
-        .filter(|_| !seeds.is_empty())?;
+    if seeds.is_empty() {
+        return None;
+    }
+    let token = read(data_dir, TOKEN_FILE).ok()?;
     Some(Token { seeds, ..token })
 }
 

@@ -124,8 +124,14 @@ impl SavedState {
         }
         let last_peers: Vec<SocketAddr> = identity::read(&mut store, PEERS_KEY)?;
         let is_unused = identity::is_unused(&mut store, &loaded)?;
-        let last_cluster = join_token::last_cluster(&config.data_dir).filter(|_| is_unused);
-        if let Some(last) = last_cluster.as_ref().filter(|_| config.token().is_none()) {
+        let last_cluster = if is_unused {
+            join_token::last_cluster(&config.data_dir)
+        } else {
+            None
+        };
+        if let Some(last) = &last_cluster
+            && config.token().is_none()
+        {
             tracing::warn!(
                 cluster = %last.cluster, nodes = last.seeds.join(", "),
                 "no local cluster state found; joining the cluster as a new node. If this host's \

@@ -133,7 +133,10 @@ struct ClusterLogFollower {
 
 /// A line's timestamp, or `None` for a notice about the response itself.
 fn written_at(line: &LogLine) -> Option<Wall> {
-    Wall::parse(&line.at).filter(|_| !line.component.is_empty())
+    if line.component.is_empty() {
+        return None;
+    }
+    Wall::parse(&line.at)
 }
 
 impl ClusterLogFollower {

@@ -227,7 +227,9 @@ async fn staging(agent: &Agent) -> Result<Finding, VolumeError> {
             {
                 let is_staged = status.error.is_none() && history.current(status.epoch).is_some();
                 bytes += status.bytes.unwrap_or(0);
-                unstaged += status.bytes.filter(|_| !is_staged).unwrap_or(0);
+                if !is_staged {
+                    unstaged += status.bytes.unwrap_or(0);
+                }
             }
         }
     }

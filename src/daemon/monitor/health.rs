@@ -83,9 +83,10 @@ impl Monitor {
             let mut running = members.filter(|it| !it.is_completed() && !it.overrides.is_stopped);
             running.next().is_some_and(|first| first.name == *name)
         };
-        state
-            .fault()
-            .or_else(|| failure.filter(|_| is_first()).map(Fault::WakeFailed))
+        state.fault().or_else(|| match failure {
+            Some(failure) if is_first() => Some(Fault::WakeFailed(failure)),
+            _ => None,
+        })
     }
 
     pub(super) fn actual_state(&self, name: &ComponentName) -> ComponentState {

@@ -123,7 +123,9 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
             ..diagnostic_line(node, text)
         });
     }
-    if let Some(first) = found.lines.first().filter(|_| found.is_too_large) {
+    if let Some(first) = found.lines.first()
+        && found.is_too_large
+    {
         let text = format!(
             "the response from node {node} was truncated; lines before {} are omitted",
             first.at

@@ -204,7 +204,11 @@ impl Monitor {
         // Sort live nodes last, so they win if two nodes share a name.
         nodes.sort_by_key(|(_, (state, _))| state.is_live());
         let summary = |(node, (state, since)): (NodeId, (MemberState, Wall))| {
-            let sample = samples.get(&node).filter(|_| state.is_live());
+            let sample = if state.is_live() {
+                samples.get(&node)
+            } else {
+                None
+            };
             let rtt = sample.and_then(|_| self.context.cluster.transport.rtt(node));
             let summary = NodeSummary {
                 state,

@@ -213,8 +213,10 @@ impl Monitor {
             // The first command stays a read-only one, because alerts recommend it.
             view.commands.insert(1, [command, purpose.to_owned()]);
         }
-        let component = view.component.as_ref().and_then(|name| name.parse().ok());
-        let component = component.filter(|_| problem.kind != ProblemKind::Snapshot);
+        let component = match &view.component {
+            Some(name) if problem.kind != ProblemKind::Snapshot => name.parse().ok(),
+            _ => None,
+        };
         view.release = component.as_ref().and_then(|name| self.last_release(name));
         (
             view,

@@ -132,7 +132,11 @@ impl CachedSchedule {
         key: (Version, Option<Version>, bool),
         now: Wall,
     ) -> Self {
-        let times = FireTimes::new(cron).ok().filter(|_| !key.2);
+        let times = if key.2 {
+            None
+        } else {
+            FireTimes::new(cron).ok()
+        };
         let ended = history.ended().iter().map(|run| RunSummary {
             planned: run.id().planned.0,
             took_ms: millis(took(run)),

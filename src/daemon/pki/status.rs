@@ -58,9 +58,11 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
             Some(_) => CertificateState::Unused,
         };
         let next_try = failures.map(|all| all.next_try).or_else(|| {
-            certificate
-                .filter(|_| !is_outdated)
-                .map(Certificate::renews_at)
+            if is_outdated {
+                None
+            } else {
+                certificate.map(Certificate::renews_at)
+            }
         });
         CertificateView {
             name: name.to_owned(),
@@ -68,14 +70,16 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
             own: record.is_own(),
             issuer: certificate.map(|certificate| certificate.issuer.clone()),
             expires_at: certificate.map(|certificate| rfc3339(certificate.not_after)),
-            next_try_at: next_try
-                .filter(|_| is_wanted && orderer.is_some())
-                .map(rfc3339),
+            next_try_at: if is_wanted && orderer.is_some() {
+                next_try.map(rfc3339)
+            } else {
+                None
+            },
             error: not_ordered
                 .or_else(|| failures.map(|all| &*all.reason))
                 .or(ca_conflict)
                 .map(str::to_owned),
-            node: orderer.clone().filter(|_| is_wanted),
+            node: if is_wanted { orderer.clone() } else { None },
         }
     };
     names

@@ -56,7 +56,10 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
         // Skip a certificate that a user-supplied wildcard certificate supersedes, because it is no
         // longer renewed.
         let is_replaced = !record.is_own() && wildcard.is_some();
-        let Some(certificate) = record.certificate.as_ref().filter(|_| !is_replaced) else {
+        if is_replaced {
+            continue;
+        }
+        let Some(certificate) = &record.certificate else {
             continue;
         };
         let pair = before.remove(&certificate.key).unwrap_or_else(|| {

@@ -24,9 +24,12 @@ enum Claim {
 
 impl Claim {
     fn of(component: &Component) -> BTreeSet<Self> {
-        let aliases = component.network_aliases.iter();
         // With `network`, the container is on a network of the host.
-        let aliases = aliases.filter(|_| component.network.is_none());
+        let aliases = if component.network.is_none() {
+            component.network_aliases.iter()
+        } else {
+            Default::default()
+        };
         let endpoints = component.endpoints().into_iter();
         let name = component.fixed_container_name().map(str::to_owned);
         aliases

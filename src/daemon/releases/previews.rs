@@ -311,7 +311,11 @@ fn disable_sources(target: &mut ProjectState) -> Vec<(String, String)> {
         // Unlike a queue or port, a schedule is the preview's own, and may be enabled for a test.
         let is_kept = doc.get("cron").is_some();
         // A plan never lists an omitted source, so its component stands for it.
-        let component = doc["component"].as_str().filter(|_| !is_kept);
+        let component = if is_kept {
+            None
+        } else {
+            doc["component"].as_str()
+        };
         warnings.push((
             component.map_or_else(|| name.to_string(), str::to_owned),
             format!("event source {name} is disabled in a preview environment"),

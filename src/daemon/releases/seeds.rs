@@ -68,7 +68,10 @@ pub(crate) async fn resolve_seeds(
             .read()
             .seed(volume)
             .map(|desired| desired.seed.index);
-        let Some(mount) = mounts.get(volume).filter(|_| current != Some(seed.index)) else {
+        if current == Some(seed.index) {
+            continue;
+        }
+        let Some(mount) = mounts.get(volume) else {
             continue;
         };
         let request = PreviewMerge {

@@ -47,10 +47,11 @@ pub(crate) async fn locate_data(
     {
         // Nothing deletes the binding of a host path, so it must not attract new components to
         // a removed node.
-        let paths = binding
-            .paths
-            .iter()
-            .filter(|_| !context.catalog.removed.borrow().contains(&binding.node));
+        let is_removed = context.catalog.removed.borrow().contains(&binding.node);
+        let paths = (!is_removed)
+            .then_some(&binding.paths)
+            .into_iter()
+            .flatten();
         for source in binding
             .volumes
             .iter()
@@ -311,12 +312,13 @@ fn volume_at(context: &Context, component: &Component, path: &str) -> Option<Str
     {
         return Some(volume.source.clone());
     }
+    if component.max_instances.get() != 1 {
+        return None;
+    }
     let mut declared = undeclared_volumes(
         context.catalog.cluster_key.cluster,
         component,
         &[path.to_owned()],
     );
-    declared
-        .remove(path)
-        .filter(|_| component.max_instances.get() == 1)
+    declared.remove(path)
 }

@@ -23,21 +23,24 @@ pub(crate) fn reasons(
     project: &Project,
 ) -> Vec<String> {
     let release = &project.release;
-    let stopping = release
-        .stopped
-        .iter()
-        .filter(|_| release.is_open())
-        .filter_map(|name| {
-            let home = catalog.read().component(name)?.value.home.clone()?;
-            let is_down = !view.status().nodes.contains_key(&home.node);
-            is_down.then(|| {
-                format!(
-                    "{name}: node {} must confirm that it has stopped, but is down",
-                    home.name
-                )
+    let stopping = if release.is_open() {
+        release
+            .stopped
+            .iter()
+            .filter_map(|name| {
+                let home = catalog.read().component(name)?.value.home.clone()?;
+                let is_down = !view.status().nodes.contains_key(&home.node);
+                is_down.then(|| {
+                    format!(
+                        "{name}: node {} must confirm that it has stopped, but is down",
+                        home.name
+                    )
+                })
             })
-        });
-    let stopping: Vec<_> = stopping.collect();
+            .collect()
+    } else {
+        Vec::new()
+    };
     if release.stage != Stage::Rolling || !stopping.is_empty() {
         return stopping;
     }

@@ -62,7 +62,10 @@ pub(crate) fn plan(
         );
         return Err(conflict(message).hint(hint));
     }
-    if let Some(user) = user.as_ref().filter(|_| !volume.stale && !volume.missing) {
+    if let Some(user) = &user
+        && !volume.stale
+        && !volume.missing
+    {
         let message = format!("volume {name} is in use by component {user}");
         let removal = match definitions.projects.containing(user) {
             Some((project, _)) => format!(

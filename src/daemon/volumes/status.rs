@@ -61,7 +61,11 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
                     .get(&name)
                     .cloned()
                     .unwrap_or_default(),
-                every.filter(|_| definitions.wants_snapshots(&name)),
+                if definitions.wants_snapshots(&name) {
+                    every
+                } else {
+                    None
+                },
                 snapshots::failure(&definitions, &name),
             )
         };
@@ -250,13 +254,17 @@ pub(crate) fn recovery(
         }
     }
     let (action, flag) = restore_advice(needs_force);
-    let command = lost.first().filter(|_| !names.is_empty()).map(|first| {
-        if without.is_empty() {
-            format!("maelctl volume restore --from {}{flag}", first.node_name)
-        } else {
-            format!("maelctl volume restore {}{flag}", names.join(" "))
-        }
-    });
+    let command = if names.is_empty() {
+        None
+    } else {
+        lost.first().map(|first| {
+            if without.is_empty() {
+                format!("maelctl volume restore --from {}{flag}", first.node_name)
+            } else {
+                format!("maelctl volume restore {}{flag}", names.join(" "))
+            }
+        })
+    };
     let mut text = String::new();
     if let Some(command) = &command {
         let ages = ages.join(", ");

@@ -311,8 +311,8 @@ impl Scenario {
             && (self.release.aborted.is_some() || self.host.has_failures())
             && self.release.stopped.contains(name);
         let is_start = !matches!(action, ReleaseAction::Stop(_)) && !is_halting;
-        let dependencies = services.get(name).filter(|_| is_start).into_iter();
-        for (other, dependency) in dependencies.flat_map(|service| &service.depends_on) {
+        let started = if is_start { services.get(name) } else { None };
+        for (other, dependency) in started.into_iter().flat_map(|service| &service.depends_on) {
             let current = self.host.definitions.get(other);
             let is_job = current.is_some_and(|it| it.component.kind == Kind::Job);
             let is_written = !differs(current, self.goal().get(other));
@@ -593,7 +593,11 @@ fn what_cannot_start_is_refused_if_it_runs_or_is_awaited() {
     ] {
         let deployed = service(&json!({"image": "db:1"}));
         let facts = Facts {
-            running: deployed.keys().filter(|_| is_running).cloned().collect(),
+            running: if is_running {
+                deployed.keys().cloned().collect()
+            } else {
+                Default::default()
+            },
             obstacles: deployed
                 .keys()
                 .map(|name| (name.clone(), "no node".to_owned()))

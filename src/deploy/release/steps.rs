@@ -138,18 +138,19 @@ impl Pass<'_> {
     /// Does what precedes the first change, and returns whether it is done.
     fn prepare(&mut self) -> bool {
         let release = self.release;
-        let pulls = self.plan.pulls.iter().filter(|_| release.put.is_empty());
-        for name in pulls {
-            match &self.observations[name].pull {
-                Health::Failed(text) => {
-                    let stage = Stage::GoingBack(ReleaseFailure::of(name, text));
-                    self.actions = vec![ReleaseAction::Enter(stage)];
-                    return false;
+        if release.put.is_empty() {
+            for name in &self.plan.pulls {
+                match &self.observations[name].pull {
+                    Health::Failed(text) => {
+                        let stage = Stage::GoingBack(ReleaseFailure::of(name, text));
+                        self.actions = vec![ReleaseAction::Enter(stage)];
+                        return false;
+                    }
+                    Health::Pending | Health::Baking => {
+                        self.actions.push(ReleaseAction::Pull(name.clone()))
+                    }
+                    Health::Ready => {}
                 }
-                Health::Pending | Health::Baking => {
-                    self.actions.push(ReleaseAction::Pull(name.clone()))
-                }
-                Health::Ready => {}
             }
         }
         if self.actions.is_empty() {

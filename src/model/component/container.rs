@@ -270,7 +270,11 @@ fn oom_score(text: &str) -> Result<i64, ValueError> {
 }
 
 fn hostname(text: &str) -> Result<String, ValueError> {
-    let name = volumes::check_name(text).ok().filter(|_| text.len() <= 63);
+    let name = if text.len() <= 63 {
+        volumes::check_name(text).ok()
+    } else {
+        None
+    };
     name.ok_or_else(|| {
         ValueError::new(
             "is not a valid hostname",
@@ -320,8 +324,8 @@ fn host_line(text: &str) -> Result<String, ValueError> {
     let line = text.split_once(['=', ':']).and_then(|(name, address)| {
         let address = address.trim_matches(['[', ']']);
         let is_address = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
-        let name = volumes::check_name(name).ok().filter(|_| is_address)?;
-        Some(format!("{name}:{address}"))
+        let name = volumes::check_name(name).ok()?;
+        is_address.then(|| format!("{name}:{address}"))
     });
     let allowed = "NAME:ADDRESS, or NAME:host-gateway for the node's address";
     line.ok_or_else(|| ValueError::new("is not a valid /etc/hosts entry", allowed))

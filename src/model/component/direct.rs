@@ -55,7 +55,10 @@ impl Component {
     pub fn fixed_host_number(&self) -> Option<u8> {
         let is_fixed =
             self.update_order == UpdateOrder::StopFirst && !self.project_networks().is_empty();
-        u8::try_from(self.host_number.filter(|_| is_fixed)?).ok()
+        if !is_fixed {
+            return None;
+        }
+        u8::try_from(self.host_number?).ok()
     }
 
     /// The name that every container gets. `None` if instances can overlap.

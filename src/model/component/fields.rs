@@ -536,7 +536,13 @@ pub(super) fn named_port(
     env: &BTreeMap<String, String>,
 ) -> Option<NonZeroU16> {
     let variable = || env.get(PORT_VARIABLE)?.parse().ok();
-    port.or_else(|| variable().filter(|_| kind == Kind::Service))
+    port.or_else(|| {
+        if kind == Kind::Service {
+            variable()
+        } else {
+            None
+        }
+    })
 }
 
 /// Returns a fixed host port that instances listen on or publish, if any.

@@ -136,6 +136,9 @@ impl Component {
 
     /// The effective `peers` and the component's own aliases, by name.
     pub fn peer_names(&self) -> BTreeMap<String, ComponentName> {
+        if !self.has_peers() {
+            return BTreeMap::new();
+        }
         let own = self
             .network_aliases
             .iter()
@@ -144,7 +147,7 @@ impl Component {
             .peers
             .iter()
             .map(|peer| (peer.name.clone(), peer.component.clone()));
-        own.chain(peers).filter(|_| self.has_peers()).collect()
+        own.chain(peers).collect()
     }
 
     /// Whether TCP connections are proxied to instances. A worker on the host network has no ports
@@ -168,8 +171,10 @@ impl Component {
 
     /// Returns the fixed host port that instances listen on, if any.
     pub fn host_port(&self) -> Option<NonZeroU16> {
+        if !self.uses_host_network() {
+            return None;
+        }
         fixed_port(&self.workload, self.named_port(), &self.network)
-            .filter(|_| self.uses_host_network())
     }
 
     /// Maps the port that a caller dialed to an instance port. `None` means the main port. With

@@ -100,8 +100,9 @@ impl Component {
     /// Returns the image volumes that persist across instances. Empty with multiple instances,
     /// which each get anonymous volumes as in Docker, because two databases must not share files.
     pub fn persistent_image_volumes(&self) -> impl Iterator<Item = &Volume> {
-        let volumes = uncovered(&self.volumes, &self.image_volumes);
-        volumes.filter(|_| self.keeps_image_volumes() && self.max_instances.get() == 1)
+        let persists = self.keeps_image_volumes() && self.max_instances.get() == 1;
+        let declared: &[Volume] = if persists { &self.image_volumes } else { &[] };
+        uncovered(&self.volumes, declared)
     }
 
     /// Whether image volumes can persist. Jobs and functions are stateless.
@@ -116,8 +117,10 @@ impl Component {
 
     /// Returns the writable volumes that bind the component to one node.
     pub fn kept_volumes(&self) -> BTreeSet<&str> {
+        if self.spans_nodes() {
+            return BTreeSet::new();
+        }
         let written = self.named_volumes().filter(|volume| !volume.read_only);
-        let written = written.filter(|_| !self.spans_nodes());
         written.map(|volume| volume.source.as_str()).collect()
     }
 

@@ -172,7 +172,7 @@ impl CronFieldSpec {
             if !needs_renumbering && is_valid(position, item) {
                 return Ok(item.to_owned());
             }
-            let expanded = self.expand(item).filter(|_| self.wraps);
+            let expanded = if self.wraps { self.expand(item) } else { None };
             expanded.ok_or_else(|| self.reject(position, item))
         });
         Ok(items.collect::<Result<Vec<_>, _>>()?.join(","))
@@ -269,7 +269,10 @@ fn is_valid(position: usize, item: &str) -> bool {
 }
 
 fn number(text: &str) -> Option<usize> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
+    if text.starts_with('+') {
+        return None;
+    }
+    text.parse().ok()
 }
 
 #[cfg(test)]

@@ -30,7 +30,11 @@ pub fn relocate(
             .filter_map(|member| Some(member.home.as_ref()?.node))
             .collect();
         let is_elsewhere = nodes.iter().all(|node| Some(*node) != current);
-        return nodes.first().copied().filter(|_| is_elsewhere);
+        return if is_elsewhere {
+            nodes.first().copied()
+        } else {
+            None
+        };
     }
     let needs = combined_needs(members);
     // A node that has just come up is not in the placement summary until its status arrives.

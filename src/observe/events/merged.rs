@@ -187,10 +187,11 @@ impl MergedEventLog {
     pub fn past(&self, requester: NodeId) -> Vec<(NodeId, EventBlock)> {
         let mut blocks = Vec::new();
         for (node, entries) in &self.nodes {
-            let now = self
-                .reported
-                .get(node)
-                .filter(|_| *node != requester && !self.departed.contains(node));
+            let now = if *node != requester && !self.departed.contains(node) {
+                self.reported.get(node)
+            } else {
+                None
+            };
             let mut past: Vec<_> = entries.values().collect();
             past.retain(|entry| {
                 now.is_none_or(|(incarnation, _)| entry.incarnation < *incarnation)

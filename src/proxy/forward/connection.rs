@@ -71,9 +71,11 @@ impl Forwarder {
     ) -> Result<(), Failure> {
         let _running = self.tcp.running.token();
         // An inherited connection has no permit that would keep its project awake.
-        let inherited = live
-            .as_ref()
-            .filter(|_| !is_own && connection.route.instance().is_some());
+        let inherited = if !is_own && connection.route.instance().is_some() {
+            live.as_ref()
+        } else {
+            None
+        };
         let _project_use =
             inherited.map(|(_, endpoints)| endpoints.usage.begin(&"a TCP connection".into()));
         let mut permit = None;

@@ -86,13 +86,14 @@ impl HttpSender<'_> {
                 upstream: &mut upstream,
                 permit,
                 start,
-                invocation: self
-                    .invocation_deadline
-                    .filter(|_| is_to_supervisor)
-                    .map(|deadline| Invocation {
+                invocation: if is_to_supervisor {
+                    self.invocation_deadline.map(|deadline| Invocation {
                         deadline,
                         _running: self.forwarder.invocations.token(),
-                    }),
+                    })
+                } else {
+                    None
+                },
             };
             let response = {
                 let response = pin!(guard.upstream.exchange(request));
@@ -120,8 +121,13 @@ impl HttpSender<'_> {
                         .progress
                         .as_deref()
                         .is_some_and(UploadProgress::is_running);
-                    upstream.invocation =
-                        invocation.filter(|_| response.headers().contains_key(BUSY_HEADER));
+                    upstream.invocation = if let Some(invocation) = invocation
+                        && response.headers().contains_key(BUSY_HEADER)
+                    {
+                        Some(invocation)
+                    } else {
+                        None
+                    };
                     return Ok((response, upstream.into_link(pool, early)));
                 }
                 Err(error) => error,

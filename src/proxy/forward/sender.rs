@@ -239,9 +239,11 @@ impl ProtocolSender for HttpSender<'_> {
             origin,
             delivery.is_balanced,
         );
-        self.orphan_start = attempt
-            .start()
-            .filter(|_| component.has_adaptive_concurrency());
+        self.orphan_start = if component.has_adaptive_concurrency() {
+            attempt.start()
+        } else {
+            None
+        };
         let result = {
             let timer = ResponseTimer::new(limit, self.upload(delivery));
             let exchange = pin!(self.exchange(component, &permit, request));

@@ -73,11 +73,13 @@ impl BodyReader {
         let (pieces, receiver) = mpsc::channel(BUFFERED_FRAMES_MAX);
         // Ignore `Content-Length` for gRPC, because over HTTP/2 trailers may still follow the last
         // body byte.
-        let length = head
-            .headers
-            .get(http::header::CONTENT_LENGTH)
-            .filter(|_| !head.is_grpc);
-        let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+        let length = if head.is_grpc {
+            None
+        } else {
+            head.headers
+                .get(http::header::CONTENT_LENGTH)
+                .and_then(|length| length.to_str().ok()?.parse().ok())
+        };
         (
             Self {
                 frames,

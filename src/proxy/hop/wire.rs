@@ -268,8 +268,10 @@ impl RequestHead {
     pub(crate) fn get(mut bytes: Bytes) -> Result<Self, WireError> {
         let buf = &mut bytes;
         check_version(buf)?;
-        let request_head = get_request_head(buf).filter(|_| buf.is_empty());
-        request_head.ok_or(WireError::Malformed("malformed request headers"))
+        match get_request_head(buf) {
+            Some(head) if buf.is_empty() => Ok(head),
+            _ => Err(WireError::Malformed("malformed request headers")),
+        }
     }
 }
 
@@ -321,12 +323,10 @@ impl ResponseHead {
         let buf = &mut bytes;
         check_version(buf)?;
         match buf.try_get_u8().ok() {
-            Some(0) => {
-                let response_head = get_response_head(buf).filter(|_| buf.is_empty());
-                response_head
-                    .map(Ok)
-                    .ok_or(WireError::Malformed("malformed response headers"))
-            }
+            Some(0) => match get_response_head(buf) {
+                Some(head) if buf.is_empty() => Ok(Ok(head)),
+                _ => Err(WireError::Malformed("malformed response headers")),
+            },
             Some(1) => {
                 let failure = wire::decode::<Failure, FAILURE_MAX>(buf);
                 failure

@@ -108,9 +108,8 @@ pub(super) async fn serve<S: Stream>(
     let options = &server.options;
     let is_trusted = server.is_proxy(info.client.ip());
     let begin = async {
-        let mut stream = match options.tls.as_ref().filter(|_| port == ListenerRole::Https) {
-            None => Either::Left(stream),
-            Some(tls) => {
+        let mut stream = match options.tls.as_ref() {
+            Some(tls) if port == ListenerRole::Https => {
                 let handshake_lock = (!is_trusted).then_some(&*admitted.slot.turn);
                 // Box the large handshake future and TLS stream to keep plaintext connections
                 // small.
@@ -118,6 +117,7 @@ pub(super) async fn serve<S: Stream>(
                     Box::pin(tls.accept(stream, std::mem::take(&mut read), handshake_lock));
                 Either::Right(Box::new(timeout(options.head_timeout, handshake).await??))
             }
+            _ => Either::Left(stream),
         };
         if read.is_empty() && port == ListenerRole::Https {
             // Wait for the first request bytes, since a browser that preconnects may go idle after

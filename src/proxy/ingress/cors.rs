@@ -24,7 +24,10 @@ pub(super) fn preflight(
     request: &Request<Payload>,
 ) -> Option<Response<Body>> {
     let asked = request.headers();
-    let method = requested_method(request).filter(|_| !options.cors.is_empty())?;
+    if options.cors.is_empty() {
+        return None;
+    }
+    let method = requested_method(request)?;
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let granted = response.headers_mut();

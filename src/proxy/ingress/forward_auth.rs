@@ -135,11 +135,11 @@ async fn ask(
 ) -> Result<Response<Bytes>, Failure> {
     let server = &connection.server;
     let component = &auth.component;
-    let components = server
-        .options
-        .settings
-        .as_ref()
-        .filter(|_| route.live.is_some());
+    let components = if route.live.is_some() {
+        server.options.settings.as_ref()
+    } else {
+        None
+    };
     let live = components
         .and_then(|all| all.live(component))
         .ok_or_else(|| Failure::NoComponent(component.clone()))?;

@@ -120,8 +120,11 @@ fn track_upload(request: Request<Incoming>, connection: &Connection) -> Request<
     let (parts, body) = request.into_parts();
     let payload = Payload::incoming(body, &parts, &connection.meter.unread);
     if let Some(activity) = &connection.head {
-        let length = payload.size_hint().exact();
-        let length = length.filter(|_| !headers::expects_continue(&parts.headers));
+        let length = if headers::expects_continue(&parts.headers) {
+            None
+        } else {
+            payload.size_hint().exact()
+        };
         activity.uploads(payload.progress(), length);
     }
     Request::from_parts(parts, payload)
@@ -161,7 +164,7 @@ fn negotiate(
     let has_same_cors = others.iter().all(|alias| cors::extends_to(options, alias));
     let origin = request.headers().get(header::ORIGIN);
     Negotiated {
-        origin: origin.filter(|_| has_same_cors).cloned(),
+        origin: if has_same_cors { origin.cloned() } else { None },
         accepts_gzip: options.compress && compression::is_accepted(request),
         is_aliased: !others.is_empty(),
     }
@@ -308,7 +311,9 @@ fn builtin_response(
         return Some(health(server, request.uri().query()));
     }
     let tls = server.options.tls.as_ref()?;
-    if let Some(proof) = tls.challenge(host, path).filter(|_| is_read) {
+    if let Some(proof) = tls.challenge(host, path)
+        && is_read
+    {
         return Some(error_response::text(proof));
     }
     // Whoever answers a challenge can obtain a certificate for the host, so it must not fall through

@@ -194,9 +194,9 @@ impl Spool {
                 has_sent && self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
             let has_capacity = !is_taken_now && self.spill_if_needed().await;
             let next = async {
-                match rest.as_mut().filter(|_| has_capacity) {
-                    Some(rest) => rest.frame().await,
-                    None => std::future::pending().await,
+                match rest.as_mut() {
+                    Some(rest) if has_capacity => rest.frame().await,
+                    _ => std::future::pending().await,
                 }
             };
             tokio::select! {

@@ -131,7 +131,10 @@ impl Tls {
         let keys = self.keys.0.load();
         let is_ours =
             keys.ordered.contains(&name(host)?) && !token.is_empty() && token.bytes().all(is_part);
-        let thumbprint = keys.thumbprint.as_ref().filter(|_| is_ours)?;
+        if !is_ours {
+            return None;
+        }
+        let thumbprint = keys.thumbprint.as_ref()?;
         Some(format!("{token}.{thumbprint}"))
     }
 

@@ -234,7 +234,9 @@ impl Session {
         socket: &mut (impl AsyncWrite + Unpin),
         mut link: Option<&mut Link>,
     ) -> Poll<()> {
-        while let Some(frame) = self.inbox.front().filter(|_| !self.has_write_failed) {
+        while let Some(frame) = self.inbox.front()
+            && !self.has_write_failed
+        {
             let kind = frame[0];
             let rest = &frame[HEADER_LEN + self.written..];
             if !rest.is_empty() {

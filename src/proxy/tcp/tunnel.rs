@@ -199,7 +199,9 @@ impl Tunnel {
     }
 
     fn charge(&mut self, bytes: usize) {
-        if let Some(table) = self.table.as_ref().filter(|_| bytes != self.charged) {
+        if let Some(table) = &self.table
+            && bytes != self.charged
+        {
             table
                 .unacked
                 .fetch_add(bytes.wrapping_sub(self.charged), Ordering::Relaxed);

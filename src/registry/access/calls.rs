@@ -14,7 +14,10 @@ fn neighbors<'a>(
     definitions: &'a Definitions,
     caller: &'a Component,
 ) -> BTreeSet<&'a (ComponentName, NetworkAlias)> {
-    let aliases = caller.network_aliases.iter().filter(|_| caller.has_peers());
+    if !caller.has_peers() {
+        return BTreeSet::new();
+    }
+    let aliases = caller.network_aliases.iter();
     let networks: BTreeSet<_> = aliases.map(|alias| &alias.network).collect();
     networks
         .into_iter()

@@ -184,8 +184,9 @@ impl Change<'_> {
             // Admins can read the old logs anyway.
             let reveals = !self.before.image_volumes.of(name).is_empty()
                 || self.before.ordinary_token(project, now).is_some();
-            let owner = self.previous_owner(name).filter(|_| reveals);
-            found.extend(owner.map(|owner| format!("name:{name}@{owner}")));
+            if reveals && let Some(owner) = self.previous_owner(name) {
+                found.insert(format!("name:{name}@{owner}"));
+            }
         }
         found
     }

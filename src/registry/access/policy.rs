@@ -137,7 +137,9 @@ impl Change<'_> {
             self.check_references(Scope::Token(token), project)?;
         }
         for new in self.components.values().flatten() {
-            if let Some(privilege) = new.privilege().filter(|_| !token.is_privileged) {
+            if let Some(privilege) = new.privilege()
+                && !token.is_privileged
+            {
                 let what = format!("deploy component {} with {privilege}", new.name);
                 return Err(token.deny(&what, NEEDS_ROOT));
             }
@@ -258,13 +260,21 @@ impl Change<'_> {
                 continue;
             };
             let ordinary = |project| self.before.ordinary_token(project, now);
-            let of_project = ordinary(project).filter(|_| {
-                self.before.privilege_of(project).is_none() && !self.is_pristine(project)
-            });
+            let of_project = match ordinary(project) {
+                Some(token)
+                    if self.before.privilege_of(project).is_none()
+                        && !self.is_pristine(project) =>
+                {
+                    Some(token)
+                }
+                _ => None,
+            };
             // Until a component joins a project, its name is a project of its own.
             let earlier = self.before.project_of(&new.name);
-            let of_name =
-                ordinary(earlier).filter(|_| earlier != project && self.is_prepared(&new.name));
+            let of_name = match ordinary(earlier) {
+                Some(token) if earlier != project && self.is_prepared(&new.name) => Some(token),
+                _ => None,
+            };
             let found = of_project
                 .zip(Some(project))
                 .or_else(|| of_name.zip(Some(earlier)));

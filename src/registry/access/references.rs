@@ -429,9 +429,12 @@ fn shares_host(old: &Http, new: &Http, counts_default: bool) -> bool {
 /// The fixed ports that a component opens on its node.
 fn host_ports(component: &Component) -> impl Iterator<Item = u16> {
     let published = component.workload.published_ports().iter();
-    component
-        .declared_ports()
-        .filter(|_| component.uses_host_network())
+    let on_host = component
+        .uses_host_network()
+        .then(|| component.declared_ports());
+    on_host
+        .into_iter()
+        .flatten()
         .chain(published.map(|mapping| mapping.host_port.get()))
 }
 

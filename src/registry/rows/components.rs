@@ -212,8 +212,10 @@ impl Definitions {
 
     /// The document of an unreadable component.
     pub(super) fn unreadable_document(&self, name: &ComponentName) -> Option<serde_json::Value> {
-        let lazy = self.components.0.get(name);
-        let lazy = lazy.filter(|_| self.is_unreadable(name))?;
+        let lazy = self.components.0.get(name)?;
+        if !self.is_unreadable(name) {
+            return None;
+        }
         serde_json::from_slice(&lazy.register.winner()?.bytes).ok()
     }
 

@@ -85,8 +85,10 @@ impl ObservationRows {
 impl Definitions {
     /// The number of instances that have completed with this definition and its current settings.
     pub(super) fn completions(&self, component: &Component) -> u32 {
-        let row = self.observations.0.get(&component.name);
-        let Some(row) = row.filter(|_| component.can_complete()) else {
+        if !component.can_complete() {
+            return 0;
+        }
+        let Some(row) = self.observations.0.get(&component.name) else {
             return 0;
         };
         let current = self.fingerprint(component);

@@ -53,9 +53,11 @@ impl ProjectNodeRows {
     pub fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
         let binding = self.0.get(component.locality().project()?);
         // A binding replaces the `node=NAME` constraint, so only its own may apply.
-        binding
-            .filter(|_| component.named_node().is_none())
-            .cloned()
+        if component.named_node().is_none() {
+            binding.cloned()
+        } else {
+            None
+        }
     }
 }
 
@@ -78,8 +80,8 @@ impl Definitions {
         placement: &PlacementSummary,
     ) -> bool {
         component.locality().project().is_some_and(|project| {
-            let members = self.colocated_services(project);
-            let members: Vec<_> = members.iter().map(|member| &**member).collect();
+            let services = self.colocated_services(project);
+            let members: Vec<_> = services.iter().map(|member| &**member).collect();
             !members
                 .iter()
                 .any(|member| member.anchors_project() || member.uses_node_address())
@@ -124,8 +126,10 @@ impl Definitions {
             Some((name.clone(), number))
         });
         // A service gets another number if a static address takes its own.
-        let current = self.colocated_services(project).into_iter();
-        let current = current.filter_map(|it| Some((it.name.clone(), it.host_number?)));
+        let current = self
+            .colocated_services(project)
+            .into_iter()
+            .filter_map(|it| Some((it.name.clone(), it.host_number?)));
         numbers.chain(current).collect()
     }
 }

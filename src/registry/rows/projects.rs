@@ -432,7 +432,9 @@ impl BeginRelease {
             .into_iter()
             .zip([&target, &before])
             .collect();
-        if let Some(implied) = previous.filter(|_| definitions.projects.of(&name).is_none()) {
+        if let Some(implied) = previous
+            && definitions.projects.of(&name).is_none()
+        {
             contents.push((
                 ReleaseSide::Target.row_name(&name, implied.release.id),
                 &before,

@@ -132,10 +132,10 @@ impl SettingRow {
 impl ProjectState {
     /// Decodes the target of a release and its owner, if `write` stores one.
     pub(crate) fn target_of(write: &Write) -> Option<(ReleaseOwner, Self)> {
-        let row = write
-            .row
-            .as_ref()
-            .filter(|_| write.key.kind() == ReleaseRows::KIND)?;
+        if write.key.kind() != ReleaseRows::KIND {
+            return None;
+        }
+        let row = write.row.as_ref()?;
         let (owner, _) = write.key.name().strip_suffix("/target")?.split_once('/')?;
         Some((
             owner.parse().ok()?,
@@ -260,7 +260,7 @@ impl Definitions {
         };
         let was_worker = old.kind == maelstrom_model::component::Kind::Worker;
         let stays_worker = was_worker && wanted.doc.get("kind").is_none();
-        let worker = new.as_worker().filter(|_| stays_worker);
+        let worker = if stays_worker { new.as_worker() } else { None };
         Ok(worker.unwrap_or(new).bound_like(old))
     }
 

@@ -88,10 +88,11 @@ pub(crate) fn reset_catch_up(
     // Discard history left by a removed schedule of the same name, which can happen if a run
     // started during the removal.
     let is_known = definitions.sources.contains_key(&new.name);
-    let mut history = definitions
-        .run_history(&new.name)
-        .filter(|_| is_known)
-        .unwrap_or_default();
+    let mut history = if is_known {
+        definitions.run_history(&new.name).unwrap_or_default()
+    } else {
+        Default::default()
+    };
     history.since = history.since.max(now);
     write(&new.name, Some(&history)).map(Some)
 }

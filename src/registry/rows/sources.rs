@@ -256,7 +256,9 @@ fn replaced(
     {
         check_port(definitions, &source.component, *port)?;
     }
-    if let Some(auth) = source.forward_auth().filter(|_| source.enabled) {
+    if let Some(auth) = source.forward_auth()
+        && source.enabled
+    {
         workers::check_accepts_events(definitions.require_component(&auth.component)?)?;
         check_port(definitions, &auth.component, auth.port)?;
     }
@@ -292,11 +294,10 @@ fn check_port(
 }
 
 fn check_queue_server(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
-    let Some((name, _)) = source
-        .sqs()
-        .and_then(Sqs::server)
-        .filter(|_| source.enabled)
-    else {
+    if !source.enabled {
+        return Ok(());
+    }
+    let Some((name, _)) = source.sqs().and_then(Sqs::server) else {
         return Ok(());
     };
     let server = definitions.component(&name);

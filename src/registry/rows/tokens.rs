@@ -103,13 +103,14 @@ pub fn create(name: String, grant: TokenGrant) -> Edit {
                 "a cluster can have at most {TOKENS_MAX} tokens; revoke one first"
             )));
         }
-        let only = Some(format!(", scoped to {}", grant.only.join(",")))
-            .filter(|_| !grant.only.is_empty());
+        let only = if grant.only.is_empty() {
+            String::new()
+        } else {
+            format!(", scoped to {}", grant.only.join(","))
+        };
         let text = format!(
-            "created with role {}{}, valid until {}",
-            grant.role,
-            only.unwrap_or_default(),
-            grant.expires
+            "created with role {}{only}, valid until {}",
+            grant.role, grant.expires
         );
         let write = TokenRows::write(&name, Some(json_row(&grant)))?;
         Ok(EditOutcome::of([write]).logged(AuditEntry::new(

@@ -149,10 +149,14 @@ pub fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String) -> Ed
         let is_expected_move =
             |last: &VolumeMove, number| (last.number, last.stage) == (number, stage);
         let last = numbers.keys().find_map(|volume| moves.get(volume));
-        let last = last.filter(|_| moves.all(&numbers, is_expected_move));
-        let last = last.ok_or_else(|| {
-            refused("another node has already finished or aborted the volume move")
-        })?;
+        let last = match last {
+            Some(last) if moves.all(&numbers, is_expected_move) => last,
+            _ => {
+                return Err(refused(
+                    "another node has already finished or aborted the volume move",
+                ));
+            }
+        };
         let group = definitions.moving_group(numbers.keys().cloned());
         if !group.volumes.iter().eq(numbers.keys()) || group.nodes() != [last.from].into() {
             return Err(refused(

@@ -185,18 +185,20 @@ pub(super) fn body(
     // In /etc/hosts, it would hide the service from a command such as `psql -h db`.
     hostname.take_if(|name| spec.is_temporary() && component.peer_names().contains_key(name));
     // A temporary container runs next to the instance that has the ports.
-    for mapping in container.publish.iter().filter(|_| !spec.is_temporary()) {
-        let protocol = if mapping.is_udp { "udp" } else { "tcp" };
-        let ports = host_config.port_bindings.get_or_insert_default();
-        let bindings = ports
-            .entry(format!("{}/{protocol}", mapping.container_port))
-            .or_default();
-        bindings.get_or_insert_default().push(PortBinding {
-            host_ip: mapping.address.map(|address| address.to_string()),
-            host_port: Some(mapping.host_port.to_string()),
-        });
+    if !spec.is_temporary() {
+        for mapping in &container.publish {
+            let protocol = if mapping.is_udp { "udp" } else { "tcp" };
+            let ports = host_config.port_bindings.get_or_insert_default();
+            let bindings = ports
+                .entry(format!("{}/{protocol}", mapping.container_port))
+                .or_default();
+            bindings.get_or_insert_default().push(PortBinding {
+                host_ip: mapping.address.map(|address| address.to_string()),
+                host_port: Some(mapping.host_port.to_string()),
+            });
+        }
     }
-    let published = host_config
+    let mut exposed: BTreeSet<_> = host_config
         .port_bindings
         .iter()
         .flat_map(|ports| ports.keys().cloned());
@@ -207,6 +209,10 @@ pub(super) fn body(
     let exposed: BTreeSet<_> = published
         .chain(declared.map(|port| format!("{port}/tcp")))
         .collect();
+    // A project's own proxy finds the port of a container among those that it exposes.
+    if component.direct_project().is_some() {
+        exposed.extend(component.declared_ports().map(|port| format!("{port}/tcp")));
+    }
     Ok(ContainerCreateBody {
         exposed_ports: (!exposed.is_empty()).then(|| exposed.into_iter().collect()),
         image: Some(image.resolved_reference()),
@@ -219,13 +225,20 @@ pub(super) fn body(
         user: container.user.clone(),
         working_dir: container.cwd.clone(),
         // Docker rejects a hostname in the node's UTS namespace.
-        hostname: hostname.filter(|_| container.uts.is_none()),
-        domainname: container
-            .domainname
-            .as_deref()
-            .or(domain)
-            .filter(|_| container.uts.is_none())
-            .map(str::to_owned),
+        hostname: if container.uts.is_none() {
+            hostname
+        } else {
+            None
+        },
+        domainname: if container.uts.is_none() {
+            container
+                .domainname
+                .as_deref()
+                .or(domain)
+                .map(str::to_owned)
+        } else {
+            None
+        },
         tty: container.tty.then_some(true),
         open_stdin: container.stdin_open.then_some(true),
         env: Some(env(spec, owner, port)),
@@ -233,7 +246,11 @@ pub(super) fn body(
         // Defaults to the image's stop signal.
         stop_signal: Some(component.stop.signal.clone()).filter(|signal| signal != STOP_SIGNAL),
         host_config: Some(host_config),
-        networking_config: names(component).filter(|_| !spec.is_temporary()),
+        networking_config: if spec.is_temporary() {
+            None
+        } else {
+            names(component)
+        },
         ..ContainerCreateBody::default()
     })
 }

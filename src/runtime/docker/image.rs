@@ -46,10 +46,11 @@ pub(super) struct ImageMetadata {
 impl ImageMetadata {
     /// The port of `EXPOSE`, if there is exactly one.
     pub(super) fn port(&self) -> Option<u16> {
-        self.ports
-            .first()
-            .copied()
-            .filter(|_| self.ports.len() == 1)
+        if self.ports.len() == 1 {
+            self.ports.first().copied()
+        } else {
+            None
+        }
     }
 }
 

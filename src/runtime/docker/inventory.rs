@@ -60,9 +60,12 @@ impl ProjectNetworks {
             if label(LABEL_CLUSTER) == Some(&cluster) && instance_of(&container).is_some() {
                 continue;
             }
-            let settings = container.network_settings.iter();
-            let attached = settings.filter(|_| is_running(&container));
-            let networks = attached.flat_map(|it| &it.networks).flatten();
+            let attached = if is_running(&container) {
+                container.network_settings.as_ref()
+            } else {
+                None
+            };
+            let networks = attached.into_iter().flat_map(|it| &it.networks).flatten();
             inventory.containers.push(ForeignContainer {
                 name: name_of(&container),
                 compose_project: label("com.docker.compose.project").cloned(),

@@ -77,9 +77,9 @@ async fn inspect(
 }
 
 async fn is_marked(client: &Client, volume: &Volume, has_file: fn(&Path) -> bool) -> bool {
-    let has_file = match file_path(volume).filter(|_| client.is_local()) {
-        Some(path) => on_disk(move || has_file(&path)).await == Some(true),
-        None => false,
+    let has_file = match file_path(volume) {
+        Some(path) if client.is_local() => on_disk(move || has_file(&path)).await == Some(true),
+        _ => false,
     };
     has_file || volume.labels.contains_key(MARKER)
 }

@@ -381,7 +381,9 @@ pub(super) async fn prepare(
     _ = instance.image.set(metadata.clone());
     let is_supervised = spec.component.kind.is_supervised() && !spec.is_temporary();
     let port = listen_port(spec, &metadata, is_supervised);
-    if let Some(check) = metadata.check.clone().filter(|_| !is_supervised) {
+    if let Some(check) = metadata.check.clone()
+        && !is_supervised
+    {
         // This is the only writer, so `set` cannot fail.
         _ = instance.check.set(check);
     }

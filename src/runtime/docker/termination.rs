@@ -190,11 +190,14 @@ async fn stop_gracefully(
     let found = shared.client.inspect(container).await.unwrap_or_default();
     // Prefer the image's stop signal if the component uses the default.
     let own = found.config.and_then(|config| config.stop_signal);
-    let signal = own
-        .filter(|_| signal == STOP_SIGNAL)
-        .unwrap_or_else(|| signal.to_owned());
-    let init_pid = found.state.and_then(|state| state.pid);
-    let init_pid = init_pid.filter(|_| shared.client.is_local()).unwrap_or(0);
+    let signal = match own {
+        Some(own) if signal == STOP_SIGNAL => own,
+        _ => signal.to_owned(),
+    };
+    let init_pid = match found.state {
+        Some(state) if shared.client.is_local() => state.pid.unwrap_or(0),
+        _ => 0,
+    };
     let descendants = match signals::listeners(init_pid, &signal).await {
         SignalTargets::Unhandled => return Ok(false),
         SignalTargets::Descendants(pids) => pids,

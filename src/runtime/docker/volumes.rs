@@ -169,12 +169,14 @@ pub fn undeclared(
     component: &Component,
     paths: &[String],
 ) -> BTreeMap<String, String> {
+    if !component.keeps_image_volumes() {
+        return BTreeMap::new();
+    }
     let known = component.volumes.iter().chain(&component.image_volumes);
     let known: BTreeSet<&str> = known.map(|volume| &*volume.target).collect();
     let paths = paths.iter().map(|path| path.trim_end_matches('/'));
     let new = paths.filter(|path| is_kept(path) && !known.contains(path));
-    new.filter(|_| component.keeps_image_volumes())
-        .map(|path| (path.to_owned(), volume_name(cluster, &component.name, path)))
+    new.map(|path| (path.to_owned(), volume_name(cluster, &component.name, path)))
         .collect()
 }
 

@@ -425,10 +425,11 @@ impl LogStore {
         for log in logs {
             let is_full = found.is_too_large || found.lines.len() >= selection.tail;
             // A match that is too old may have context that is not.
-            let oldest = found
-                .lines
-                .first()
-                .filter(|_| is_full && selection.context() == 0);
+            let oldest = if is_full && selection.context() == 0 {
+                found.lines.first()
+            } else {
+                None
+            };
             let floor = oldest.map_or(Wall(0), |oldest| oldest.at);
             let lines = self.search_log(&log, search, floor, &mut should_continue, &mut found);
             // Sort by timestamp only when merging several logs, so that a single log keeps its

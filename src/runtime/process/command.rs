@@ -120,11 +120,14 @@ pub(super) fn build(
     let program = program(name, &search_path(component), &cwd)?;
     let is_supervised = component.kind.is_supervised();
     let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
-    let hosts = settings_files
-        .calls
-        .as_ref()
-        .filter(|_| has_hosts)
-        .map(|(_, dir)| dir.join(HOSTS));
+    let hosts = if has_hosts {
+        settings_files
+            .calls
+            .as_ref()
+            .map(|(_, dir)| dir.join(HOSTS))
+    } else {
+        None
+    };
     let mesh_config = settings_files.calls.as_ref().map(|(names, dir)| {
         let dir = (role == CommandRole::Instance).then_some(dir.as_path());
         supervisor::calls(names, dir, hosts.as_deref())

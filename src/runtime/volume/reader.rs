@@ -325,8 +325,10 @@ pub(super) fn extents(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
     while end < size
         && let Some(start) = seek(file, SeekFrom::Data(end))?.filter(|start| *start < size)
     {
-        let hole = seek(file, SeekFrom::Hole(start))?.filter(|_| extents.len() + 1 < EXTENTS_MAX);
-        end = hole.unwrap_or(size).min(size);
+        end = match seek(file, SeekFrom::Hole(start))? {
+            Some(hole) if extents.len() + 1 < EXTENTS_MAX => hole.min(size),
+            _ => size,
+        };
         extents.push(start..end);
     }
     Ok(extents)

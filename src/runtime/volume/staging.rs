@@ -143,7 +143,11 @@ impl Staging {
         let lock = lock(private, cancel)?;
         let dir = private.join(DIR);
         let file = dir.with_extension("index");
-        let saved = load_index(&file).ok().filter(|_| dir.join("data").exists());
+        let saved = if dir.join("data").exists() {
+            load_index(&file).ok()
+        } else {
+            None
+        };
         // Without the file, the next daemon distrusts the copy if this one dies before `save`.
         remove_tree(&file)?;
         let (version, index) = saved.unwrap_or_else(|| (fastrand::u64(..), Index::new()));

@@ -81,10 +81,11 @@ pub(super) fn event(
         body,
         timeout: settings.timeout,
         // Batches have no stable ID, since redelivery may regroup their messages.
-        delivery: messages
-            .first()
-            .filter(|_| !is_batch)
-            .map(|message| message.id.clone()),
+        delivery: if is_batch {
+            None
+        } else {
+            messages.first().map(|message| message.id.clone())
+        },
     }
 }
 

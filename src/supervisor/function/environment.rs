@@ -123,7 +123,10 @@ fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Vec<(OsString, OsStr
     let has_proxy = variable("HTTP_PROXY")
         .or_else(|| variable("http_proxy"))
         .is_some();
-    let names = ["NO_PROXY", "no_proxy"].into_iter().filter(|_| has_proxy);
+    if !has_proxy {
+        return Vec::new();
+    }
+    let names = ["NO_PROXY", "no_proxy"].into_iter();
     let extended = names.map(|name| {
         let mut hosts = variable(name).unwrap_or_default();
         if !hosts.is_empty() {

@@ -133,7 +133,7 @@ async fn invoke(
         _ => body,
     };
     // Ignore Invoke API headers from untrusted HTTP clients.
-    let of_caller = |name| text(name).filter(|_| !is_http);
+    let of_caller = |name| if is_http { None } else { text(name) };
     let left = text("maelstrom-deadline-ms").and_then(|left| left.parse().ok());
     let (sender, reply) = oneshot::channel();
     let is_queued = instance.push(Invocation {

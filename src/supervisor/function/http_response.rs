@@ -214,9 +214,10 @@ fn status_code(value: &Json) -> Option<StatusCode> {
         Some(text) => text.trim().parse().ok()?,
         None => value.as_f64().filter(|code| code.fract() == 0.0)? as u16,
     };
-    StatusCode::from_u16(code)
-        .ok()
-        .filter(|_| (200..600).contains(&code))
+    if !(200..600).contains(&code) {
+        return None;
+    }
+    StatusCode::from_u16(code).ok()
 }
 
 fn insert(

@@ -323,11 +323,13 @@ mod tests {
             ];
             let is_flag = !others.contains(&field.as_str());
             assert!(doc.get(field).is_some() == is_flag, "{field}");
-            for part in parts.filter(|_| is_flag) {
-                assert!(
-                    doc[field].get(part).is_some(),
-                    "no flag sets {field}.{part}"
-                );
+            if is_flag {
+                for part in parts {
+                    assert!(
+                        doc[field].get(part).is_some(),
+                        "no flag sets {field}.{part}"
+                    );
+                }
             }
         }
     }

@@ -37,7 +37,10 @@ pub(super) fn remember(dir: &Path, granted: &BTreeSet<Permission>) -> io::Result
             .filter(|permission| permission.kind.is_local())
             .cloned(),
     );
-    let Some(file) = file().filter(|_| known.len() > count) else {
+    if known.len() <= count {
+        return Ok(());
+    }
+    let Some(file) = file() else {
         return Ok(());
     };
     fs::create_dir_all(file.with_file_name(""))?;

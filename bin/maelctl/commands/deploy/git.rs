@@ -42,9 +42,10 @@ fn git(dir: &Path, cleared_keys: &[&str], args: &str) -> Option<String> {
         .args(args.split(' '))
         .output()
         .ok()?;
-    String::from_utf8(output.stdout)
-        .ok()
-        .filter(|_| output.status.success())
+    if !output.status.success() {
+        return None;
+    }
+    String::from_utf8(output.stdout).ok()
 }
 
 #[cfg(test)]

@@ -62,14 +62,17 @@ impl Runtime {
                 .any(|entry| entry.trim_start_matches("./") == name),
             None => code.join(name).is_file(),
         };
-        let Some((module, _)) = handler.rsplit_once('.').filter(|_| !exists(handler)) else {
-            return Err(Failure::usage(format!(
+        let module = match handler.rsplit_once('.') {
+            Some((module, _)) if !exists(handler) => module,
+            _ => {
+                return Err(Failure::usage(format!(
                 "invalid handler `{handler}`: missing function name"
             ))
             .hint(
                 "use FILE.FUNCTION, such as `app.handler` for the function `handler` in app.py; for \
                     compiled languages, add --runtime",
             ));
+            }
         };
         let module = module.trim_start_matches("./").replace('.', "/");
         let found = DEFAULTS

@@ -216,15 +216,16 @@ fn generate_file(args: &DeployArgs, path: &Path, dir: &Path) -> Result<Value, Fa
     }
     let mut file = json!({"services": {"app": app}});
     let name = args.project_name.clone().or_else(|| {
-        let stem = path
-            .file_stem()
-            .filter(|_| path.is_file())?
-            .to_string_lossy()
-            .to_lowercase();
+        if !path.is_file() {
+            return None;
+        }
+        let stem = path.file_stem()?.to_string_lossy().to_lowercase();
         Some(stem.replace(|c: char| !c.is_ascii_alphanumeric(), "-"))
     });
     merge(&mut file, &json!({"name": name}));
-    if let Some(host) = args.host.as_ref().filter(|_| args.print) {
+    if let Some(host) = &args.host
+        && args.print
+    {
         file["x-maelstrom"] = json!({"host": host});
     }
     escape(&mut file);

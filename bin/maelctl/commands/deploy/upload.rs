@@ -118,12 +118,18 @@ impl LocalArtifacts {
             .map(|node| node.processor)
             .filter(|processor| !processor.is_empty())
             .collect();
-        let only = architectures.first().filter(|_| architectures.len() == 1);
-        for (build, images) in project.distinct_builds().iter().filter(|_| builds) {
-            context.print_status(&format!("building image {}", images.join(", ")));
-            docker
-                .build(images, build, only.map(String::as_str))
-                .map_err(failed)?;
+        let only = if architectures.len() == 1 {
+            architectures.first()
+        } else {
+            None
+        };
+        if builds {
+            for (build, images) in project.distinct_builds().iter() {
+                context.print_status(&format!("building image {}", images.join(", ")));
+                docker
+                    .build(images, build, only.map(String::as_str))
+                    .map_err(failed)?;
+            }
         }
         let blobs = project
             .blobs

@@ -257,7 +257,7 @@ async fn poll_drained(
 ) -> Result<Option<NodeView>, Failure> {
     let node = context.client.node(id).await?;
     let is_gone = !node.state.is_live();
-    let leaving = node.leaving.filter(|_| !force);
+    let leaving = if force { None } else { node.leaving };
     if is_gone && *uploads > 0 {
         let text = format!(
             "node {} went away before its uploads were copied",

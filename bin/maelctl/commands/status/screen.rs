@@ -86,7 +86,9 @@ impl<'a> Screen<'a> {
             error_rate(errors, requests),
         );
         let components = self.overview.components.values();
-        let asleep = components.filter_map(|it| it.project.as_ref().filter(|_| it.asleep));
+        let asleep = components
+            .filter(|it| it.asleep)
+            .filter_map(|it| it.project.as_ref());
         let asleep = asleep.collect::<BTreeSet<_>>().len();
         let asleep = (asleep > 0).then(|| format!("{} asleep", pluralize(asleep, "project")));
         [headline, totals].into_iter().chain(asleep).collect()

@@ -116,9 +116,12 @@ async fn watch(
             }
             MoveState::Copying => {
                 requests += 1;
-                let bytes = view.bytes.filter(|_| requests % PROGRESS_EVERY == 1);
-                let text = |bytes| format!("{label}: {}", round_bytes(bytes));
-                bytes.map(text).unwrap_or_default()
+                match view.bytes {
+                    Some(bytes) if requests % PROGRESS_EVERY == 1 => {
+                        format!("{label}: {}", round_bytes(bytes))
+                    }
+                    _ => String::new(),
+                }
             }
             MoveState::Stalled | MoveState::Failed | MoveState::Done => return Ok(view),
         };

@@ -144,7 +144,10 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 /// Parses `--at` as a time. Snapshot IDs such as `1234567d` or `20260131` would also parse as one.
 fn parse_time(text: &str) -> Option<TimeSpec> {
     let is_id = text.len() >= 6 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    text.parse().ok().filter(|_| !is_id)
+    if is_id {
+        return None;
+    }
+    text.parse().ok()
 }
 
 fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {

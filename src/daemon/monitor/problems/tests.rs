@@ -52,7 +52,14 @@ impl TestMonitor {
             at: 0,
             rollback: "maelctl rollback shop".to_owned(),
         });
-        (view, self.cause.clone().filter(|_| is_component))
+        (
+            view,
+            if is_component {
+                self.cause.clone()
+            } else {
+                None
+            },
+        )
     }
 
     fn get(&self, key: &str) -> &ProblemView {

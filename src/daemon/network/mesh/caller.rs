@@ -148,7 +148,9 @@ impl CallerSockets {
                         self.until_gone(HOLDER_EXIT_GRACE).await;
                         self.log_once(HOLDER_KILLED_MESSAGE.to_owned());
                         // The DNS responder died with the holder. Keep external names working.
-                        if let Some(network) = self.network.take().filter(|_| self.is_running()) {
+                        if let Some(network) = self.network.take()
+                            && self.is_running()
+                        {
                             network.remove_dns_rules().await?;
                         }
                     }
@@ -231,9 +233,11 @@ impl CallerSockets {
                 )),
             }
         }
-        self.network = Namespace::open(pid, "net")
-            .ok()
-            .filter(|_| self.is_redirected);
+        self.network = if self.is_redirected {
+            Namespace::open(pid, "net").ok()
+        } else {
+            None
+        };
         self.update_names();
         self.holder = Some(holder);
         self.open_ports().await?;
@@ -313,9 +317,9 @@ impl CallerSockets {
             }
             let is_callee = |id: &InstanceId| id.component() == callee.component;
             let is_yielded = agent.host_ports.yielded.borrow().iter().any(is_callee);
-            if let Some(port) = component
-                .host_port()
-                .filter(|_| is_yielded && self.names.is_on_host)
+            if let Some(port) = component.host_port()
+                && is_yielded
+                && self.names.is_on_host
             {
                 ports.remove(&port.get());
             }

@@ -34,9 +34,11 @@ impl Directory {
     /// Returns the current directory of an instance of `caller`.
     pub(super) fn read(context: &Context, caller: &ComponentName, mesh: &MeshNames) -> Self {
         let definitions = context.catalog.read();
-        let current = definitions
-            .component(caller)
-            .filter(|_| !mesh.peers.is_empty());
+        let current = if mesh.peers.is_empty() {
+            None
+        } else {
+            definitions.component(caller)
+        };
         let mut names = current
             .map(|entry| visible_names(&definitions, &entry.value))
             .unwrap_or_default();
@@ -57,24 +59,27 @@ impl Directory {
         let shared = current.map(|entry| shared_aliases(&definitions, &entry.value, &names));
         drop(definitions);
         let status = context.view.status();
-        let replicas = names
-            .values()
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .filter(|_| !mesh.is_on_host)
-            .map(|component| {
-                let ids = status
-                    .instance_reports(component)
-                    .filter(|report| {
-                        matches!(report.state, InstanceState::Ready | InstanceState::Frozen)
-                    })
-                    .filter_map(|report| report.id.parse::<InstanceId>().ok());
-                (
-                    component.clone(),
-                    ids.take(REPLICAS_MAX).collect::<BTreeSet<_>>(),
-                )
-            });
-        let replicas = replicas.collect();
+        let replicas = if mesh.is_on_host {
+            BTreeMap::new()
+        } else {
+            names
+                .values()
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .map(|component| {
+                    let ids = status
+                        .instance_reports(component)
+                        .filter(|report| {
+                            matches!(report.state, InstanceState::Ready | InstanceState::Frozen)
+                        })
+                        .filter_map(|report| report.id.parse::<InstanceId>().ok());
+                    (
+                        component.clone(),
+                        ids.take(REPLICAS_MAX).collect::<BTreeSet<_>>(),
+                    )
+                })
+                .collect()
+        };
         Self {
             names,
             shared_aliases: shared.unwrap_or_default(),
@@ -182,7 +187,10 @@ fn fixed_address(
     let callee = definitions.current_or_planned(callee)?;
     let is_neighbor = callee.locality() == Locality::Direct(project)
         && callee.home.as_ref().is_none_or(|home| home.node == me);
-    let number = callee.fixed_host_number().filter(|_| is_neighbor)?;
+    if !is_neighbor {
+        return None;
+    }
+    let number = callee.fixed_host_number()?;
     callee.endpoints().iter().find_map(|endpoint| {
         let subnet = mesh.subnets.get(&endpoint.network.name)?;
         Some(subnet | endpoint.fixed_address(number))

@@ -22,11 +22,12 @@ pub(crate) fn parse(
     key: PrivateKeyDer<'static>,
     ca: Option<CaId>,
 ) -> Result<Certificate, CertificateError> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    let chain = chain
-        .ok()
-        .filter(|_| pem.len() <= CHAIN_MAX)
-        .ok_or(CertificateError::InvalidChain)?;
+    if pem.len() > CHAIN_MAX {
+        return Err(CertificateError::InvalidChain);
+    }
+    let chain = CertificateDer::pem_slice_iter(pem.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|_| CertificateError::InvalidChain)?;
     let first = chain.first().ok_or(CertificateError::InvalidChain)?.clone();
     let (_, parsed) =
         x509_parser::parse_x509_certificate(&first).map_err(|_| CertificateError::InvalidChain)?;

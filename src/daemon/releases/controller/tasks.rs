@@ -115,7 +115,9 @@ impl Tasks {
         }
         let context = Arc::clone(&agent.context);
         let mut new = put_component(&context, target, &name, is_undo)?.component;
-        if let Some(current) = context.catalog.read().component(&name).filter(|_| is_undo) {
+        if let Some(current) = context.catalog.read().component(&name)
+            && is_undo
+        {
             new.inherit_credentials(&current.value);
         }
         let nodes = future_nodes(&context, &new);

@@ -37,7 +37,9 @@ impl ReleasePlanner<'_> {
                 continue;
             };
             self.check_published_ports(component, components, target)?;
-            if let Some(text) = describe_ports(component).filter(|_| has_new_ports) {
+            if let Some(text) = describe_ports(component)
+                && has_new_ports
+            {
                 change.effect = format!("{}; {text}", change.effect);
             }
         }

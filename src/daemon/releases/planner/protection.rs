@@ -90,9 +90,12 @@ impl ReleasePlanner<'_> {
         }
         let wanted = self.catalog.read().volumes_at_risk(target);
         for volume in &mut plan.volumes {
-            let Some(node) = volume.node_id.parse().ok().filter(|_| !volume.host_path) else {
-                volume.unprotected = Some("snapshots do not cover bind mounts".to_owned());
-                continue;
+            let node = match volume.node_id.parse() {
+                Ok(node) if !volume.host_path => node,
+                _ => {
+                    volume.unprotected = Some("snapshots do not cover bind mounts".to_owned());
+                    continue;
+                }
             };
             if components
                 .iter()
@@ -108,8 +111,11 @@ impl ReleasePlanner<'_> {
             let new = new.unwrap_or_else(|| old.clone());
             volume.unprotected = self.impossible(&new, node);
             // A failure under other settings may not happen again.
-            let failure = snapshots::failure(&self.catalog.read(), &volume.name)
-                .filter(|_| new == old && volume.unprotected.is_none());
+            let failure = if new == old && volume.unprotected.is_none() {
+                snapshots::failure(&self.catalog.read(), &volume.name)
+            } else {
+                None
+            };
             let is_wanted =
                 !no_snapshot && volume.unprotected.is_none() && wanted.contains(&volume.name);
             volume.snapshot = is_wanted && at_risk.get(&volume.name) == Some(&node);

@@ -168,10 +168,12 @@ pub(crate) fn listens_to(
         Trigger::Http(http) => {
             let host = http.host.as_deref().unwrap_or("*");
             let path = format!("{}{}", http.path, http.method_label());
-            match https_port.filter(|_| definitions.expects_certificate(host)) {
-                Some(443) => format!("https://{host}{path}"),
-                Some(port) => format!("https://{host}:{port}{path}"),
-                None => format!("http://{host}{path}"),
+            match https_port {
+                Some(port) if definitions.expects_certificate(host) => match port {
+                    443 => format!("https://{host}{path}"),
+                    _ => format!("https://{host}:{port}{path}"),
+                },
+                _ => format!("http://{host}{path}"),
             }
         }
         Trigger::Tcp(tcp) => format!("TCP port {}", tcp.listen.map_or(0, u16::from)),

@@ -179,7 +179,9 @@ impl Planner<'_> {
             }
         }
         let skipped: Vec<_> = errors.iter().map(ToString::to_string).collect();
-        if let Some(first) = errors.first().filter(|_| self.steps.is_empty()) {
+        if let Some(first) = errors.first()
+            && self.steps.is_empty()
+        {
             return Err(ApiError::new(first.code, skipped.join("; ")));
         }
         self.warn_about_remaining();
@@ -377,8 +379,10 @@ impl Planner<'_> {
                 Some(exact) => return Some(exact.clone()),
                 // For a volume that was not named, another volume's snapshot ID stands for its time.
                 None => Wall::parse(at).or_else(|| {
+                    if self.selector.volumes.contains(&source) {
+                        return None;
+                    }
                     self.time_of(at)
-                        .filter(|_| !self.selector.volumes.contains(&source))
                 })?,
             },
         };

@@ -93,9 +93,12 @@ pub(crate) async fn create(
         }
     };
     let attempt = async {
-        let mut captured = match recent(context, lock).filter(|_| trigger == Trigger::Scheduled) {
-            Some(recent) => recent,
-            None => capture(manager, lock, trigger, progress).await?,
+        let mut captured = if let Some(recent) = recent(context, lock)
+            && trigger == Trigger::Scheduled
+        {
+            recent
+        } else {
+            capture(manager, lock, trigger, progress).await?
         };
         let replication = tokio::select! {
             stored = replicate(manager, &mut captured, trigger, progress) => stored?,

@@ -75,7 +75,10 @@ impl SnapshotController {
                 last_move.is_some_and(|last| last.has_moved_to(context.me.node)),
             )
         };
-        let Some(status) = history.status.as_ref().filter(|_| !is_moving) else {
+        if is_moving {
+            return false;
+        }
+        let Some(status) = &history.status else {
             return false;
         };
         let policy = context.catalog.read().snapshot_policies.get(volume);
@@ -216,7 +219,11 @@ impl Controller for SnapshotController {
                 Err(error) => return Err(error.into()),
             };
         let is_supported = detect_support(manager).await == SnapshotSupport::Available;
-        let every = policy.every.filter(|_| is_owned && is_supported);
+        let every = if is_owned && is_supported {
+            policy.every
+        } else {
+            None
+        };
         let now = context.clock.mono();
         if now >= state.next_release {
             state.next_release = now.after(RELEASE_INTERVAL);
@@ -235,9 +242,10 @@ impl Controller for SnapshotController {
             return Ok(());
         }
         // Copying a recent snapshot to another node does not read the volume.
-        let sleep = self
-            .asleep_since(volume)
-            .filter(|_| self.is_outdated(volume, every));
+        let sleep = match self.asleep_since(volume) {
+            Some(since) if self.is_outdated(volume, every) => Some(since),
+            _ => None,
+        };
         if sleep.is_some() && sleep == state.captured_sleep {
             return self.confirm_unchanged(volume).await;
         }

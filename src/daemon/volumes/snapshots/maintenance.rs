@@ -300,8 +300,10 @@ async fn oldest_expendable(context: &Context) -> Result<Option<(String, String)>
         .filter_map(|(volume, history)| {
             // A restore in place may be about to read any of the snapshots.
             let last_move = definitions.volume_moves.get(volume);
-            let is_idle = last_move.is_none_or(|last| !last.is_in_progress());
-            Some((volume, history.oldest_expendable(here).filter(|_| is_idle)?))
+            if last_move.is_some_and(|last| last.is_in_progress()) {
+                return None;
+            }
+            Some((volume, history.oldest_expendable(here)?))
         });
     let oldest = all.min_by_key(|(_, snapshot)| snapshot.taken);
     Ok(oldest.map(|(volume, oldest)| (volume.clone(), oldest.id.clone())))

@@ -259,7 +259,9 @@ async fn supervise(
 ) -> Result<(), ResticError> {
     let mut child = command.spawn()?;
     let pid = child.id().unwrap_or_default().cast_signed();
-    if let Some(group) = Pid::from_raw(pid).filter(|_| nice != 0) {
+    if let Some(group) = Pid::from_raw(pid)
+        && nice != 0
+    {
         // Best effort. Addressing the group covers the threads that have already started.
         let _ = setpriority_pgrp(Some(group), nice);
     }

@@ -184,7 +184,10 @@ async fn respond(
 
 /// Durably creates a directory and its ancestors.
 fn create_dir(dir: &Path) -> io::Result<()> {
-    let Some(parent) = dir.parent().filter(|_| !dir.is_dir()) else {
+    if dir.is_dir() {
+        return Ok(());
+    }
+    let Some(parent) = dir.parent() else {
         return Ok(());
     };
     create_dir(parent)?;

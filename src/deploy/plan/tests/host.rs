@@ -173,11 +173,10 @@ impl Host {
 
     /// Does what `activation` does for one component.
     fn reconcile(&mut self, name: &ComponentName) {
-        let wanted = self
-            .definitions
-            .get(name)
-            .filter(|_| !self.stopped.contains(name));
-        let Some(wanted) = wanted.cloned() else {
+        if self.stopped.contains(name) {
+            return self.stop(name, None);
+        }
+        let Some(wanted) = self.definitions.get(name).cloned() else {
             return self.stop(name, None);
         };
         if wanted.component.kind == Kind::Job {

@@ -286,7 +286,9 @@ fn put(
     let before = before.map(|entry| &*entry.value);
     let mut component =
         before.map_or_else(|| component.clone(), |before| component.bound_like(before));
-    if let Some(before) = before.filter(|_| reason != ChangeReason::Put) {
+    if let Some(before) = before
+        && reason != ChangeReason::Put
+    {
         component.inherit_credentials(before);
     }
     let fingerprint = definitions.fingerprint(&component);
