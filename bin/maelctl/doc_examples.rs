@@ -146,8 +146,9 @@ fn mentions(text: &str) -> Vec<Vec<String>> {
         let end = terminators(before.rsplit('\n').next()?)?;
         let command = without_placeholders(rest.split(end).next()?);
         // A command can continue on the next line of a comment.
-        let parts = command.split_whitespace();
-        let parts = parts.filter(|part| !part.starts_with("//") && !["*", "..."].contains(part));
+        let parts = command
+            .split_whitespace()
+            .filter(|part| !part.starts_with("//") && !["*", "..."].contains(part));
         Some(words(&parts.collect::<Vec<_>>().join(" ")))
     };
     text.match_indices("maelctl").filter_map(mention).collect()
@@ -170,8 +171,10 @@ fn dashboard_commands(script: &str) -> Vec<Vec<String>> {
 
 /// Finds the commands in the YAML blocks of a page, such as the steps of a CI workflow.
 fn workflow_commands(page: &str) -> Vec<Vec<String>> {
-    let blocks = page.split("```yaml\n").skip(1);
-    let blocks = blocks.filter_map(|rest| rest.split("```").next());
+    let blocks = page
+        .split("```yaml\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
     blocks
         .flat_map(|block| maelctl_commands(&without_placeholders(block)))
         .collect()

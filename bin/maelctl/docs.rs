@@ -172,8 +172,9 @@ fn field_row(
 fn component_reference_is_up_to_date() {
     let put = subcommand(&["comp", "put"]);
     let minimal = json!({"image": "nginx"});
-    let parsed = Component::parse(&"web".parse().expect("a name"), &minimal);
-    let parsed = parsed.expect("a component").redacted();
+    let parsed = Component::parse(&"web".parse().expect("a name"), &minimal)
+        .expect("a component")
+        .redacted();
     let row = |path: &str, field: &FieldSpec| {
         field_row(path, field, find_arg(&put, path), [&minimal, &parsed])
     };

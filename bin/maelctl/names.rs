@@ -70,8 +70,8 @@ fn names<T: 'static>(
 fn fetch_items<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -> Option<Vec<T>> {
     // The command line is not parsed during completion, so `--node` has no effect here.
     let token = std::env::var("MAEL_TOKEN").ok();
-    let nodes = std::env::var("MAEL_NODE").unwrap_or_default();
-    let nodes: Option<Vec<Target>> = nodes
+    let nodes: Option<Vec<Target>> = std::env::var("MAEL_NODE")
+        .unwrap_or_default()
         .split_terminator(',')
         .map(|target| target.parse().ok())
         .collect();

@@ -7,8 +7,10 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 
 /// Returns the terminal size, or 80x24 without a terminal.
 pub(crate) fn size() -> TerminalSize {
-    let size = tcgetwinsize(io::stdout()).or_else(|_| tcgetwinsize(io::stdin()));
-    let size = size.ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
+    let size = tcgetwinsize(io::stdout())
+        .or_else(|_| tcgetwinsize(io::stdin()))
+        .ok()
+        .filter(|size| size.ws_row > 0 && size.ws_col > 0);
     let (rows, columns) = size.map_or((24, 80), |size| (size.ws_row, size.ws_col));
     TerminalSize { rows, columns }
 }

@@ -38,7 +38,7 @@ fn daemon_reference_is_up_to_date() {
     for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
         page += &clap_markdown::command(command, 2);
     }
-    let codes = [
+    let meanings = [
         (0, "The command succeeded, or the node shut down cleanly"),
         (1, "The command failed; see stderr for the reason"),
         (
@@ -50,7 +50,7 @@ fn daemon_reference_is_up_to_date() {
             "The data directory was cloned from another node (see `--new-id`)",
         ),
     ];
-    let codes = codes.map(|(code, meaning)| [code.to_string(), meaning.to_owned()]);
+    let codes = meanings.map(|(code, meaning)| [code.to_string(), meaning.to_owned()]);
     page += &format!("## Exit codes\n\n{}", table(["Code", "Meaning"], codes));
     check_page("daemon", &page);
 }

@@ -66,8 +66,10 @@ fn main() -> ExitCode {
             return ExitCode::SUCCESS;
         }
         Command::Serve(serve) => {
-            let config = serve.settings.resolve(serve.config.as_deref());
-            let config = config.unwrap_or_else(|error| error.exit());
+            let config = serve
+                .settings
+                .resolve(serve.config.as_deref())
+                .unwrap_or_else(|error| error.exit());
             if serve.end_with_parent {
                 end_with_parent();
             }

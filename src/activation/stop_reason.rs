@@ -151,8 +151,12 @@ impl Activation {
 /// Formats the last output line as a message suffix. Also includes any "permission denied" line,
 /// which is often buried by a stack trace.
 pub(super) fn last_output(log: &[String]) -> String {
-    let lines = log.iter().rev().map(|line| line.trim());
-    let mut lines = lines.filter(|line| !line.is_empty()).peekable();
+    let mut lines = log
+        .iter()
+        .rev()
+        .map(|line| line.trim())
+        .filter(|line| !line.is_empty())
+        .peekable();
     let Some(last) = lines.peek().copied() else {
         return String::new();
     };

@@ -68,11 +68,12 @@ mod tests {
 
     #[test]
     fn all_dashboard_imports_are_served() {
-        let imports = FILES
+        let imports: Vec<String> = FILES
             .iter()
             .flat_map(|(_, text)| text.split(" from './").skip(1))
-            .filter_map(|rest| rest.split('\'').next());
-        let imports: Vec<String> = imports.map(|name| format!("/page/{name}")).collect();
+            .filter_map(|rest| rest.split('\'').next())
+            .map(|name| format!("/page/{name}"))
+            .collect();
         assert!(!imports.is_empty());
         for import in imports {
             assert!(FILES.iter().any(|(path, _)| *path == import), "{import}");

@@ -31,7 +31,7 @@ pub fn default_dir() -> PathBuf {
 /// Derives a node name from the host name. Characters that are not allowed become `-`.
 pub fn default_node_name(host_name: &str) -> String {
     let host = host_name.trim().to_ascii_lowercase();
-    let name: String = host
+    let sanitized: String = host
         .chars()
         .map(|c| {
             if c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '_' {
@@ -42,7 +42,7 @@ pub fn default_node_name(host_name: &str) -> String {
         })
         .take(maelstrom_base::id::NAME_MAX)
         .collect();
-    let name = name.trim_start_matches(['-', '_']).to_owned();
+    let name = sanitized.trim_start_matches(['-', '_']).to_owned();
     if name.is_empty() {
         "node".to_owned()
     } else {

@@ -334,8 +334,10 @@ async fn handle_request(
 }
 
 fn wrong_method(method: &Method, path: &str, allowed: Option<&HeaderValue>) -> Response {
-    let allowed = allowed.and_then(|allowed| allowed.to_str().ok());
-    let allowed = allowed.unwrap_or_default().replace(',', ", ");
+    let allowed = allowed
+        .and_then(|allowed| allowed.to_str().ok())
+        .unwrap_or_default()
+        .replace(',', ", ");
     let message = format!("method {method} is not allowed for {path}; use {allowed}");
     let rejection = ApiError::new(ErrorCode::MethodNotAllowed, message);
     ([(ALLOW, allowed)], rejection).into_response()

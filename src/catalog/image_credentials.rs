@@ -70,10 +70,12 @@ impl Catalog {
             match stored.filter(|stored| self.password(&key, stored).as_ref() == Some(&plain)) {
                 Some(stored) => stored,
                 None => {
-                    let sealed = self.cluster_key.seal(&key, plain.as_bytes());
-                    let sealed = sealed.map_err(|error| {
-                        EditError::Rejected(format!("credentials.password {error}"))
-                    })?;
+                    let sealed =
+                        self.cluster_key
+                            .seal(&key, plain.as_bytes())
+                            .map_err(|error| {
+                                EditError::Rejected(format!("credentials.password {error}"))
+                            })?;
                     format!("{SEALED}{sealed}")
                 }
             };

@@ -246,15 +246,20 @@ impl Catalog {
         let mut values = Vec::new();
         for resolved in definitions.settings.resolve(component) {
             let key = || resolved.key.clone();
-            let row = resolved.setting.and_then(Setting::row);
-            let row = row.ok_or_else(|| SettingError::Missing {
-                key: key(),
-                component: component.name.clone(),
-            })?;
+            let row =
+                resolved
+                    .setting
+                    .and_then(Setting::row)
+                    .ok_or_else(|| SettingError::Missing {
+                        key: key(),
+                        component: component.name.clone(),
+                    })?;
             let row_key = SettingRows::key(&resolved.key.row_name())
                 .map_err(|error| SettingError::Key(key(), error))?;
-            let plain = self.cluster_key.decrypt(&row_key, row);
-            let plain = plain.map_err(|error| SettingError::Decrypt(key(), error))?;
+            let plain = self
+                .cluster_key
+                .decrypt(&row_key, row)
+                .map_err(|error| SettingError::Decrypt(key(), error))?;
             let value = SettingValue::new(resolved.to.to, &plain);
             values.push(value.map_err(|error| SettingError::Value(key(), error))?);
         }

@@ -594,8 +594,11 @@ mod tests {
         file.and_then(|file| file.set_len(length / 2)).expect("cut");
         let cut = restore(&path("none"));
         assert!(matches!(cut, Err(StoreError::NoBackup { .. })), "{cut:?}");
-        let left = fs::read_dir(path("none")).expect("a folder");
-        let left: Vec<_> = left.flatten().map(|file| file.file_name()).collect();
+        let left: Vec<_> = fs::read_dir(path("none"))
+            .expect("a folder")
+            .flatten()
+            .map(|file| file.file_name())
+            .collect();
         assert_eq!(left, ["lock"]);
     }
 

@@ -21,8 +21,8 @@ pub(super) fn check(service: &Service<'_>, files: &ComposeFiles, filter: &Filter
     }
     let context = build.text().or_else(|| build.get_text("context"));
     let dockerfile = build.get_text("dockerfile").unwrap_or("Dockerfile");
-    let additional = build.pairs_at("additional_contexts");
-    let additional = additional
+    let contexts = build.pairs_at("additional_contexts");
+    let additional = contexts
         .iter()
         .filter_map(|(_, node)| Some((node.text()?, "")));
     for (context, dockerfile) in additional.chain([(context.unwrap_or("."), dockerfile)]) {

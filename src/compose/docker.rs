@@ -156,11 +156,15 @@ impl Docker {
             .platform
             .clone()
             .or_else(|| other.map(|other| format!("linux/{other}")));
-        let dockerfile = build.dockerfile.as_ref().map(|text| {
-            let file = tempfile::tempfile()?;
-            file.write_all_at(text.as_bytes(), 0).map(|()| file)
-        });
-        let dockerfile = dockerfile.transpose().map_err(DockerError::Spawn)?;
+        let dockerfile = build
+            .dockerfile
+            .as_ref()
+            .map(|text| {
+                let file = tempfile::tempfile()?;
+                file.write_all_at(text.as_bytes(), 0).map(|()| file)
+            })
+            .transpose()
+            .map_err(DockerError::Spawn)?;
         let built = run(&["build"], |command| {
             command.args(names.iter().flat_map(|name| ["--tag", *name]));
             if let Some(dockerfile) = dockerfile {
@@ -245,9 +249,9 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
         })?;
         Blob::within(file, *offset, *size)
     };
-    let index = serde_json::from_slice::<Vec<SavedManifestEntry>>(&index)?.pop();
-    let index =
-        index.ok_or_else(|| io::Error::other("the output of `docker save` contains no image"))?;
+    let index = serde_json::from_slice::<Vec<SavedManifestEntry>>(&index)?
+        .pop()
+        .ok_or_else(|| io::Error::other("the output of `docker save` contains no image"))?;
     let config = blob(&index.config)?;
     let mut blobs = index
         .layers

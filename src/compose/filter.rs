@@ -32,14 +32,16 @@ impl Filter {
     pub(super) fn new(files: &ComposeFiles, top: &Node, services: &[Service<'_>]) -> Self {
         let env_files = services
             .iter()
-            .flat_map(|service| service.node.list("env_file"));
-        let env_files = env_files.filter_map(|entry| entry.get("path").unwrap_or(entry).text());
-        let secrets = top.entries_at("secrets");
-        let secrets = secrets
+            .flat_map(|service| service.node.list("env_file"))
+            .filter_map(|entry| entry.get("path").unwrap_or(entry).text());
+        let secret_entries = top.entries_at("secrets");
+        let secrets = secret_entries
             .iter()
             .filter_map(|(_, secret)| secret.get_text("file"));
-        let named = env_files.chain(secrets).chain([".env"]);
-        let named = named.filter_map(|path| files.local_path(path).canonicalize().ok());
+        let named = env_files
+            .chain(secrets)
+            .chain([".env"])
+            .filter_map(|path| files.local_path(path).canonicalize().ok());
         Self {
             secrets: named.chain(files.env_files.iter().cloned()).collect(),
             is_preview: files.preview.is_some(),

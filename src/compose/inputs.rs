@@ -99,11 +99,10 @@ pub fn check_inputs(
     for selection in diagnostics.selections.take() {
         selection.check(&mut required, diagnostics);
     }
-    let secrets = spec
+    let secrets: Vec<_> = spec
         .components
         .values()
-        .flat_map(|component| component.secrets.values().flatten());
-    let secrets: Vec<_> = secrets
+        .flat_map(|component| component.secrets.values().flatten())
         .filter_map(|encoded| String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok())
         .collect();
     for (name, Input { value, location }) in diagnostics.inputs.take() {

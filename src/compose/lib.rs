@@ -174,8 +174,8 @@ impl ComposeFiles {
             None => options.working_dir.clone(),
         };
         if paths.is_empty() && options.generated.is_none() {
-            let listed = options.listed_files();
-            let listed = listed.as_deref();
+            let listed_files = options.listed_files();
+            let listed = listed_files.as_deref();
             diagnostics.input("COMPOSE_FILE", listed, None);
             paths = find(&dir, listed, diagnostics)?;
             dir = mounts::normal(paths.first()?.parent()?);
@@ -329,12 +329,11 @@ fn find(from: &Path, listed: Option<&str>, diagnostics: &Diagnostics) -> Option<
 }
 
 fn project_name_from_dir(dir: &Path) -> String {
-    let name = dir
+    let name: String = dir
         .file_name()
         .unwrap_or_default()
         .to_string_lossy()
-        .to_lowercase();
-    let name: String = name
+        .to_lowercase()
         .chars()
         .filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c))
         .collect();

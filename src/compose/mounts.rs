@@ -196,13 +196,16 @@ pub(super) fn translate(
     for (_, mount) in mounts.iter_mut().flatten() {
         mount.resolve_device(top);
     }
-    let local = mounts
+    let local: Vec<_> = mounts
         .iter()
         .flatten()
-        .filter_map(|(_, mount)| Some((mount.local_path(files)?, mount)));
-    let local: Vec<_> = local.collect();
-    let writable = local.iter().filter(|(_, mount)| !mount.read_only);
-    let writable: BTreeSet<_> = writable.map(|(path, _)| path.as_path()).collect();
+        .filter_map(|(_, mount)| Some((mount.local_path(files)?, mount)))
+        .collect();
+    let writable: BTreeSet<_> = local
+        .iter()
+        .filter(|(_, mount)| !mount.read_only)
+        .map(|(path, _)| path.as_path())
+        .collect();
     let mut volumes = BTreeMap::new();
     for (path, mount) in &local {
         if path.ancestors().any(|ancestor| writable.contains(ancestor)) {

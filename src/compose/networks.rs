@@ -54,13 +54,13 @@ impl Service<'_> {
             if self.doc.get("image").is_none() {
                 continue;
             }
-            let name = network.and_then(|network| {
+            let explicit_name = network.and_then(|network| {
                 let name = network
                     .get_text("name")
                     .or_else(|| network.get_text("external.name"));
                 name.or_else(|| network.is_on("external").then_some(key.as_str()))
             });
-            let name = name.map_or_else(|| format!("{project}_{key}"), str::to_owned);
+            let name = explicit_name.map_or_else(|| format!("{project}_{key}"), str::to_owned);
             let mut options = network.map_or_else(Map::new, |it| self.network_options(it));
             for key in ["ipv4_address", "ipv6_address"] {
                 match entry.get(key) {
@@ -94,8 +94,10 @@ impl Service<'_> {
                 );
                 self.diagnostics.warn(entry, text);
             }
-            let aliases = entry.list("aliases").iter().filter_map(Node::text);
-            let aliases = aliases
+            let aliases = entry
+                .list("aliases")
+                .iter()
+                .filter_map(Node::text)
                 .chain([self.name])
                 .chain(container)
                 .chain(node.get_text("hostname"));

@@ -305,8 +305,10 @@ impl Service<'_> {
             return None;
         }
         let mut tls_port = None;
-        let explicit = self.node.list("x-maelstrom.publish").iter();
-        let explicit: Vec<_> = explicit
+        let explicit: Vec<_> = self
+            .node
+            .list("x-maelstrom.publish")
+            .iter()
             .filter_map(|entry| PortMapping::parse(entry.text()?))
             .collect();
         for port in self.ports() {
@@ -447,10 +449,12 @@ pub(super) fn route_host(
     let servers = (0..services.len())
         .filter(|index| kinds[*index] != Kind::Worker && !services[*index].has_own_source("http"));
     let candidates = servers.flat_map(|index| {
-        let ports = services[index].http_candidates().into_iter();
-        let ports = ports.filter(|port| {
-            !has_routes || (port.published.is_some() && port.bound_address().is_none())
-        });
+        let ports = services[index]
+            .http_candidates()
+            .into_iter()
+            .filter(|port| {
+                !has_routes || (port.published.is_some() && port.bound_address().is_none())
+            });
         ports.map(move |port| (index, port))
     });
     let candidates = preferred(candidates.collect(), |(_, port)| port);

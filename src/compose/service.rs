@@ -156,9 +156,10 @@ impl Service<'_> {
             }
         }
         if let Some(labels) = node.get("labels") {
-            let pairs = labels.pairs().into_iter();
-            let pairs =
-                pairs.map(|(name, value)| (name, Json::from(value.text().unwrap_or_default())));
+            let pairs = labels
+                .pairs()
+                .into_iter()
+                .map(|(name, value)| (name, Json::from(value.text().unwrap_or_default())));
             self.set("labels", labels, pairs.collect::<Json>());
         }
         self.read_lists(&node);
@@ -297,10 +298,9 @@ impl Service<'_> {
         let Some(list) = self.node.get("label_file").cloned() else {
             return;
         };
-        let labels = self
+        let mut labels: BTreeMap<_, _> = self
             .read_env_files(list.items(), &|_| None, files)
-            .into_iter();
-        let mut labels: BTreeMap<_, _> = labels
+            .into_iter()
             .map(|(name, value)| (name, list.with(Value::Text(value))))
             .collect();
         labels.extend(self.node.pairs_at("labels"));
@@ -443,8 +443,11 @@ impl Service<'_> {
                 self.diagnostics.warn(node, text);
             }
         }
-        let pairs = written.and_then(|service| service.get("environment"));
-        let pairs = pairs.map(Node::pairs).unwrap_or_default().into_iter();
+        let pairs = written
+            .and_then(|service| service.get("environment"))
+            .map(Node::pairs)
+            .unwrap_or_default()
+            .into_iter();
         let secret = pairs.filter(|(_, value)| !files.variables.secrets_in(value).is_empty());
         secret.map(|(name, _)| name).collect()
     }

@@ -21,13 +21,15 @@ impl ComposeFiles {
         } else {
             None
         };
-        let given = in_file.map(|node| node.text().unwrap_or("a map or list"));
-        // An empty variable leaves the default.
-        let given = given.filter(|text| !text.is_empty());
+        let given = in_file
+            .map(|node| node.text().unwrap_or("a map or list"))
+            // An empty variable leaves the default.
+            .filter(|text| !text.is_empty());
         let default = self.preview.as_ref().map(|_| PREVIEW_IDLE);
         let text = self.idle.as_deref().or(given).or(default)?;
-        let idle = parse_duration(text).ok();
-        let idle = idle.filter(|idle| SLEEP_AFTER_RANGE.contains(idle));
+        let idle = parse_duration(text)
+            .ok()
+            .filter(|idle| SLEEP_AFTER_RANGE.contains(idle));
         if idle.is_none() && text != "never" {
             let problem = format!(
                 "invalid idle time ({text}); use `never`, or a duration from 1s to 365d, such as 15m"

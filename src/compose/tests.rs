@@ -635,20 +635,20 @@ fn mounts(project: &Project, service: &str) -> String {
     let all = doc(project, service)["volumes"]
         .as_array()
         .into_iter()
-        .flatten();
-    let all = all.map(|mount| {
-        let source = &mount[if mount["type"] == "volume" {
-            "source"
-        } else {
-            "type"
-        }];
-        let mode = if mount["read_only"] == true {
-            ":ro"
-        } else {
-            ""
-        };
-        format!("{source}:{}{mode}", mount["target"]).replace('"', "")
-    });
+        .flatten()
+        .map(|mount| {
+            let source = &mount[if mount["type"] == "volume" {
+                "source"
+            } else {
+                "type"
+            }];
+            let mode = if mount["read_only"] == true {
+                ":ro"
+            } else {
+                ""
+            };
+            format!("{source}:{}{mode}", mount["target"]).replace('"', "")
+        });
     all.collect::<Vec<_>>().join(" ")
 }
 

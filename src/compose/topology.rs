@@ -19,9 +19,10 @@ pub(super) struct Topology<'a, 'n> {
 impl Service<'_> {
     /// The names of the services listed in `depends_on` and `links`, each with its YAML node.
     pub(super) fn dependencies(&self) -> Vec<(String, Node)> {
-        let links = self.node.list("links").iter();
-        let links = links
-            .filter_map(|link| Some((link.text()?.split(':').next()?.to_owned(), link.clone())));
+        let links =
+            self.node.list("links").iter().filter_map(|link| {
+                Some((link.text()?.split(':').next()?.to_owned(), link.clone()))
+            });
         let depends_on = self.node.pairs_at("depends_on");
         depends_on.into_iter().chain(links).collect()
     }
@@ -60,8 +61,8 @@ impl Service<'_> {
             .node
             .list("links")
             .iter()
-            .filter_map(|link| link.text()?.split_once(':'));
-        let links = links.filter_map(|(service, alias)| (service == self.name).then_some(alias));
+            .filter_map(|link| link.text()?.split_once(':'))
+            .filter_map(|(service, alias)| (service == self.name).then_some(alias));
         let own = ["container_name", "hostname"]
             .iter()
             .filter_map(|key| self.node.get_text(key));

@@ -209,10 +209,10 @@ impl ComposeFiles {
     fn services<'a>(&'a self, diagnostics: &'a Diagnostics) -> Option<Vec<Service<'a>>> {
         let mut services: Vec<Service<'_>> = Vec::new();
         for (name, node) in self.root.entries_at("services") {
-            let profiles = node
+            let interpolated = node
                 .get("profiles")
                 .map(|all| self.variables.interpolated(all, diagnostics));
-            let mut profiles = profiles
+            let mut profiles = interpolated
                 .iter()
                 .flat_map(Node::items)
                 .filter_map(Node::text)
@@ -481,8 +481,7 @@ impl Service<'_> {
             .extension("sources")
             .filter(|all| !all.is_map())
             .map(Node::items)
-            .unwrap_or_default();
-        let listed = listed
+            .unwrap_or_default()
             .iter()
             .zip(1..)
             .map(|(source, number)| (format!("{number}"), source.clone()));
@@ -613,12 +612,12 @@ impl Service<'_> {
                 .field
                 .rmatch_indices(['.', '['])
                 .map(|(at, _)| &error.field[..at]);
-            let location = |path: &str| {
+            let locate = |path: &str| {
                 own.as_ref()
                     .and_then(|own| own.get(path))
                     .or_else(|| self.origins.get(path))
             };
-            let location = location(&error.field).or_else(|| paths.find_map(location));
+            let location = locate(&error.field).or_else(|| paths.find_map(locate));
             // Skip the error for a missing image, which has already been reported.
             if error.field != "image"
                 || self.doc.get("image").is_some()

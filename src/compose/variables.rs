@@ -191,11 +191,11 @@ pub(super) fn parse_env_file(
     };
     while !rest.is_empty() {
         let (line, mut next) = rest.split_once('\n').unwrap_or((rest, ""));
-        let statement = line.trim();
-        let statement = statement
+        let trimmed = line.trim();
+        let statement = trimmed
             .strip_prefix("export")
             .filter(|rest| rest.starts_with(char::is_whitespace))
-            .unwrap_or(statement)
+            .unwrap_or(trimmed)
             .trim_start();
         let (name, value) =
             statement.split_at(statement.find(['=', ':']).unwrap_or(statement.len()));
@@ -385,8 +385,8 @@ fn interpolate(
             (Some('-'), None) | (Some('+'), Some(_)) => filled.push_str(&word()),
             (Some('+'), None) => {}
             (Some('?'), None) => {
-                let reason = Some(word()).filter(|reason| !reason.is_empty());
-                let reason = reason
+                let reason = Some(word())
+                    .filter(|reason| !reason.is_empty())
                     .map(|reason| format!(": {reason}"))
                     .unwrap_or_default();
                 report(

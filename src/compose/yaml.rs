@@ -470,8 +470,10 @@ impl<'a> TreeBuilder<'a> {
     }
 
     fn document(&mut self) -> Result<Node, ParseError> {
-        let root = self.node(0)?.filter(Node::is_map);
-        let root = root.ok_or(ParseError::NotAMap)?;
+        let root = self
+            .node(0)?
+            .filter(Node::is_map)
+            .ok_or(ParseError::NotAMap)?;
         match self.next()? {
             None => Ok(root),
             Some(_) => Err(ParseError::SecondDocument),

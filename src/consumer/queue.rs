@@ -51,12 +51,12 @@ impl Redrive {
             max_receive_count: serde_json::Value,
         }
         let policy: Policy = serde_json::from_str(policy).ok()?;
-        let count = &policy.max_receive_count;
-        let count = count
+        let raw_count = &policy.max_receive_count;
+        let count = raw_count
             .as_str()
             .and_then(|text| text.parse().ok())
-            .or_else(|| count.as_u64());
-        let count = count.and_then(|count: u64| u32::try_from(count).ok());
+            .or_else(|| raw_count.as_u64())
+            .and_then(|count: u64| u32::try_from(count).ok());
         Some(Self {
             target: policy.dead_letter_target_arn,
             max_receives: count?,

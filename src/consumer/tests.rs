@@ -888,9 +888,8 @@ impl Simulation {
                 let known = self
                     .attempts
                     .get(&attempt)
-                    .filter(|known| self.fifo && known.iter().all(is_in_flight));
-                let known =
-                    known.map(|known| known.iter().map(|(index, _)| *index).collect::<Vec<_>>());
+                    .filter(|known| self.fifo && known.iter().all(is_in_flight))
+                    .map(|known| known.iter().map(|(index, _)| *index).collect::<Vec<_>>());
                 let counted = known.is_some();
                 let chosen = known.unwrap_or_else(|| self.visible(max));
                 if chosen.is_empty() && self.now < until {

@@ -192,11 +192,10 @@ impl Simulation {
                 expected.len() <= SIBLINGS_MAX,
                 "four nodes cannot make more"
             );
-            let found = self.nodes[0]
+            let found: BTreeMap<Dot, &Option<Row>> = self.nodes[0]
                 .register(key)
                 .expect("it was written")
-                .siblings();
-            let found: BTreeMap<Dot, &Option<Row>> = found
+                .siblings()
                 .iter()
                 .map(|sibling| (sibling.dot, &sibling.row))
                 .collect();

@@ -193,12 +193,14 @@ impl Registry {
             is_same
         });
         let mut tree = HashTree::default();
-        let rows = all.into_iter().map(|(tree_key, register)| {
-            let entry = RegisterEntry::new(&tree_key.key, register);
-            tree.change(tree_key.hash, None, Some(entry.digest));
-            (tree_key, entry)
-        });
-        let rows = rows.collect();
+        let rows = all
+            .into_iter()
+            .map(|(tree_key, register)| {
+                let entry = RegisterEntry::new(&tree_key.key, register);
+                tree.change(tree_key.hash, None, Some(entry.digest));
+                (tree_key, entry)
+            })
+            .collect();
         if mutants::is(Mutant::ClockForgotten) {
             clock = Clock::default();
         }
@@ -403,10 +405,12 @@ impl Registry {
 
     /// All existing rows of a kind, by name. Scans the whole registry.
     pub fn list(&self, kind: Kind) -> impl Iterator<Item = (&str, &Register)> {
-        let rows = self.rows.iter().filter(|(tree_key, entry)| {
-            tree_key.key.kind() == kind && entry.register.winner().is_some()
-        });
-        let mut rows: Vec<(&str, &Register)> = rows
+        let mut rows: Vec<(&str, &Register)> = self
+            .rows
+            .iter()
+            .filter(|(tree_key, entry)| {
+                tree_key.key.kind() == kind && entry.register.winner().is_some()
+            })
             .map(|(tree_key, entry)| (tree_key.key.name(), &entry.register))
             .collect();
         rows.sort_unstable_by_key(|(name, _)| *name);

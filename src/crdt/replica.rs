@@ -201,8 +201,7 @@ impl Replica {
         self.now = now;
         let own = changes
             .iter()
-            .filter_map(|change| self.registry.register(&change.key));
-        let own = own
+            .filter_map(|change| self.registry.register(&change.key))
             .map(|register| register.latest_of(self.node))
             .max()
             .unwrap_or_default();
@@ -401,16 +400,15 @@ impl Replica {
     /// Returns the next output. Pending commits take priority.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         if self.must_commit() {
-            let changes = std::mem::take(&mut self.dirty).into_iter();
-            let changes = changes
+            let changes = std::mem::take(&mut self.dirty)
+                .into_iter()
                 .map(|(tree_key, encoded)| Change {
                     key: tree_key.key,
                     encoded,
                 })
                 .collect();
             let forgotten = std::mem::take(&mut self.forgotten).into_iter().collect();
-            let saved = std::mem::take(&mut self.is_save_due);
-            let saved = saved.then(|| SyncState {
+            let saved = std::mem::take(&mut self.is_save_due).then(|| SyncState {
                 synced: self.synced(),
                 context: self.registry.context().clone(),
             });

@@ -304,8 +304,9 @@ impl Register {
     pub fn write(before: Option<&Self>, dot: Dot, row: Option<Row>) -> Self {
         let mut clock = before.map(Self::clock).unwrap_or_default();
         clock.apply(crdts::Dot::new(dot.by, dot.at.0));
-        let seen = clock.iter().filter(|seen| *seen.actor != dot.by);
-        let seen = seen
+        let seen = clock
+            .iter()
+            .filter(|seen| *seen.actor != dot.by)
             .map(|seen| Dot {
                 at: Hlc(seen.counter),
                 by: *seen.actor,
@@ -589,8 +590,8 @@ mod tests {
     #[test]
     fn key_encoding_preserves_order_and_round_trips() {
         let keys = [(1, "b"), (1, "ba"), (2, "a"), (300, "é")]
-            .map(|(kind, name)| Key::new(Kind(kind), name));
-        let keys = keys.map(|key| key.expect("a key"));
+            .map(|(kind, name)| Key::new(Kind(kind), name))
+            .map(|key| key.expect("a key"));
         assert!(keys.is_sorted() && keys.iter().map(Key::to_bytes).is_sorted());
         for key in keys {
             assert_eq!(Key::from_bytes(&key.to_bytes()), Ok(key));

@@ -182,8 +182,11 @@ impl<R> Writer<R> {
             return Err(WriteError::Blocked);
         }
         let written = self.replica.write(writes, now.wall)?;
-        let keys = written.changed.iter().map(|change| change.key.clone());
-        let keys = keys.collect();
+        let keys = written
+            .changed
+            .iter()
+            .map(|change| change.key.clone())
+            .collect();
         self.edits.push((receipt(&written, &self.replica), written));
         Ok(keys)
     }
@@ -303,8 +306,11 @@ impl<R> Writer<R> {
 
     fn commit_edits(&mut self) -> Output<R> {
         let edits = std::mem::take(&mut self.edits);
-        let changes = edits.iter().flat_map(|(_, receipt)| &receipt.changed);
-        let changes: Vec<Change> = changes.cloned().collect();
+        let changes: Vec<Change> = edits
+            .iter()
+            .flat_map(|(_, receipt)| &receipt.changed)
+            .cloned()
+            .collect();
         if changes.is_empty() {
             let edits = edits.into_iter().map(|(edit, _)| edit).collect();
             let keys = Vec::new();

@@ -193,8 +193,10 @@ impl SchedulePolicy {
         is_lost: &dyn Fn(&Run) -> bool,
     ) -> Option<String> {
         let open = history.open().iter();
-        let lost = open.filter(|run| run.held.is_some() && is_lost(run));
-        let lost: Vec<Run> = lost.cloned().collect();
+        let lost: Vec<Run> = open
+            .filter(|run| run.held.is_some() && is_lost(run))
+            .cloned()
+            .collect();
         let outcome =
             Outcome::with_problem(Status::Lost, "the node that triggered the run is down");
         for run in &lost {

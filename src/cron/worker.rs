@@ -545,8 +545,10 @@ impl Worker {
         let Some(TickResult { next, .. }) = tick_result else {
             return;
         };
-        let wait = next.map(|next| Duration::from_millis(next.0.saturating_sub(soon.0)));
-        let wait = wait.unwrap_or(CLOCK_INTERVAL).min(CLOCK_INTERVAL);
+        let wait = next
+            .map(|next| Duration::from_millis(next.0.saturating_sub(soon.0)))
+            .unwrap_or(CLOCK_INTERVAL)
+            .min(CLOCK_INTERVAL);
         self.check_at = Some(now.mono.after(wait));
     }
 

@@ -327,14 +327,16 @@ fn router(context: Arc<ApiContext>) -> Router {
         endpoints.push(route.endpoint);
         router
     };
-    let router = routes().into_iter().fold(Router::new(), &mut register);
-    let router = router.layer(middleware::from_fn(deadline));
+    let router = routes()
+        .into_iter()
+        .fold(Router::new(), &mut register)
+        .layer(middleware::from_fn(deadline));
     let router = waiting_routes().into_iter().fold(router, register);
-    let paths: BTreeSet<_> = endpoints
+    let distinct_paths: BTreeSet<_> = endpoints
         .iter()
         .map(|endpoint| endpoint.path.clone())
         .collect();
-    let paths: Arc<[String]> = paths.into_iter().collect();
+    let paths: Arc<[String]> = distinct_paths.into_iter().collect();
     let endpoints: Arc<[Endpoint]> = endpoints.into();
     router
         .merge(maelstrom_admin::dashboard::router())

@@ -476,8 +476,10 @@ pub fn host_port(text: &str) -> Result<String, ValueError> {
 
 fn subnet_pool(text: &str) -> Result<Ipv4Net, ValueError> {
     // Bridges are named after the 12 bits that precede the last byte.
-    let pool = text.parse::<Ipv4Net>().ok();
-    let pool = pool.filter(|pool| (12..=24).contains(&pool.prefix_len()));
+    let pool = text
+        .parse::<Ipv4Net>()
+        .ok()
+        .filter(|pool| (12..=24).contains(&pool.prefix_len()));
     let allowed = "an IPv4 range from /12 to /24, such as 10.200.0.0/16";
     pool.ok_or_else(|| ValueError::new("is not a valid subnet pool", allowed))
 }
@@ -698,10 +700,12 @@ mod tests {
     #[test]
     fn packaged_file_documents_every_option() {
         // Keys at their default are written as `#key = "value"`, explanations as `# text`.
-        let packaged = include_str!("../../packaging/maelstrom.toml").lines();
-        let packaged = packaged.filter(|line| !line.starts_with("# "));
-        let packaged = packaged.map(|line| line.trim_start_matches('#'));
-        let packaged = packaged.collect::<Vec<_>>().join("\n");
+        let packaged = include_str!("../../packaging/maelstrom.toml")
+            .lines()
+            .filter(|line| !line.starts_with("# "))
+            .map(|line| line.trim_start_matches('#'))
+            .collect::<Vec<_>>()
+            .join("\n");
         let mut packaged: BTreeMap<String, String> = toml::from_str(&packaged).expect("valid");
         let mut settings = Config::augment_args(Command::default());
         settings.build();

@@ -53,12 +53,14 @@ async fn proxy_connection(
 ) -> Result<(), Failure> {
     let component = live.0.name.clone();
     // Registers the socket with this worker's reactor.
-    let client = client.into_std().and_then(TcpStream::from_std);
-    let client = client.map_err(|error| Failure::Upstream {
-        component: component.clone(),
-        sent: false,
-        reason: error.to_string(),
-    })?;
+    let client = client
+        .into_std()
+        .and_then(TcpStream::from_std)
+        .map_err(|error| Failure::Upstream {
+            component: component.clone(),
+            sent: false,
+            reason: error.to_string(),
+        })?;
     let destination = maelstrom_proxy::tcp::Destination {
         component,
         instance,

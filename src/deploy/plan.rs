@@ -451,8 +451,9 @@ fn restarts(facts: &Facts, new: &Services) -> BTreeMap<ComponentName, Restart> {
         };
     }
     let failed = facts.failed.iter().map(|name| (name, Restart::Failure));
-    let stale = stale_callers(old, new).into_iter();
-    let stale = stale.map(|(caller, callee)| (caller, Restart::Address(callee.clone())));
+    let stale = stale_callers(old, new)
+        .into_iter()
+        .map(|(caller, callee)| (caller, Restart::Address(callee.clone())));
     let mut pending: Vec<_> = failed.chain(stale).collect();
     let mut restarts = BTreeMap::new();
     pending.extend(replaced.into_iter().flat_map(|name| followers(new, name)));

@@ -123,8 +123,10 @@ impl Membership {
     /// announce timer, which stops when no live member remains.
     pub(super) fn reconnect(&mut self) {
         let departed = self.members.departed();
-        let down = departed.filter(|member| member.state == State::Down);
-        let down: Vec<Peer> = down.map(|member| member.peer).collect();
+        let down: Vec<Peer> = departed
+            .filter(|member| member.state == State::Down)
+            .map(|member| member.peer)
+            .collect();
         let slots = (down.len() as u64).max(self.alive_count() as u64 / RECONNECT_RATE);
         if let Some(peer) = down.get(self.rng.below(slots) as usize) {
             self.drive(|foca, runtime| foca.announce(*peer, runtime));

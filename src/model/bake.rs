@@ -80,8 +80,8 @@ impl BakeReport {
     /// Whether `now` differs enough from `self` to be republished. Small counts are reported on
     /// every change, larger ones on changes of more than an eighth.
     pub fn differs(&self, now: &Self) -> bool {
-        let counts = |Self { new, .. }: &Self| [new.requests, new.answered, new.failed];
-        let mut counts = counts(self).into_iter().zip(counts(now));
+        let counts_of = |Self { new, .. }: &Self| [new.requests, new.answered, new.failed];
+        let mut counts = counts_of(self).into_iter().zip(counts_of(now));
         self.version != now.version || counts.any(|(known, now)| known.abs_diff(now) > known / 8)
     }
 }

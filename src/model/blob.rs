@@ -124,17 +124,19 @@ impl Artifact {
 impl Component {
     /// Returns the artifacts that instances need from the blob store.
     pub fn artifacts(&self) -> Vec<Artifact> {
-        let image = match &self.workload {
+        let pinned = match &self.workload {
             Workload::Image(image) if image.pull == PullPolicy::Cluster => image.pinned.as_deref(),
             Workload::Image(_) => None,
             Workload::Command(command) => {
                 return command.files.map(Artifact::Archive).into_iter().collect();
             }
         };
-        let image = image.and_then(|digest| digest.parse().ok());
-        let files = self.volumes.iter();
-        let files = files.filter(|volume| volume.kind == VolumeKind::Files);
-        let files = files.filter_map(|volume| volume.source.parse().ok());
+        let image = pinned.and_then(|digest| digest.parse().ok());
+        let files = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.kind == VolumeKind::Files)
+            .filter_map(|volume| volume.source.parse().ok());
         let all = image.map(Artifact::Image).into_iter();
         let seeds = self.volumes.iter().filter_map(|volume| volume.seed);
         all.chain(files.map(Artifact::Archive))

@@ -273,10 +273,10 @@ impl SettingValue {
             InjectionMode::Variable(name) => {
                 let text = std::str::from_utf8(value)
                     .ok()
-                    .filter(|text| !text.contains('\0'));
-                let text = text.ok_or_else(|| NotTextError {
-                    variable: name.clone(),
-                })?;
+                    .filter(|text| !text.contains('\0'))
+                    .ok_or_else(|| NotTextError {
+                        variable: name.clone(),
+                    })?;
                 text.trim_end_matches(['\r', '\n']).as_bytes()
             }
         };

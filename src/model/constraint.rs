@@ -134,8 +134,8 @@ mod tests {
     #[test]
     fn node_constraint_matches_name_or_id() {
         let id = NodeId(7).to_string();
-        let labels = [(NODE_LABEL, "debian"), (NODE_ID_LABEL, &id)];
-        let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let pairs = [(NODE_LABEL, "debian"), (NODE_ID_LABEL, &id)];
+        let labels = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let is_met = |text: &str| {
             let constraint: Constraint = text.parse().expect("a condition");
             constraint.is_met(&labels.clone().into())

@@ -67,10 +67,10 @@ mod tests {
     use super::*;
 
     fn read(siblings: &[Option<OperatorOverrides>]) -> Option<OperatorOverrides> {
-        let bytes = siblings
+        let bytes: Vec<Option<Vec<u8>>> = siblings
             .iter()
-            .map(|copy| copy.map(|overrides| serde_json::to_vec(&overrides).expect("plain data")));
-        let bytes: Vec<Option<Vec<u8>>> = bytes.collect();
+            .map(|copy| copy.map(|overrides| serde_json::to_vec(&overrides).expect("plain data")))
+            .collect();
         OperatorOverrides::read(bytes.iter().map(Option::as_deref))
     }
 

@@ -322,8 +322,13 @@ impl Merge {
                 .trim_end_matches("-journal")
                 .to_owned()
         };
-        let edited = self.updates.union(&self.conflicts).map(OsString::as_os_str);
-        let edited: BTreeSet<_> = edited.filter(|path| is_binary(path)).map(stem).collect();
+        let edited: BTreeSet<_> = self
+            .updates
+            .union(&self.conflicts)
+            .map(OsString::as_os_str)
+            .filter(|path| is_binary(path))
+            .map(stem)
+            .collect();
         let is_related = |path: &OsStr| {
             let is_modified = base.content(path).is_some() && live.content(path).is_some();
             is_modified || !self.conflicts.is_empty() || edited.contains(&stem(path))

@@ -343,8 +343,10 @@ impl SnapshotHistory {
             // Days are counted, so that a gap in the snapshots does not expire those before it.
             keep |= days.len() <= days_max && days.insert(seconds / DAY.as_secs());
             // A snapshot is never displaced by less durable ones.
-            let copies = snapshot.locations_outside(snapshot.node).count();
-            let copies = copies.min(REPLICAS);
+            let copies = snapshot
+                .locations_outside(snapshot.node)
+                .count()
+                .min(REPLICAS);
             let is_offsite = snapshot.replica(Location::Offsite).is_some();
             keep |= copies > most_copies || is_offsite && !has_offsite;
             most_copies = most_copies.max(copies);

@@ -86,13 +86,15 @@ impl Source {
     }
 
     fn read(name: &SourceName, top: &Object<'_>, e: &mut Errors) -> Option<Self> {
-        let component = top.get("component");
-        let component = component.required(e, "the name of a component", component_name);
+        let component = top
+            .get("component")
+            .required(e, "the name of a component", component_name);
         let enabled = top.get("enabled").flag(e).unwrap_or(true);
-        let given = Trigger::NAMES
+        let given: Vec<&str> = Trigger::NAMES
             .iter()
-            .filter(|name| top.get(name).is_given());
-        let given: Vec<&str> = given.copied().collect();
+            .filter(|name| top.get(name).is_given())
+            .copied()
+            .collect();
         if given.len() != 1 {
             let (last, rest) = Trigger::NAMES.split_last().unwrap_or((&"", &[]));
             let rest = rest.join(", ");

@@ -63,10 +63,14 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
         if !DURATION_UNITS.iter().any(|&(name, _)| name == unit) {
             return Err(reject("is not a valid duration"));
         }
-        let at = units.iter().position(|&(name, _)| name == unit);
-        let at = at.ok_or_else(|| {
-            reject("has repeated or out-of-order units (write the largest first, as in `1h30m`)")
-        })?;
+        let at = units
+            .iter()
+            .position(|&(name, _)| name == unit)
+            .ok_or_else(|| {
+                reject(
+                    "has repeated or out-of-order units (write the largest first, as in `1h30m`)",
+                )
+            })?;
         let millis = scale(number, units[at].1).ok_or_else(|| reject("is too long"))?;
         let millis =
             exact(millis).ok_or_else(|| reject("is not a whole number of milliseconds"))?;

@@ -76,8 +76,9 @@ impl VolumeMove {
     /// every copy of an earlier epoch is stale.
     pub fn read<'a>(siblings: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let siblings = siblings.into_iter();
-        let moves = siblings.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
-        let mut moves: Vec<_> = moves.collect();
+        let mut moves: Vec<_> = siblings
+            .filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok())
+            .collect();
         moves.sort_by_key(|volume_move| {
             (
                 volume_move.epoch,
@@ -313,8 +314,8 @@ mod tests {
     }
 
     fn merged(siblings: [&VolumeMove; 2]) -> VolumeMove {
-        let rows = siblings.map(|volume_move| serde_json::to_vec(volume_move).expect("JSON"));
-        let rows = rows.iter().map(Vec::as_slice);
+        let encoded = siblings.map(|volume_move| serde_json::to_vec(volume_move).expect("JSON"));
+        let rows = encoded.iter().map(Vec::as_slice);
         let winner = VolumeMove::read(rows.clone());
         assert_eq!(winner, VolumeMove::read(rows.rev()));
         winner.expect("a winner")

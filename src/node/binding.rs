@@ -111,11 +111,16 @@ impl NodeDirectory<'_> {
 
     /// The nodes with this name or ID.
     pub fn named(&self, name: &str) -> BTreeSet<NodeId> {
-        let live = self.status.nodes.iter();
-        let live = live.map(|(node, info)| (*node, info.name.as_str()));
-        let known = self.names.iter();
-        let known = known.filter(|(node, _)| !self.status.nodes.contains_key(node));
-        let known = known.map(|(node, name)| (*node, name.as_str()));
+        let live = self
+            .status
+            .nodes
+            .iter()
+            .map(|(node, info)| (*node, info.name.as_str()));
+        let known = self
+            .names
+            .iter()
+            .filter(|(node, _)| !self.status.nodes.contains_key(node))
+            .map(|(node, name)| (*node, name.as_str()));
         let all = live
             .chain(known)
             .filter(|(node, _)| !self.removed.contains(node));
@@ -292,8 +297,9 @@ mod tests {
     /// Returns the component with its binding resolved in this cluster.
     fn with_binding(mut component: Component, cluster: &TestCluster) -> Component {
         let directory = cluster.places();
-        let binding = directory.new_binding(&component);
-        let binding = binding.or_else(|| directory.initial_binding(&component));
+        let binding = directory
+            .new_binding(&component)
+            .or_else(|| directory.initial_binding(&component));
         component.home = Some(binding.expect("a home").into());
         component
     }
@@ -307,8 +313,10 @@ mod tests {
             Some(2)
         );
         let cluster = TestCluster::new(&[("n1", "", true), ("n2", "old data", true)]);
-        let first = cluster.places().initial_binding(&database());
-        let first = first.map(|binding| binding.node.0);
+        let first = cluster
+            .places()
+            .initial_binding(&database())
+            .map(|binding| binding.node.0);
         assert_eq!(first, Some(2), "it must not start empty");
         assert_eq!(
             cluster.binding_for(&database()),

@@ -623,8 +623,8 @@ mod tests {
         wait(&mut node, &big, now);
         assert_eq!(starts(&mut node), [], "the memory is not free yet");
         node.handle(small, ActivationInput::Stopped(id, Ok(())), now);
-        let started = starts(&mut node);
-        let started: Vec<_> = started.iter().map(InstanceId::component).collect();
+        let started_ids = starts(&mut node);
+        let started: Vec<_> = started_ids.iter().map(InstanceId::component).collect();
         assert_eq!(started, [big]);
     }
 

@@ -159,8 +159,11 @@ impl Node {
             .get(name)
             .into_iter()
             .flat_map(BTreeMap::keys);
-        let owners = acting.copied().chain(self.scheduler.owner(name));
-        let owners: BTreeSet<NodeId> = owners.filter(is_peer).collect();
+        let owners: BTreeSet<NodeId> = acting
+            .copied()
+            .chain(self.scheduler.owner(name))
+            .filter(is_peer)
+            .collect();
 
         let events = status.events(name, self.me);
         let permits = status.load(name, self.me).map_or(0, |load| load.permits);

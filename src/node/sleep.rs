@@ -253,8 +253,10 @@ impl Node {
     /// Finds memory for wakes and for starts that lack it. Returns whether a wake began or failed.
     fn share_memory(&mut self, now: Now) -> bool {
         let gates = self.projects.gates();
-        let waiting = gates.filter(|(_, gate)| gate.needs_memory());
-        let waiting: Vec<_> = waiting.map(|(name, _)| name.clone()).collect();
+        let waiting: Vec<_> = gates
+            .filter(|(_, gate)| gate.needs_memory())
+            .map(|(name, _)| name.clone())
+            .collect();
         let mut made_progress = false;
         for name in waiting {
             let bytes = self.members(&name).map(minimum_memory).sum();
@@ -280,16 +282,17 @@ impl Node {
             .projects
             .gates()
             .any(|(_, gate)| gate.idle_since().is_some());
-        let short = self.instances.short_of_memory().filter(|_| has_idle);
-        let short = short.filter_map(|it| {
-            let wanted = it.kept_memory(now.mono) + it.missing_memory()?;
-            let bytes = wanted.saturating_sub(self.committed_memory(it, now.mono));
-            Some((it.component().clone(), bytes))
-        });
-        for (component, bytes) in short.collect::<Vec<_>>() {
-            let own = component.sleeps_with();
-            // The activation reports a shortage that remains.
-            _ = self.make_room(bytes, component.name.as_str(), own, now);
+        if has_idle {
+            let short = self.instances.short_of_memory().filter_map(|it| {
+                let wanted = it.kept_memory(now.mono) + it.missing_memory()?;
+                let bytes = wanted.saturating_sub(self.committed_memory(it, now.mono));
+                Some((it.component().clone(), bytes))
+            });
+            for (component, bytes) in short.collect::<Vec<_>>() {
+                let own = component.sleeps_with();
+                // The activation reports a shortage that remains.
+                _ = self.make_room(bytes, component.name.as_str(), own, now);
+            }
         }
         let gates = self.projects.gates();
         let leaving = gates.filter(|(_, gate)| !gate.runs() || gate.idle_since().is_some());
@@ -419,10 +422,11 @@ impl Node {
     fn give_orders(&mut self, name: &ProjectName, now: Now) -> bool {
         let gate = self.projects.all.get(name).and_then(|it| it.gate.as_ref());
         let runs = |member: &Activation| gate.is_some_and(Gate::runs) && self.hosts(member);
-        let leaving = self
+        let leaving: Vec<_> = self
             .members(name)
-            .filter(|it| !runs(it) && it.instance_count() > 0);
-        let leaving: Vec<_> = leaving.map(|it| it.component().name.clone()).collect();
+            .filter(|it| !runs(it) && it.instance_count() > 0)
+            .map(|it| it.component().name.clone())
+            .collect();
         let clients = self.definitions.stop_order(&leaving);
         let waking = gate.and_then(|gate| gate.waking_for(now.mono));
         let outgoing = waking.map(|_| self.outgoing(name)).unwrap_or_default();

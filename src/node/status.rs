@@ -118,9 +118,9 @@ impl NodeInfo {
 /// Hashes an image reference. A collision only makes a node appear to have the image. Returns
 /// `None` if the reference is invalid.
 pub fn image_hash(name: &str) -> Option<u32> {
-    let image = ImageRef::parse(name).ok()?;
+    let parsed = ImageRef::parse(name).ok()?;
     // A digest and its retention tag identify the same image.
-    let image = image.clone().kept().unwrap_or_else(|| image.listed());
+    let image = parsed.clone().kept().unwrap_or_else(|| parsed.listed());
     let name = image.to_string();
     Some((hash64(name.as_bytes()) >> 32) as u32)
 }
@@ -1051,8 +1051,10 @@ mod tests {
         assert_eq!(node.mode, NodeMode::Cordoned);
         let name = "api".parse().expect("a name");
         let component = Component::parse(&name, &serde_json::json!({"command": "api"}));
-        let refusal = needs(&component.expect("a component")).unschedulable_reason(node);
-        let refusal = refusal.expect("it gets none").to_string();
+        let refusal = needs(&component.expect("a component"))
+            .unschedulable_reason(node)
+            .expect("it gets none")
+            .to_string();
         assert!(
             refusal.contains("unresponsive container engine"),
             "{refusal}"

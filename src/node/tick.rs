@@ -192,8 +192,11 @@ impl Node {
         });
         let members = self.membership.members().map(|member| member.peer.node);
         let known = members.chain(self.known.others.iter().copied()).collect();
-        let alive = self.membership.live_members();
-        let alive = alive.map(|member| member.peer.node).collect();
+        let alive = self
+            .membership
+            .live_members()
+            .map(|member| member.peer.node)
+            .collect();
         self.notify_registry(PeerChange::Members { alive, known });
     }
 
@@ -412,8 +415,10 @@ impl Node {
         let request = self.step_leases(now, |leases| leases.poll_request(now.mono));
         let mut made_progress = request.is_some();
         if let Some(request) = request {
-            let members = self.membership.members();
-            let members = members.filter(|member| member.state != State::Left);
+            let members = self
+                .membership
+                .members()
+                .filter(|member| member.state != State::Left);
             let peers: Vec<_> = members.map(|member| member.peer).collect();
             for peer in peers {
                 self.call(peer, Request::LeaseVotes(request.clone()), VOTE_TIMEOUT);

@@ -232,8 +232,11 @@ impl Notifier {
         let is_repeated = |entry: &NotificationEntry| {
             self.alert.format == AlertFormat::Alertmanager && entry.is_open()
         };
-        let entries = self.log.marks.values();
-        let entries = entries.filter(|entry| !entry.is_told || is_repeated(entry));
+        let entries = self
+            .log
+            .marks
+            .values()
+            .filter(|entry| !entry.is_told || is_repeated(entry));
         let is_due = match self.alert.format {
             AlertFormat::Heartbeat => self.has_no_problems && now >= self.next_repeat,
             AlertFormat::Alertmanager => {
@@ -333,16 +336,17 @@ impl Notifier {
             is_logged: false,
         };
         for problem in open {
-            let observation = self.observations.entry(problem.key.clone());
-            let observation = observation.or_insert_with(|| new(&problem));
+            let observation = self
+                .observations
+                .entry(problem.key.clone())
+                .or_insert_with(|| new(&problem));
             observation.problem = problem;
             observation.last = now;
         }
         // Also track open problems that only other nodes observed. Their resolution delay starts
         // now.
         for (key, entry) in entries.iter().filter(|(_, entry)| entry.is_open()) {
-            let observation = self.observations.entry(key.clone());
-            let observation = observation.or_insert_with(|| {
+            let observation = self.observations.entry(key.clone()).or_insert_with(|| {
                 let mut observation = new(&entry.problem);
                 observation.last.wall = entry.absent_since.unwrap_or(now.wall);
                 observation
@@ -431,20 +435,24 @@ impl Notifier {
                 && alert.format != AlertFormat::Heartbeat
                 && alert.on.contains(&entry.problem.kind)
         });
-        let resolving = self.log.marks.iter_mut().filter_map(|(key, entry)| {
-            let last = self.observations.get(key)?.last;
-            let factor = if entry.is_flapping() {
-                FLAPPING_FACTOR
-            } else {
-                1
-            };
-            let overdue = now
-                .mono
-                .since(last.mono)
-                .checked_sub(alert.quiet * factor)?;
-            (entry.is_open() && entry.is_told).then_some((entry, last.wall, overdue))
-        });
-        let resolving: Vec<_> = resolving.collect();
+        let resolving: Vec<_> = self
+            .log
+            .marks
+            .iter_mut()
+            .filter_map(|(key, entry)| {
+                let last = self.observations.get(key)?.last;
+                let factor = if entry.is_flapping() {
+                    FLAPPING_FACTOR
+                } else {
+                    1
+                };
+                let overdue = now
+                    .mono
+                    .since(last.mono)
+                    .checked_sub(alert.quiet * factor)?;
+                (entry.is_open() && entry.is_told).then_some((entry, last.wall, overdue))
+            })
+            .collect();
         // Batch resolutions before recording them, then send immediately. Otherwise a problem that
         // recurred in between would be notified twice.
         if self.sending.is_none()

@@ -198,8 +198,8 @@ impl PassiveHealth {
 
     /// Keeps the backend ejected, and allows a probe if one is due.
     fn eject(&self, mut ejection: Ejection, is_recovering: bool, now: Mono) {
-        let interval = ejection.last_probe.since(ejection.since) * 2;
-        let interval = interval.clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
+        let doubled = ejection.last_probe.since(ejection.since) * 2;
+        let interval = doubled.clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
         if !self.is_ejected.swap(true, Relaxed) {
             self.is_probe_due.store(false, Relaxed);
         } else if is_recovering || now.since(ejection.last_probe) >= interval {

@@ -269,8 +269,9 @@ mod tests {
     #[test]
     fn old_secrets_expire_at_their_deadline_or_once_all_nodes_have_the_newest() {
         let second = Duration::from_secs(1);
-        let keyring = Keyring::new([0; 32], []).rotated([1; 32], Wall(0), second);
-        let keyring = keyring.rotated([2; 32], Wall(500), second);
+        let keyring = Keyring::new([0; 32], [])
+            .rotated([1; 32], Wall(0), second)
+            .rotated([2; 32], Wall(500), second);
         assert_eq!(keyring.completed(&[None], Wall(999)), None);
         let later = keyring
             .completed(&[None], Wall(1000))

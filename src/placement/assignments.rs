@@ -116,10 +116,12 @@ impl SourceState {
 
     /// Starts releasing the partitions that other nodes also claim, and returns them.
     fn release_contested(&mut self) -> Vec<u32> {
-        let held = self.local.iter();
-        let held = held.filter(|(_, local)| **local == LocalPartitionState::Held);
-        let taken = held.map(|(partition, _)| *partition);
-        let taken: Vec<u32> = taken
+        let held = self
+            .local
+            .iter()
+            .filter(|(_, local)| **local == LocalPartitionState::Held);
+        let taken: Vec<u32> = held
+            .map(|(partition, _)| *partition)
             .filter(|partition| self.is_taken(*partition))
             .collect();
         for partition in &taken {
@@ -201,12 +203,13 @@ impl Assignments {
         claims: &BTreeMap<SourceName, BTreeMap<NodeId, PartitionClaim>>,
     ) {
         for (name, source) in &mut self.sources {
-            let new = claims
+            let new: BTreeMap<_, _> = claims
                 .get(name)
                 .into_iter()
                 .flatten()
-                .filter(|(node, _)| **node != self.me);
-            let new: BTreeMap<_, _> = new.map(|(node, claim)| (*node, claim.clone())).collect();
+                .filter(|(node, _)| **node != self.me)
+                .map(|(node, claim)| (*node, claim.clone()))
+                .collect();
             if source.claims != new {
                 source.claims = new;
                 self.dirty.insert(name.clone());
@@ -214,8 +217,11 @@ impl Assignments {
         }
         for (name, of) in claims {
             if !self.sources.contains_key(name) && of.keys().any(|node| *node != self.me) {
-                let claims = of.iter().filter(|(node, _)| **node != self.me);
-                let claims = claims.map(|(node, claim)| (*node, claim.clone())).collect();
+                let claims = of
+                    .iter()
+                    .filter(|(node, _)| **node != self.me)
+                    .map(|(node, claim)| (*node, claim.clone()))
+                    .collect();
                 self.sources.insert(
                     name.clone(),
                     SourceState {

@@ -283,8 +283,9 @@ impl DispatchState {
         };
         // Fall back to the callee's bound node. Normal routing skips that node while it drains for
         // an upgrade, but its in-flight requests may depend on this call.
-        let bound_node = self.call.and_then(|call| call.home);
-        let bound_node = bound_node
+        let bound_node = self
+            .call
+            .and_then(|call| call.home)
             .filter(|bound_node| self.failure.is_some() && !self.tried.contains(bound_node));
         if let Some(node) = node.or(bound_node)
             && self.peers_left > 0

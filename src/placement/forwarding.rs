@@ -85,8 +85,10 @@ impl PeerLoad {
     fn is_cheaper_than(&self, other: &Self) -> bool {
         let cost = |this: &Self, other: &Self| {
             // A peer without a ready instance ranks as if each of its events were a full instance.
-            let load = this.load.checked_div(this.ready);
-            let load = load.unwrap_or_else(|| this.load.saturating_mul(other.permits.max(1)));
+            let load = this
+                .load
+                .checked_div(this.ready)
+                .unwrap_or_else(|| this.load.saturating_mul(other.permits.max(1)));
             cost(load, this.latency, other.latency)
         };
         cost(self, other) < cost(other, self)
@@ -177,12 +179,13 @@ mod tests {
     }
 
     fn choose_alone(local: u32, peers: &[PeerLoad], first: u64) -> Destination {
-        let choices = (0..8).map(|random| {
-            choose(ME, local, peers, random << 32 | random, || {
-                Some(NodeId(first))
+        let choices: Vec<Destination> = (0..8)
+            .map(|random| {
+                choose(ME, local, peers, random << 32 | random, || {
+                    Some(NodeId(first))
+                })
             })
-        });
-        let choices: Vec<Destination> = choices.collect();
+            .collect();
         assert!(
             choices.windows(2).all(|pair| pair[0] == pair[1]),
             "chance decides nothing here: {choices:?}"

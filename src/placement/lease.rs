@@ -369,8 +369,11 @@ impl SingletonLeases {
             }
         }
         // Nodes that have not responded must be assumed to be established voters.
-        let others = self.known.iter().filter(|node| **node != self.me);
-        let others = others.map(|node| join_acks.get(node));
+        let others = self
+            .known
+            .iter()
+            .filter(|node| **node != self.me)
+            .map(|node| join_acks.get(node));
         let largest = others.clone().flatten().map(|ack| ack.known).max();
         let established: Vec<_> = others
             .filter(|response| !response.is_some_and(|ack| ack.is_newcomer))
@@ -432,11 +435,10 @@ impl SingletonLeases {
     /// `None` without a majority. The quorum is based on the largest cluster size known to this
     /// node or its voters.
     fn term(&self, claim: &LeaseClaim) -> Option<Mono> {
-        let votes = claim
+        let mut votes: Vec<(Mono, NodeId)> = claim
             .votes
             .iter()
-            .filter(|(node, _)| self.known.contains(node));
-        let mut votes: Vec<(Mono, NodeId)> = votes
+            .filter(|(node, _)| self.known.contains(node))
             .map(|(node, requested_at)| (*requested_at, *node))
             .collect();
         votes.sort_unstable_by(|a, b| b.cmp(a));
@@ -876,9 +878,11 @@ mod tests {
             let ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
             cluster.speeds = ids.iter().map(|id| (*id, 980 + rng.below(41))).collect();
             for _ in 0..40 {
-                let together: Vec<u64> = ids.iter().map(|id| id.0).collect();
-                let together: Vec<u64> =
-                    together.into_iter().filter(|_| rng.below(4) > 0).collect();
+                let together: Vec<u64> = ids
+                    .iter()
+                    .map(|id| id.0)
+                    .filter(|_| rng.below(4) > 0)
+                    .collect();
                 let node = ids[rng.below(ids.len() as u64) as usize];
                 // A claim may be released only after its instance has stopped.
                 if rng.below(3) == 0 {

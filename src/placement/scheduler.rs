@@ -172,8 +172,9 @@ fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
     let Some(binding) = &component.home else {
         return Cow::Borrowed(&component.constraints);
     };
-    let others = component.constraints.iter();
-    let others = others
+    let others = component
+        .constraints
+        .iter()
         .filter(|constraint| !constraint.names_node())
         .cloned();
     others.chain([Constraint::on(binding.node)]).collect()
@@ -688,8 +689,9 @@ impl Scheduler {
                     .is_some_and(|node| node.mode == NodeMode::Cordoned)
         };
         let kept = if is_cordoned {
-            let before = others().filter(|(id, _)| is_before(id));
-            let before = before.fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready));
+            let before = others()
+                .filter(|(id, _)| is_before(id))
+                .fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready));
             here.ready.min(entry.wanted.count.saturating_sub(before))
         } else {
             0
@@ -698,8 +700,9 @@ impl Scheduler {
             .values()
             .fold(0_u32, |sum, count| sum.saturating_add(*count));
         let keeps_bound = self.nodes.get(&self.me).is_some_and(|me| me.keeps_bound);
-        let kept_last = (keeps_bound || is_cordoned).then(|| self.last_resort_node(name));
-        let kept_last = kept_last.flatten();
+        let kept_last = (keeps_bound || is_cordoned)
+            .then(|| self.last_resort_node(name))
+            .flatten();
         let last = kept_last.map_or(0, |(id, count)| if id == self.me { count } else { 0 });
         let definition = entry.observed.definition.as_ref();
         let (min, max) = definition.map_or((0, 0), |definition| {

@@ -141,8 +141,10 @@ mod tests {
         }
         let mut parts = request.body(()).expect("a request").into_parts().0;
         let session = StickySession::of(&mut parts, component);
-        let cookie = parts.headers.get(header::COOKIE);
-        let cookie = cookie.map(|cookie| cookie.to_str().expect("text").to_owned());
+        let cookie = parts
+            .headers
+            .get(header::COOKIE)
+            .map(|cookie| cookie.to_str().expect("text").to_owned());
         (session, cookie)
     }
 

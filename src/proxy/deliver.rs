@@ -234,8 +234,9 @@ impl<'a> Delivery<'a> {
                         }
                     }
                     Some(DispatchAction::Backoff) => {
-                        let delay = dispatch.long_pause(|| self.admission.random());
-                        let delay = delay.unwrap_or(self.backoff);
+                        let delay = dispatch
+                            .long_pause(|| self.admission.random())
+                            .unwrap_or(self.backoff);
                         if self.start_by <= self.admission.now().after(delay) {
                             dispatch.stop_waiting();
                         }

@@ -163,8 +163,9 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
         .uri
         .authority()
         .and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
-    let host = authority.or_else(|| parts.headers.get(header::HOST).cloned());
-    let host = host.or_else(|| info.origin.host().cloned());
+    let host = authority
+        .or_else(|| parts.headers.get(header::HOST).cloned())
+        .or_else(|| info.origin.host().cloned());
     strip_request(&mut parts.headers, Some(info.origin));
     if parts.version == Version::HTTP_2 {
         join_cookies(&mut parts.headers);
@@ -497,8 +498,8 @@ mod tests {
     #[test]
     fn schedule_may_set_forwarded_proto_but_no_reserved_headers() {
         let mut parts = parts(&[("x-forwarded-proto", "https"), ("maelstrom-event", "http")]);
-        let ours = [(HeaderName::from_static("maelstrom-event"), "schedule")];
-        let ours = ours.map(|(name, value)| (name, HeaderValue::from_static(value)));
+        let pairs = [(HeaderName::from_static("maelstrom-event"), "schedule")];
+        let ours = pairs.map(|(name, value)| (name, HeaderValue::from_static(value)));
         let info = ForwardingInfo {
             origin: &Origin::internal(ours.into_iter().collect()),
             component: &"api".parse().expect("a name"),

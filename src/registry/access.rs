@@ -93,8 +93,10 @@ impl Definitions {
             .ok()
             .and_then(|name| self.projects.get(&name));
         let members = row.into_iter().flat_map(|row| &row.members.components);
-        let namesake = project.parse().ok();
-        let namesake = namesake.filter(|name| self.projects.containing(name).is_none());
+        let namesake = project
+            .parse()
+            .ok()
+            .filter(|name| self.projects.containing(name).is_none());
         let names = members.cloned().chain(namesake);
         names.filter_map(|name| Some(&*self.component(&name)?.value))
     }

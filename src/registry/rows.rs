@@ -315,8 +315,8 @@ fn values(register: &Register) -> impl Iterator<Item = &[u8]> {
     let rows = register
         .siblings()
         .iter()
-        .filter_map(|sibling| sibling.row.as_ref());
-    let rows = rows.filter(|row| row.format == ROW_FORMAT);
+        .filter_map(|sibling| sibling.row.as_ref())
+        .filter(|row| row.format == ROW_FORMAT);
     rows.map(|row| &*row.bytes)
 }
 

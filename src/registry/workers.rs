@@ -22,8 +22,11 @@ pub fn checked(
     new: Component,
     has_explicit_kind: bool,
 ) -> Result<Component, EditError> {
-    let sources = definitions.sources.of(&new.name);
-    let sources: Vec<&str> = sources.map(SourceName::as_str).collect();
+    let sources: Vec<&str> = definitions
+        .sources
+        .of(&new.name)
+        .map(SourceName::as_str)
+        .collect();
     if new.kind == Kind::Worker && !sources.is_empty() {
         let name = &new.name;
         let sources = sources.join(" ");

@@ -12,14 +12,14 @@ pub const HOST_MAX: usize = 256;
 /// follows the bracket, so `[::1]:80` becomes `::1`; a bare `::1` is taken as it is.
 pub fn normalize_host<'b>(raw: &str, buffer: &'b mut [u8; HOST_MAX]) -> Option<&'b [u8]> {
     let raw = raw.as_bytes();
-    let host = match raw.first()? {
+    let without_port = match raw.first()? {
         b'[' => &raw[1..raw.iter().position(|&byte| byte == b']')?],
         _ => match raw.iter().position(|&byte| byte == b':') {
             Some(colon) if !raw[colon + 1..].contains(&b':') => &raw[..colon],
             _ => raw,
         },
     };
-    let host = host.strip_suffix(b".").unwrap_or(host);
+    let host = without_port.strip_suffix(b".").unwrap_or(without_port);
     if host.is_empty() || host.len() > HOST_MAX {
         return None;
     }

@@ -224,8 +224,11 @@ impl BlobStore {
                 .file_stem()
                 .and_then(|name| Digest::from_hex(name.to_str()?));
             let blob = digest.map_or_else(|| path.clone(), |digest| self.path(digest));
-            let time = blob.metadata().and_then(|found| found.modified()).ok();
-            let time = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            let time = blob
+                .metadata()
+                .and_then(|found| found.modified())
+                .ok()
+                .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             let is_old = time.is_none_or(|time| now.since(Wall(0).after(time)) >= after);
             if is_old && digest.is_none_or(|digest| !needed.contains(&digest)) {
                 removed += usize::from(digest.is_some() && blob == path);

@@ -136,8 +136,8 @@ impl DockerRuntime {
             .map_err(|error| error.at(Phase::Start))?;
         let info = client
             .call("info", LONG_TIMEOUT, async |docker| docker.info().await)
-            .await;
-        let info = info.map_err(|error| error.at(Phase::Start))?;
+            .await
+            .map_err(|error| error.at(Phase::Start))?;
         // `--gpus` needs only this hook, which Docker does not report.
         let has_hook = || Path::new("/usr/bin/nvidia-container-runtime-hook").exists();
         let labels = engine_labels(
@@ -531,8 +531,10 @@ impl Runtime for DockerRuntime {
     ) -> BoxFuture<'a, Result<(), CheckError>> {
         Box::pin(async move {
             let instance = self.0.table.get(&spec.id);
-            let container = instance.as_ref().and_then(|instance| instance.container());
-            let container = container.ok_or(CheckError::ContainerGone)?;
+            let container = instance
+                .as_ref()
+                .and_then(|instance| instance.container())
+                .ok_or(CheckError::ContainerGone)?;
             check::run(&self.0, container, command.to_vec(), limit).await
         })
     }

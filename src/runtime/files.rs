@@ -108,8 +108,11 @@ impl InstanceFiles {
     fn instances(&self) -> impl Iterator<Item = (InstanceId, PathBuf)> {
         // The root must not be writable by others: its records determine mesh routing.
         let root = self.root.as_ref().filter(|root| check_root(root).is_ok());
-        let entries = root.and_then(|root| fs::read_dir(root).ok());
-        let entries = entries.into_iter().flatten().flatten();
+        let entries = root
+            .and_then(|root| fs::read_dir(root).ok())
+            .into_iter()
+            .flatten()
+            .flatten();
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
     }
 
@@ -237,11 +240,14 @@ impl InstanceFiles {
 
     /// Returns the locations of files previously written by [`Self::write_files`].
     pub(super) fn placed(&self, spec: &InstanceSpec) -> SettingsFiles {
-        let files = spec.cfg.iter().filter_map(|given| match &given.to {
-            InjectionMode::File { path, variable } => Some((path, variable)),
-            InjectionMode::Variable(_) => None,
-        });
-        let files: Vec<_> = files.collect();
+        let files: Vec<_> = spec
+            .cfg
+            .iter()
+            .filter_map(|given| match &given.to {
+                InjectionMode::File { path, variable } => Some((path, variable)),
+                InjectionMode::Variable(_) => None,
+            })
+            .collect();
         let variables = files
             .iter()
             .filter_map(|(path, variable)| Some((variable.as_ref()?.clone(), (*path).clone())));

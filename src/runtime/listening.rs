@@ -65,8 +65,11 @@ pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -
     let is_open = |listener: &Listener| {
         listener.address.port() == port && listener.reached_at().ip().is_unspecified()
     };
-    let open = listeners(None).into_iter().filter(is_open);
-    let mut open: BTreeSet<u64> = open.map(|listener| listener.inode).collect();
+    let mut open: BTreeSet<u64> = listeners(None)
+        .into_iter()
+        .filter(is_open)
+        .map(|listener| listener.inode)
+        .collect();
     if open.is_empty() {
         return Ok(());
     }
@@ -290,8 +293,9 @@ pub fn port_hint(port: u16, is_compose: bool) -> String {
 
 /// The container's lowest reachable port, unless it listens on the `expected` one.
 pub fn first_port(expected: SocketAddr, listening: &[SocketAddr]) -> Option<SocketAddr> {
-    let outside = listening.iter();
-    let outside = outside.filter(|found| !found.ip().to_canonical().is_loopback());
+    let outside = listening
+        .iter()
+        .filter(|found| !found.ip().to_canonical().is_loopback());
     let first = outside.min_by_key(|found| (found.port() != expected.port(), found.port()))?;
     (first.port() != expected.port()).then(|| with_port(*first, expected))
 }

@@ -165,8 +165,10 @@ impl MeshNames {
                 .copied()
                 .chain(words.iter().map(String::as_str))
         };
-        let others = component.uses.iter();
-        let others = others.filter(|dependency| dependency.component != component.name);
+        let others = component
+            .uses
+            .iter()
+            .filter(|dependency| dependency.component != component.name);
         let callees = others.zip(1..).map(|(dependency, number)| Callee {
             name: dependency.name.clone(),
             component: dependency.component.clone(),

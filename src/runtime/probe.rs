@@ -242,8 +242,11 @@ pub async fn postgres(address: SocketAddr) -> Result<(), CheckError> {
         stream.read_buf(&mut response).await.ok()?;
         Some(response)
     };
-    let response = timeout(HTTP_TIMEOUT, query).await.ok().flatten();
-    let response = response.unwrap_or_default();
+    let response = timeout(HTTP_TIMEOUT, query)
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or_default();
     if response
         .windows(STARTING.len())
         .any(|part| part == STARTING)

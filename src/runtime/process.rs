@@ -226,11 +226,12 @@ impl Runtime for ProcessRuntime {
                 }
                 started
             };
-            let started = tokio::time::timeout(START_TIMEOUT + copy_time, on_disk(start)).await;
-            let started = started.map_err(|_| RuntimeError {
-                unavailable: true,
-                ..failed("this node's disk is not responding".to_owned())
-            })?;
+            let started = tokio::time::timeout(START_TIMEOUT + copy_time, on_disk(start))
+                .await
+                .map_err(|_| RuntimeError {
+                    unavailable: true,
+                    ..failed("this node's disk is not responding".to_owned())
+                })?;
             started.ok_or_else(|| {
                 failed("internal error: panic while starting the instance".to_owned())
             })?

@@ -276,8 +276,8 @@ mod tests {
             ("src/.", "dir", Some("dir/a")),
             ("src/.", "new", Some("new/a")),
         ] {
-            let dir = tempfile::tempdir().expect("a directory");
-            let dir = dir.path();
+            let temp = tempfile::tempdir().expect("a directory");
+            let dir = temp.path();
             for name in ["src", "dir"] {
                 fs::create_dir(dir.join(name)).expect("created");
             }
@@ -321,8 +321,8 @@ mod tests {
     fn hostile_instance_writes_nothing_outside_the_copy() {
         use EntryType::{Char, Directory, GNULongName, Link, Regular, Symlink};
 
-        let dir = tempfile::tempdir().expect("a directory");
-        let dir = dir.path();
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         let victim = dir.join("victim");
         fs::write(&victim, "intact").expect("written");
         let huge = format!("a/{}b", "./".repeat(1 << 20));

@@ -65,8 +65,10 @@ impl DeadLetter<'_> {
 
 /// Returns the function's JSON error object, or one built from `problem`.
 pub fn last_response(result: &Result<EventResponse, Failure>, problem: &str) -> Value {
-    let response = result.as_ref().ok();
-    let response = response.and_then(|response| serde_json::from_slice(&response.body).ok());
-    let response = response.filter(Value::is_object);
+    let response = result
+        .as_ref()
+        .ok()
+        .and_then(|response| serde_json::from_slice(&response.body).ok())
+        .filter(Value::is_object);
     response.unwrap_or_else(|| json!({"errorMessage": problem}))
 }

@@ -98,8 +98,9 @@ enum RequestKind {
 pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8, SupervisorError> {
     let mut signals = Signals::new()?;
     let reaper = Reaper::start()?;
-    let listener = listen(settings).await;
-    let listener = listener.map_err(|error| SupervisorError::Listen(settings.listen, error))?;
+    let listener = listen(settings)
+        .await
+        .map_err(|error| SupervisorError::Listen(settings.listen, error))?;
     let (sender, event) = oneshot::channel();
     let slot = Rc::new(EventSlot {
         secret: settings.secret.clone(),

@@ -69,8 +69,11 @@ fn is_ending(stat: &str) -> bool {
     const EXITING: u64 = 4;
     const KILLED: u64 = 1 << (Signal::KILL.as_raw() - 1);
     // The command name is parenthesized and may itself contain parentheses.
-    let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-    let fields: Vec<&str> = fields.split_whitespace().collect();
+    let fields: Vec<&str> = stat
+        .rsplit_once(')')
+        .map_or("", |(_, fields)| fields)
+        .split_whitespace()
+        .collect();
     // `fields` starts at the state, which is field 3 in proc(5).
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let flags = field(9);
@@ -128,8 +131,8 @@ impl Reaper {
         tokio::task::spawn_local(async move {
             // Each round finds the processes orphaned by the previous one.
             for _ in 0..ORPHAN_ROUNDS {
-                let children = std::fs::read_to_string("/proc/thread-self/children");
-                let children = children.unwrap_or_default();
+                let children =
+                    std::fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
                 let ids = children.split_whitespace().filter_map(|id| id.parse().ok());
                 let is_known = |id: &i32| self.waiting.borrow().contains_key(id);
                 let orphans: Vec<i32> = ids.filter(|id| !is_known(id)).collect();

@@ -160,8 +160,10 @@ pub(super) async fn open_direct(
         dials.is_unreachable.store(true, Ordering::Relaxed);
     }
     let (connection, usage) = dialled?;
-    let halves = connection.open_bi().await;
-    let halves = halves.map_err(|error| DialError::of(&error))?;
+    let halves = connection
+        .open_bi()
+        .await
+        .map_err(|error| DialError::of(&error))?;
     Ok(DataStream::new(halves, &usage))
 }
 

@@ -390,13 +390,13 @@ impl Inner {
         incoming: quinn::Incoming,
     ) -> Result<Option<(PeerConnection, PeerInfo, ConnectionKind)>, DialError> {
         let started_at = (self.clock)();
-        let connecting = if settings::is_data_cid(&incoming.orig_dst_cid()) {
+        let accepted = if settings::is_data_cid(&incoming.orig_dst_cid()) {
             let config = Arc::clone(&self.configs.lock().data_server);
             incoming.accept_with(config)
         } else {
             incoming.accept()
         };
-        let connecting = connecting.map_err(|error| DialError::of(&error))?;
+        let connecting = accepted.map_err(|error| DialError::of(&error))?;
         let connection = connecting.await.map_err(|error| DialError::of(&error))?;
         let handshake = connection
             .handshake_data()

@@ -247,8 +247,9 @@ async fn read(
     connection: &Connection,
     receive: &mut quinn::RecvStream,
 ) -> Result<Hello, DialError> {
-    let bytes = frame::read_unshared(receive, HELLO_MAX, MESSAGE_TIMEOUT).await;
-    let bytes = bytes.map_err(|error| failed(connection, &error))?;
+    let bytes = frame::read_unshared(receive, HELLO_MAX, MESSAGE_TIMEOUT)
+        .await
+        .map_err(|error| failed(connection, &error))?;
     wire::decode::<_, HELLO_MAX>(&bytes).map_err(|error| reject(connection, &error.to_string()))
 }
 

@@ -152,15 +152,18 @@ impl JoinToken {
         let exchange = async {
             let connecting =
                 endpoint.connect_with(quinn::ClientConfig::new(tls), address, SERVER_NAME);
-            let connection = connecting.map_err(|error| failed(&error))?.await;
-            let connection = connection.map_err(|error| {
-                let error = DialError::of(&error);
-                if error == DialError::OtherSecret {
-                    JoinError::Rejected(OUTDATED.to_owned())
-                } else {
-                    failed(&error)
-                }
-            })?;
+            let connection =
+                connecting
+                    .map_err(|error| failed(&error))?
+                    .await
+                    .map_err(|error| {
+                        let error = DialError::of(&error);
+                        if error == DialError::OtherSecret {
+                            JoinError::Rejected(OUTDATED.to_owned())
+                        } else {
+                            failed(&error)
+                        }
+                    })?;
             let (mut send, mut receive) =
                 connection.open_bi().await.map_err(|error| failed(&error))?;
             let sent = frame::write(&mut send, &self.ticket.to_bytes().into()).await;
@@ -171,8 +174,9 @@ impl JoinToken {
             wire::decode::<Result<[u8; 32], JoinError>, RESPONSE_MAX>(&response)
                 .map_err(|error| failed(&error))
         };
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
-        let response = response.map_err(|_| failed(&DialError::TimedOut))??;
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
+            .await
+            .map_err(|_| failed(&DialError::TimedOut))??;
         response.map(Secret::from_bytes)
     }
 }

@@ -496,8 +496,8 @@ impl Transport {
                 ConnectionView::new(link.peer.node, &link.connection, ConnectionKind::Control)
             })
             .collect();
-        let data = self.0.data_links.lock();
-        let data = data
+        let data_links = self.0.data_links.lock();
+        let data = data_links
             .iter()
             .filter(|link| link.connection.close_reason().is_none());
         views.extend(data.map(|link| ConnectionView::new(link.node, &link.connection, link.kind)));

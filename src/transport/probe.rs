@@ -112,8 +112,9 @@ mod tests {
         let [rejected, forwarded] = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0"));
         let forwarded = forwarded.expect("loopback");
         // A live node's port that the router reports as closed.
-        let rejected = rejected.and_then(|socket| socket.local_addr());
-        let rejected = rejected.expect("bound");
+        let rejected = rejected
+            .and_then(|socket| socket.local_addr())
+            .expect("bound");
         let port_prober = PortProber::default();
         port_prober.learn(rejected).await;
         port_prober

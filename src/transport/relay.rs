@@ -165,8 +165,10 @@ async fn search(
         let _searching = inner.searching.lock().await;
         reached.next().await
     };
-    let relay = tokio::time::timeout(SEARCH_TIMEOUT, first).await;
-    let relay = relay.ok().flatten();
+    let relay = tokio::time::timeout(SEARCH_TIMEOUT, first)
+        .await
+        .ok()
+        .flatten();
     if relay_policy.handle_search(relay, inner.started_at.elapsed()) {
         tracing::warn!(
             %node, %address,

@@ -75,8 +75,9 @@ impl SocketReader {
         loop {
             let is_leased = *leases.borrow_and_update();
             // The timer also covers a failed registration.
-            let readiness = (!is_leased).then(|| self.socket.register(Interest::READABLE));
-            let readiness = readiness.and_then(Result::ok);
+            let readiness = (!is_leased)
+                .then(|| self.socket.register(Interest::READABLE))
+                .and_then(Result::ok);
             tokio::select! {
                 biased;
                 _ = leases.changed() => {}

@@ -127,10 +127,14 @@ impl PeerTable {
     /// probe. `None` if there is no such process, or if `claimant` now uses that process's port,
     /// which proves that it has exited.
     pub(super) fn holder(&self, claimant: &PeerInfo) -> Option<SocketAddr> {
-        let link = self.current(claimant.node).map(|link| &link.peer);
-        let link = link.map(|peer| (peer.start, peer.seen, peer.address));
-        let member = self.members.get(&claimant.node);
-        let member = member.map(|(start, address)| (*start, *address, *address));
+        let link = self
+            .current(claimant.node)
+            .map(|link| &link.peer)
+            .map(|peer| (peer.start, peer.seen, peer.address));
+        let member = self
+            .members
+            .get(&claimant.node)
+            .map(|(start, address)| (*start, *address, *address));
         let (start, seen, address) = link.or(member)?;
         is_different_process((start, seen), (claimant.start, claimant.seen)).then_some(address)
     }

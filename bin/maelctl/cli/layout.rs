@@ -69,8 +69,10 @@ fn with_short_help(mut command: Command, path: &str) -> Command {
         command = command.after_help(None::<&str>).after_long_help(details);
     }
     if let Some(examples) = command.get_before_help().map(ToString::to_string) {
-        let first = examples.split_inclusive('\n').take(1 + SHORT_EXAMPLES);
-        let first: String = first.collect();
+        let first: String = examples
+            .split_inclusive('\n')
+            .take(1 + SHORT_EXAMPLES)
+            .collect();
         command = command.before_help(first).before_long_help(examples);
     }
     let common = COMMON_FLAGS.iter().find(|(name, _)| *name == path);
@@ -79,8 +81,11 @@ fn with_short_help(mut command: Command, path: &str) -> Command {
             (Some((_, flags)), Some(flag)) => !flags.contains(&flag),
             (None, _) | (_, None) => false,
         };
-        let help = arg.get_long_help().or_else(|| arg.get_help());
-        let help = help.map(ToString::to_string).unwrap_or_default();
+        let help = arg
+            .get_long_help()
+            .or_else(|| arg.get_help())
+            .map(ToString::to_string)
+            .unwrap_or_default();
         arg.help(summary(&help))
             .long_help(help)
             .hide_short_help(is_rare)
@@ -133,8 +138,11 @@ mod tests {
     #[test]
     fn every_command_is_in_exactly_one_group() {
         let command = command();
-        let visible = command.get_subcommands().filter(|it| !it.is_hide_set());
-        let mut visible: Vec<_> = visible.map(Command::get_name).collect();
+        let mut visible: Vec<_> = command
+            .get_subcommands()
+            .filter(|it| !it.is_hide_set())
+            .map(Command::get_name)
+            .collect();
         let mut grouped: Vec<_> = GROUPS
             .iter()
             .flat_map(|(_, names)| *names)

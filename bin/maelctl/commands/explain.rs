@@ -91,8 +91,10 @@ fn placement_reason(node: &NodePlacementView) -> String {
         0 => format!("no instances, because the node {reason}"),
         _ => format!("no additional instances, because the node {reason}"),
     });
-    let waits = node.waits_for.as_ref();
-    let waits = waits.map(|what| format!("waiting for {what}"));
+    let waits = node
+        .waits_for
+        .as_ref()
+        .map(|what| format!("waiting for {what}"));
     match (refused, waits) {
         (None, None) if node.planned == 0 => "eligible, no instances assigned".to_owned(),
         (refused, waits) => refused

@@ -59,8 +59,9 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         let hint = format!("to use any free port, run `maelctl port-forward {name} :{port}`");
         Failure::other(message).hint(hint)
     };
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await;
-    let listener = listener.map_err(failed)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local))
+        .await
+        .map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     context.print(format!("forwarding {address} to {name}:{port}"))?;
     let mut connections = JoinSet::new();

@@ -161,8 +161,8 @@ fn history<'a>(releases: &'a [ReleaseView], context: &Context) -> Table<'a, Rele
 
 async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let releases = context.client.releases(&view.name).await?.items;
-    let urls = url_lines(view, context).await;
-    let urls = urls
+    let urls = url_lines(view, context)
+        .await
         .trim()
         .lines()
         .map(str::trim)
@@ -279,16 +279,25 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
     context.require_confirmation(&prompt, yes)?;
     let volumes = context.client.volumes().await?;
     context.warn_missing(&volumes.missing_nodes);
-    let others = context.client.components().await?.items.into_iter();
-    let others = others.map(|other| other.name);
-    let others: Vec<_> = others.filter(|name| !components.contains(name)).collect();
-    let volumes = volumes.items.into_iter();
-    let volumes = volumes.filter(|volume| {
-        let is_used = |component: &String| volume.components.contains(component);
-        components.iter().any(is_used) && !others.iter().any(is_used)
-    });
-    let volumes: BTreeSet<_> = volumes.map(|volume| volume.name).collect();
-    let volumes = volumes.into_iter().collect::<Vec<_>>().join(" ");
+    let others: Vec<_> = context
+        .client
+        .components()
+        .await?
+        .items
+        .into_iter()
+        .map(|other| other.name)
+        .filter(|name| !components.contains(name))
+        .collect();
+    let distinct: BTreeSet<_> = volumes
+        .items
+        .into_iter()
+        .filter(|volume| {
+            let is_used = |component: &String| volume.components.contains(component);
+            components.iter().any(is_used) && !others.iter().any(is_used)
+        })
+        .map(|volume| volume.name)
+        .collect();
+    let volumes = distinct.into_iter().collect::<Vec<_>>().join(" ");
     let view = context.client.remove_project(name).await?;
     if !volumes.is_empty() {
         context.print_status(&format!(

@@ -21,8 +21,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let names: Vec<_> = args.component.iter().map(ToString::to_string).collect();
     let targets = super::targets::resolve(&names, context).await?;
     let is_project = targets.iter().any(|target| target.spec.is_some());
-    let component = if is_project { None } else { targets.first() };
-    let component: Option<ComponentName> = component.and_then(|target| target.name.parse().ok());
+    let first_target = if is_project { None } else { targets.first() };
+    let component: Option<ComponentName> = first_target.and_then(|target| target.name.parse().ok());
     let mut list = context.client.instances(component.as_ref()).await?;
     if is_project {
         list.items.retain(|instance| {
@@ -76,11 +76,14 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         }
     }
     let projects = context.client.projects().await?.items;
-    let asleep = projects.iter().filter(|project| {
-        let is_listed = |target: &Target| project.components.contains_key(&target.name);
-        project.asleep && (targets.is_empty() || targets.iter().any(is_listed))
-    });
-    let asleep: Vec<_> = asleep.map(|project| project.name.as_str()).collect();
+    let asleep: Vec<_> = projects
+        .iter()
+        .filter(|project| {
+            let is_listed = |target: &Target| project.components.contains_key(&target.name);
+            project.asleep && (targets.is_empty() || targets.iter().any(is_listed))
+        })
+        .map(|project| project.name.as_str())
+        .collect();
     if !asleep.is_empty() {
         context.print_status(&format!("asleep until the next use: {}", asleep.join(", ")));
         empty = "no instances";

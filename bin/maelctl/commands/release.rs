@@ -399,8 +399,12 @@ async fn failure_log(
 ) -> Result<Vec<LogLine>, ClientError> {
     let name = component.parse().ok();
     // The rollback removes a new component, but not its logs.
-    let serving = context.client.instances(name.as_ref()).await;
-    let mut serving = serving.map(|list| list.items).unwrap_or_default();
+    let mut serving = context
+        .client
+        .instances(name.as_ref())
+        .await
+        .map(|list| list.items)
+        .unwrap_or_default();
     serving.retain(|instance| instance.state == InstanceState::Ready);
     let query = LogQuery {
         tail: Some(SEARCHED_LOG_LINES),

@@ -71,7 +71,7 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
     // Send all stop requests first, so that each waits only for the instances of its dependents.
     let mut responses = VecDeque::new();
     for target in &targets {
-        let response = async {
+        let stop_in_order = async {
             for dependent in targets
                 .iter()
                 .filter(|other| !args.no_wait && other.depends_on(target))
@@ -80,7 +80,7 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
             }
             request_stop(&target.name, context).await
         };
-        let response = response.await;
+        let response = stop_in_order.await;
         let is_fatal = response
             .as_ref()
             .is_err_and(|failure| failure.exit == Exit::Unreachable);

@@ -81,8 +81,9 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let message = format!("cannot listen on 127.0.0.1:{port}: {error}");
         Failure::other(message).hint("omit --port to use any free port")
     };
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-    let listener = listener.map_err(failed)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+        .await
+        .map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     let key = random_key()?;
     let ticket = random_key()?;
@@ -170,8 +171,11 @@ struct DashboardProxy {
 impl DashboardProxy {
     async fn handle_request(&self, request: Request<Incoming>) -> Result<ProxyResponse, ApiError> {
         let denied = |message| Err(ApiError::new(ErrorCode::Unauthorized, message));
-        let target = request.uri().path_and_query().map_or("", |it| it.as_str());
-        let target = target.trim_start_matches('/');
+        let target = request
+            .uri()
+            .path_and_query()
+            .map_or("", |it| it.as_str())
+            .trim_start_matches('/');
         let (key, target) = target.split_at(target.find('/').unwrap_or(target.len()));
         if self.redeem_ticket(key) {
             return Ok(self.redirect());
@@ -206,8 +210,9 @@ impl DashboardProxy {
     fn redirect(&self) -> ProxyResponse {
         let mut response = Response::new(Either::Right(Full::default()));
         *response.status_mut() = StatusCode::SEE_OTHER;
-        let location = HeaderValue::try_from(format!("/{}/", self.key));
-        let location = location.ok().map(|location| (LOCATION, location));
+        let location = HeaderValue::try_from(format!("/{}/", self.key))
+            .ok()
+            .map(|location| (LOCATION, location));
         response.headers_mut().extend(location);
         response
     }

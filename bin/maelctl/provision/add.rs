@@ -84,8 +84,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         let name = config
             .options
             .get("name")
-            .or_else(|| host.config.options.get("name"));
-        let name = name
+            .or_else(|| host.config.options.get("name"))
             .cloned()
             .unwrap_or_else(|| default_node_name(&host.hostname));
         if is_set_up(host) {

@@ -253,8 +253,8 @@ pub(super) async fn check_nodes(
     for expected in expected {
         let node = nodes
             .iter()
-            .find(|node| node.id == expected.id && is_up(node));
-        let node = node.ok_or_else(|| udp_blocked(host, expected))?;
+            .find(|node| node.id == expected.id && is_up(node))
+            .ok_or_else(|| udp_blocked(host, expected))?;
         if node.age_ms < uptime_ms {
             return Err(Failure::new(
                 Exit::Unhealthy,

@@ -574,8 +574,8 @@ impl EndpointSet {
     /// only if `must_serve`, since a healthy backend exists.
     pub fn acquire_waiting(&self, random: u64, must_serve: bool) -> Option<Arc<Endpoint>> {
         self.acquire_any(random).or_else(|| {
-            let live = self.live.load();
-            let mut live = live.iter().filter(|endpoint| {
+            let snapshot = self.live.load();
+            let mut live = snapshot.iter().filter(|endpoint| {
                 !endpoint.is_ending() && (must_serve || !endpoint.health.is_ejected())
             });
             let found = live.find(|endpoint| endpoint.try_acquire_sticky());

@@ -267,8 +267,11 @@ fn stuck_instance_does_not_block_its_replacement() {
     for (is_busy, waits) in [(false, 30), (true, 60)] {
         let (mut harness, stuck) =
             Harness::warm(|component| component.update_order = UpdateOrder::StopFirst);
-        let endpoint = harness.activation.endpoints().try_acquire(0);
-        let endpoint = endpoint.expect("a permit");
+        let endpoint = harness
+            .activation
+            .endpoints()
+            .try_acquire(0)
+            .expect("a permit");
         harness.pass(Duration::from_secs(20));
         let processor = Duration::from_secs(if is_busy { 15 } else { 0 });
         let usage = ResourceUsage {
@@ -312,8 +315,8 @@ fn an_unhealthy_instance_gets_new_events_only_if_there_is_no_other() {
             let endpoint = harness
                 .activation
                 .endpoints()
-                .acquire_waiting(random, false);
-            let endpoint = endpoint.expect("a permit");
+                .acquire_waiting(random, false)
+                .expect("a permit");
             endpoint.release(Mono(0));
             used.insert(endpoint.instance.clone());
         }

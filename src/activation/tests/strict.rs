@@ -26,11 +26,14 @@ fn strictly(component: &mut Component) {
 
 impl Harness {
     fn claims(&mut self) -> Vec<bool> {
-        let claims = self.out.iter().filter_map(|effect| match effect {
-            Effect::RequestLease(is_claimed) => Some(*is_claimed),
-            _ => None,
-        });
-        let claims = claims.collect();
+        let claims = self
+            .out
+            .iter()
+            .filter_map(|effect| match effect {
+                Effect::RequestLease(is_claimed) => Some(*is_claimed),
+                _ => None,
+            })
+            .collect();
         self.out
             .retain(|effect| !matches!(effect, Effect::RequestLease(_)));
         claims

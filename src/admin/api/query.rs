@@ -265,8 +265,9 @@ pub(super) fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D
 fn at_most<'de, const MAX: u32, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
-    let number = u64::deserialize(deserializer).ok();
-    let number = number.and_then(|number| u32::try_from(number).ok());
+    let number = u64::deserialize(deserializer)
+        .ok()
+        .and_then(|number| u32::try_from(number).ok());
     let invalid = || format!("expected an integer from 0 to {MAX}");
     let number = number.filter(|number| *number <= MAX);
     number.map(Some).ok_or_else(|| de::Error::custom(invalid()))

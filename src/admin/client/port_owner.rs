@@ -15,12 +15,15 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
     let Ok(listeners) = tcp_table::listeners("self") else {
         return Ok(());
     };
-    let owners = listeners.iter().filter(|socket| {
-        let ip = socket.local_address.ip().to_canonical();
-        socket.local_address.port() == address.port()
-            && (ip.is_unspecified() || ip == address.ip().to_canonical())
-    });
-    let owners: Vec<_> = owners.map(|socket| socket.uid).collect();
+    let owners: Vec<_> = listeners
+        .iter()
+        .filter(|socket| {
+            let ip = socket.local_address.ip().to_canonical();
+            socket.local_address.port() == address.port()
+                && (ip.is_unspecified() || ip == address.ip().to_canonical())
+        })
+        .map(|socket| socket.uid)
+        .collect();
     let me = rustix::process::geteuid().as_raw();
     let text = match owners.iter().find(|user| ![0, me].contains(user)) {
         Some(user) => format!(

@@ -162,8 +162,9 @@ async fn tunnel(sender: &mut SendRequest<Empty<Bytes>>) -> io::Result<Box<dyn St
     let request = Request::connect("node:1")
         .body(Empty::new())
         .map_err(io::Error::other)?;
-    let response = tokio::time::timeout(OPEN_TIMEOUT, sender.send_request(request)).await?;
-    let response = response.map_err(io::Error::other)?;
+    let response = tokio::time::timeout(OPEN_TIMEOUT, sender.send_request(request))
+        .await?
+        .map_err(io::Error::other)?;
     if response.status() != StatusCode::OK {
         return Err(io::Error::new(
             io::ErrorKind::ConnectionRefused,

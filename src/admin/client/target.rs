@@ -64,12 +64,12 @@ impl FromStr for Target {
         if let Some(rest) = text.strip_prefix("ssh://") {
             return ssh(rest).map_err(invalid);
         }
-        let rest = match text.split_once("://") {
+        let after_scheme = match text.split_once("://") {
             Some(("http" | "https", rest)) => rest,
             Some((scheme, _)) => return Err(invalid(&format!("unknown scheme {scheme:?}"))),
             None => text,
         };
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
+        let rest = after_scheme.strip_suffix('/').unwrap_or(after_scheme);
         let authority: http::uri::Authority =
             rest.parse().map_err(|_| invalid("invalid host or port"))?;
         if authority.as_str().contains('@') {
@@ -77,11 +77,11 @@ impl FromStr for Target {
                 "credentials are not allowed in the URL (set `MAEL_TOKEN` instead)",
             ));
         }
-        let host = authority.host();
-        let host = host
+        let bracketed = authority.host();
+        let host = bracketed
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'))
-            .unwrap_or(host);
+            .unwrap_or(bracketed);
         if host.is_empty() {
             return Err(invalid("the host is missing"));
         }

@@ -49,8 +49,10 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for LimitedBody<MAX> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
-        let admitted = request.extensions().get::<Weak<Admitted>>();
-        let admitted = admitted.and_then(Weak::upgrade);
+        let admitted = request
+            .extensions()
+            .get::<Weak<Admitted>>()
+            .and_then(Weak::upgrade);
         let mut body = Limited::new(request.into_body(), MAX);
         let mut whole = Vec::new();
         let mut held = Vec::new();

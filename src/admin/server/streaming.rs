@@ -51,9 +51,10 @@ impl StreamLimit {
     fn of_token(&self, name: &str) -> Arc<Semaphore> {
         let mut all = self.per_token.lock();
         all.retain(|_, semaphore| semaphore.strong_count() > 0);
-        let semaphore = all.get(name).and_then(Weak::upgrade);
-        let semaphore =
-            semaphore.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_STREAMS_PER_TOKEN)));
+        let semaphore = all
+            .get(name)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(Semaphore::new(MAX_STREAMS_PER_TOKEN)));
         all.insert(name.to_owned(), Arc::downgrade(&semaphore));
         semaphore
     }
@@ -86,12 +87,15 @@ impl<S: Sync> FromRequestParts<S> for StreamPermit {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let limit = parts.extensions.get::<StreamLimit>().cloned();
-        let limit = limit.ok_or_else(|| {
-            ApiError::internal(
-                "internal error: no concurrency limit is configured for streaming requests",
-            )
-        })?;
+        let limit = parts
+            .extensions
+            .get::<StreamLimit>()
+            .cloned()
+            .ok_or_else(|| {
+                ApiError::internal(
+                    "internal error: no concurrency limit is configured for streaming requests",
+                )
+            })?;
         let permits = match parts.extensions.get::<StreamOwner>() {
             Some(StreamOwner(name)) => vec![
                 acquire(limit.of_token(name), "this token", MAX_STREAMS_PER_TOKEN)?,

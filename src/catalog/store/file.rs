@@ -204,8 +204,8 @@ pub(super) fn load(
             rows.remove(&table_key[..])?;
             let key = table_key
                 .get(size_of::<u64>()..)
-                .and_then(|key| Key::from_bytes(key).ok());
-            let key = key.map_or_else(|| format!("{table_key:02x?}"), |key| key.to_string());
+                .and_then(|key| Key::from_bytes(key).ok())
+                .map_or_else(|| format!("{table_key:02x?}"), |key| key.to_string());
             let why = why.to_string();
             quarantined.push(QuarantinedRow { key, why });
         }

@@ -41,8 +41,7 @@ fn the_flag_overrides_the_file_which_overrides_the_default() {
         let top = in_file.map(|time| format!("x-maelstrom: {{idle: {time}}}\n"));
         let (project, text) = read_with(&(top.unwrap_or_default() + SERVICES), flag, preview);
         let default = preview.then_some("5m");
-        let expected = flag.or(in_file).or(default);
-        let expected = expected.filter(|time| *time != "never");
+        let expected = flag.or(in_file).or(default).filter(|time| *time != "never");
         for component in project.expect(&text).spec.components.values() {
             let doc = &component.definition;
             assert_eq!(

@@ -26,15 +26,19 @@ impl Replica {
         let before = self.now.wall.0.saturating_sub(age);
         let is_proven = self.options.collect == TombstoneGc::Proven;
         let context = self.registry.context();
-        let expired = self.registry.registers().filter(|(key, register)| {
-            if mutants::is(Mutant::DeleteForgotten) {
-                return register.is_tombstone();
-            }
-            register.is_tombstone()
-                && register.latest().wall().0 <= before
-                && (!is_proven || register.is_covered(context) || self.is_expired(key, register))
-        });
-        let expired: Vec<Key> = expired
+        let expired: Vec<Key> = self
+            .registry
+            .registers()
+            .filter(|(key, register)| {
+                if mutants::is(Mutant::DeleteForgotten) {
+                    return register.is_tombstone();
+                }
+                register.is_tombstone()
+                    && register.latest().wall().0 <= before
+                    && (!is_proven
+                        || register.is_covered(context)
+                        || self.is_expired(key, register))
+            })
             .take(BATCH_MAX)
             .map(|(key, _)| key.clone())
             .collect();

@@ -205,9 +205,9 @@ impl PullSession {
             return;
         };
         let dots = ours.siblings().iter().map(|sibling| sibling.dot);
-        let overwritten = dots
-            .filter(|dot| context.covers(*dot) && !theirs.is_some_and(|theirs| theirs.has(*dot)));
-        let overwritten: Vec<Dot> = overwritten.collect();
+        let overwritten: Vec<Dot> = dots
+            .filter(|dot| context.covers(*dot) && !theirs.is_some_and(|theirs| theirs.has(*dot)))
+            .collect();
         if !overwritten.is_empty() {
             self.overwritten.insert(key.clone(), overwritten);
         }

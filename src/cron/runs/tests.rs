@@ -265,14 +265,14 @@ fn function_run_is_attempted_three_times_by_default() {
     ] {
         let mut fixture = Fixture::new(doc);
         fixture.kind = kind;
-        let fired = [60, 61, 63, 67, 75].map(|second| {
+        let ticks = [60, 61, 63, 67, 75].map(|second| {
             let fired = !fixture.tick(second).is_empty();
             if fired {
                 fixture.end(60, Status::Failed);
             }
             fired
         });
-        let fired = fired.iter().filter(|fired| **fired).count();
+        let fired = ticks.iter().filter(|fired| **fired).count();
         assert_eq!(fired, attempts, "{kind:?}");
     }
 }

@@ -276,8 +276,11 @@ fn fixed_times_follow_each_rule_in_each_zone_from_2007_to_2037() {
                     .filter(|second| span.contains(second))
                     .collect();
                 let after = Wall(u64::try_from(span.start * 1000 - 1).expect("after 1970"));
-                let found = times.following(after).map(|at| (at.0 / 1000).cast_signed());
-                let found: Vec<i64> = found.take_while(|second| span.contains(second)).collect();
+                let found: Vec<i64> = times
+                    .following(after)
+                    .map(|at| (at.0 / 1000).cast_signed())
+                    .take_while(|second| span.contains(second))
+                    .collect();
                 assert_eq!(found, expected, "{name} {gap} {overlap} around {after}");
             }
             seen.insert(expected);

@@ -345,8 +345,9 @@ fn run_is_lost_immediately_if_holder_is_down_and_after_timeout_if_unknown() {
             (1_000, Input::Tick),
             (31_000, Input::Tick),
         ];
-        let mut found = inputs.into_iter();
-        let found = found.find_map(|(ms, input)| (node.at(ms, input) == ["record"]).then_some(ms));
+        let found = inputs
+            .into_iter()
+            .find_map(|(ms, input)| (node.at(ms, input) == ["record"]).then_some(ms));
         assert_eq!(found, is_lost_at, "{holder:?}");
         if found.is_some() {
             let reported = node.recorded(31_000);

@@ -72,8 +72,10 @@ impl JobSearch {
                 })
             })
             .collect();
-        let responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
-        let responses: Vec<_> = responses.collect().await;
+        let responses: Vec<_> = stream::iter(queries)
+            .buffer_unordered(MAX_CONCURRENT_QUERIES)
+            .collect()
+            .await;
         responses.into_iter().flatten().next()
     }
 

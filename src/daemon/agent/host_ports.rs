@@ -80,8 +80,11 @@ pub(crate) async fn inspect(
         // A service without listening sockets has already exited, so there is nothing to inspect.
         return;
     }
-    let open = listening.iter().filter(|at| at.ip().is_unspecified());
-    let open = open.copied().min_by_key(|at| at.port() != address.port());
+    let open = listening
+        .iter()
+        .filter(|at| at.ip().is_unspecified())
+        .copied()
+        .min_by_key(|at| at.port() != address.port());
     let ports = &agent.host_ports;
     let name = &component.name;
     if open.is_some() && open.map(|at| at.port()) == component.host_port().map(u16::from) {

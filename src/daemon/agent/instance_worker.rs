@@ -410,8 +410,10 @@ impl InstanceTask {
         let is_silent = component.is_some_and(Component::keeps_container)
             && self.is_end_reported.load(Ordering::Relaxed);
         for failures in 1.. {
-            let result = self.stop(signal, grace, is_worker).await;
-            let result = result.map_err(|error| EffectError(error.reason));
+            let result = self
+                .stop(signal, grace, is_worker)
+                .await
+                .map_err(|error| EffectError(error.reason));
             let is_gone = result.is_ok();
             if is_gone && is_silent {
                 return false;

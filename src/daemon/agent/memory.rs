@@ -29,8 +29,8 @@ fn cgroup_limit(root: &Path, own: &str) -> Option<u64> {
             [name] if name == "memory" => (root.join("memory"), "memory.limit_in_bytes"),
             _ => return Vec::new(),
         };
-        let groups = mount.join(group.pathname.trim_start_matches('/'));
-        let groups = groups
+        let own_group = mount.join(group.pathname.trim_start_matches('/'));
+        let groups = own_group
             .ancestors()
             .take_while(|group| group.starts_with(&mount));
         let limit = |group: &Path| -> Option<u64> {

@@ -182,8 +182,13 @@ impl ExecSessions {
             let progress: ProgressCallback = Arc::new(|_| {});
             let synced = self.agent.sync_seeds(&spec.component, &progress).await;
             synced.map_err(MountError::Runtime)?;
-            let started = self.agent.context.runtime.start(&idle, progress).await;
-            let started = started.map_err(|error| explain(error, &request.component))?;
+            let started = self
+                .agent
+                .context
+                .runtime
+                .start(&idle, progress)
+                .await
+                .map_err(|error| explain(error, &request.component))?;
             // Recheck for a volume move that began during the start. Any later move sees the
             // container and does not copy.
             self.check_volumes(&request.component)?;

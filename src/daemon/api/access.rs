@@ -124,8 +124,10 @@ pub(super) async fn check(
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let remote = request.extensions().get::<ConnectionInfo>().cloned();
-    let remote = remote
+    let remote = request
+        .extensions()
+        .get::<ConnectionInfo>()
+        .cloned()
         .ok_or_else(|| ApiError::internal("cannot identify the client of this connection"))?;
     let (caller, author) = match identify(&context.catalog, remote.origin, request.headers()) {
         // Respond in plain text, as this may be a browser opening the dashboard.

@@ -67,8 +67,11 @@ pub(super) async fn put_alert(
     }
     let key = AlertRows::key(&name)?;
     let plain = serde_json::json!(definition).to_string();
-    let row = context.catalog.cluster_key.encrypt(&key, plain.as_bytes());
-    let row = row.map_err(|error| ApiError::internal(format!("alert {name} {error}")))?;
+    let row = context
+        .catalog
+        .cluster_key
+        .encrypt(&key, plain.as_bytes())
+        .map_err(|error| ApiError::internal(format!("alert {name} {error}")))?;
     let edit = alerts::put(name.clone(), row, change::expected(precondition)?);
     context.put(name.as_str(), edit).await
 }

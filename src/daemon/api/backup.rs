@@ -23,21 +23,24 @@ pub(super) async fn get_backup(
     _: Query<()>,
 ) -> Result<Response, ApiError> {
     let path = context.backup_file.lock().await;
-    let view = context.registry_writer.read_view().await;
-    let view = view.ok_or_else(stopping)?.map_err(failed)?;
+    let view = context
+        .registry_writer
+        .read_view()
+        .await
+        .ok_or_else(stopping)?
+        .map_err(failed)?;
     let file = path.clone();
-    let written = on_disk(move || {
+    let writing = on_disk(move || {
         let written = backup::write(&view, &file);
         let opened = std::fs::File::open(&file);
         // Unlink now; the open handle keeps the contents readable.
         let _ = std::fs::remove_file(&file);
         written.map(|()| opened)
     });
-    let written = written
+    let written = writing
         .await
         .ok_or_else(|| failed("see the maelstromd log"))?;
-    let file = written.map_err(failed)?;
-    let file = file.map_err(failed)?;
+    let file = written.map_err(failed)?.map_err(failed)?;
     let length = file.metadata().map_err(failed)?.len();
     let body = Body::from_stream(ReaderStream::new(tokio::fs::File::from_std(file)));
     let headers = [

@@ -31,11 +31,13 @@ pub(super) async fn missing_blobs(
     document: JsonBody,
 ) -> ApiResult<BlobList> {
     let BlobList { mut blobs } = document.read()?;
-    let digests = blobs.keys().map(|text| {
-        let invalid = |rejection| ApiError::invalid(format!("blobs: {text:.80} {rejection}"));
-        text.parse::<Digest>().map_err(invalid)
-    });
-    let digests = digests.collect::<Result<Vec<_>, _>>()?;
+    let digests = blobs
+        .keys()
+        .map(|text| {
+            let invalid = |rejection| ApiError::invalid(format!("blobs: {text:.80} {rejection}"));
+            text.parse::<Digest>().map_err(invalid)
+        })
+        .collect::<Result<Vec<_>, _>>()?;
     let digests = context.usable_blobs(digests).await?;
     for digest in context
         .agent
@@ -71,10 +73,10 @@ pub(super) async fn put_blob(
     headers: HeaderMap,
     body: Body,
 ) -> ApiResult<BlobList> {
-    let size = headers.get(CONTENT_LENGTH);
-    let size = size.and_then(|size| size.to_str().ok()?.parse().ok());
-    let size =
-        size.ok_or_else(|| ApiError::invalid("a blob upload requires a Content-Length header"))?;
+    let size = headers
+        .get(CONTENT_LENGTH)
+        .and_then(|size| size.to_str().ok()?.parse().ok())
+        .ok_or_else(|| ApiError::invalid("a blob upload requires a Content-Length header"))?;
     let mut bytes = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
     let stored = context
         .agent

@@ -41,8 +41,7 @@ pub(super) async fn put_certificate(
         .map_err(|rejection| ApiError::invalid(format!("name {name:?} {rejection}")))?;
     Caller::current()?.require("certificate", &name)?;
     let spec: CertificateSpec = document.read()?;
-    let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes());
-    let key = key
+    let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes())
         .map_err(|_| ApiError::invalid("`key` must be an unencrypted private key in PEM format"))?;
     let certificate = acme::chain::parse(&context.catalog, &name, &spec.chain, key, None)
         .map_err(|error| ApiError::invalid(error.to_string()))?;

@@ -47,8 +47,8 @@ pub(super) async fn list_components(
     State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<List<ComponentView>> {
-    let statuses = context.statuses(None).await?;
-    let statuses: BTreeMap<_, _> = statuses
+    let all_statuses = context.statuses(None).await?;
+    let statuses: BTreeMap<_, _> = all_statuses
         .iter()
         .map(|status| (&status.component, status))
         .collect();
@@ -68,12 +68,12 @@ pub(super) async fn get_component(
     _: Query<()>,
 ) -> Result<impl IntoResponse, ApiError> {
     let status = context.statuses(Some(name.clone())).await?.pop();
-    let view = {
+    let found_view = {
         let definitions = context.catalog.read();
         let entry = definitions.component(&name);
         entry.map(|entry| context.component_view(&definitions, entry, status.as_ref()))
     };
-    let mut view = view.ok_or_else(|| context.unknown_component(&name))?;
+    let mut view = found_view.ok_or_else(|| context.unknown_component(&name))?;
     view.events = context.events_of(&name);
     view.limit = context.monitor.reached_limit(&name);
     Ok((etag(&view.version), Json(view)))
@@ -291,8 +291,10 @@ async fn put(
         })?;
     let (plan, mut edited) = context.submit(planned, precondition).await?;
     if waits {
-        let release = context.await_release(&owner, id).await?;
-        let release = release.ok_or_else(|| lost_race(name.as_str()))?;
+        let release = context
+            .await_release(&owner, id)
+            .await?
+            .ok_or_else(|| lost_race(name.as_str()))?;
         context.check_outcome(&name, &release)?;
         let taken = snapshot_outcomes(&release).into_iter();
         notes.extend(taken.map(|(volume, text)| format!("volume {volume}: {text}")));
@@ -471,13 +473,14 @@ impl ApiContext {
         for shown in status.iter().flat_map(|status| &status.instances) {
             *instances.entry(shown.state).or_default() += 1;
         }
-        let problem = status.and_then(|status| status.problem.as_ref());
-        let mut problem = problem.map(|problem| StartFailureView {
-            message: problem.reason.clone(),
-            phase: problem.phase,
-            at: rfc3339(problem.at),
-            log: problem.log.clone(),
-        });
+        let mut problem = status
+            .and_then(|status| status.problem.as_ref())
+            .map(|problem| StartFailureView {
+                message: problem.reason.clone(),
+                phase: problem.phase,
+                at: rfc3339(problem.at),
+                log: problem.log.clone(),
+            });
         let cluster = self.view.status();
         let loads = cluster.loads.get(name).into_iter().flatten();
         for (node, load) in loads.filter(|(node, _)| **node != self.me.node) {

@@ -143,8 +143,9 @@ fn best_instance(
     wanted: Option<&InstanceId>,
 ) -> Option<(NodeId, InstanceId)> {
     let status = view.status();
-    let reports = status.instance_reports(component);
-    let reports = reports.filter(|report| wanted.is_none_or(|id| id.as_str() == report.id));
+    let reports = status
+        .instance_reports(component)
+        .filter(|report| wanted.is_none_or(|id| id.as_str() == report.id));
     let ranked = reports.filter_map(|report| {
         let rank = match report.state {
             InstanceState::Ready => 0,

@@ -139,7 +139,10 @@ pub(super) async fn get_plan(
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
     let reason = if context.catalog.read().overrides.of(&component).is_stopped {
         format!("the component is stopped; start it with `maelctl start {component}`")
-    } else if let Some(project) = (context.catalog.read().component(&component))
+    } else if let Some(project) = context
+        .catalog
+        .read()
+        .component(&component)
         .and_then(|it| it.value.sleeps_with().cloned())
     {
         format!(
@@ -151,12 +154,17 @@ pub(super) async fn get_plan(
     };
     let status = context.view.status();
     let loads = status.loads.get(&component);
-    let names = explanation.nodes.iter().map(|verdict| verdict.name.clone());
-    let names: Vec<NodeName> = names.collect();
+    let names: Vec<NodeName> = explanation
+        .nodes
+        .iter()
+        .map(|verdict| verdict.name.clone())
+        .collect();
     let node = |verdict: NodeVerdict| {
         let is_shared = names.iter().filter(|name| **name == verdict.name).count() > 1;
-        let load = loads.and_then(|loads| loads.get(&verdict.node)).cloned();
-        let load = load.unwrap_or_default();
+        let load = loads
+            .and_then(|loads| loads.get(&verdict.node))
+            .cloned()
+            .unwrap_or_default();
         NodePlacementView {
             node: if is_shared {
                 format!("{} ({})", verdict.name, verdict.node)

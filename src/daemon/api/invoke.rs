@@ -61,10 +61,10 @@ pub(super) async fn invoke(
     headers: HeaderMap,
     LimitedBody(body): LimitedBody<INVOKE_BODY_MAX>,
 ) -> Result<Response, ApiError> {
-    let method = query.method.as_deref().unwrap_or("POST");
-    let method: Method = method.parse().map_err(|_| {
+    let method_name = query.method.as_deref().unwrap_or("POST");
+    let method: Method = method_name.parse().map_err(|_| {
         ApiError::invalid(format!(
-            "query parameter `method`: {method:?} is invalid; use an HTTP method, such as GET or POST"
+            "query parameter `method`: {method_name:?} is invalid; use an HTTP method, such as GET or POST"
         ))
     })?;
     let path = query.path.unwrap_or_else(|| "/".to_owned());
@@ -261,8 +261,10 @@ pub(super) async fn connect_to_component(
             .ok_or_else(|| ApiError::invalid(message))
     };
     let port = port.map(checked).transpose()?;
-    let live = context.catalog.live(&name);
-    let live = live.ok_or_else(|| context.unknown_component(&name))?;
+    let live = context
+        .catalog
+        .live(&name)
+        .ok_or_else(|| context.unknown_component(&name))?;
     let port = port.and_then(|port| live.0.port_for_caller(port));
     context.may_run(&live.0.name)?;
     let serve = async move |pending: PendingUpgrade| {

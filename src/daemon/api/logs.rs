@@ -70,8 +70,12 @@ pub(super) async fn get_all_logs(
             |error| ApiError::invalid(format!("query parameter `components`: {name:?} {error}"));
         name.parse::<ComponentName>().map_err(invalid)
     };
-    let names = query.components.iter().flat_map(|names| names.split(','));
-    let names = names.map(name).collect::<Result<_, _>>()?;
+    let names = query
+        .components
+        .iter()
+        .flat_map(|names| names.split(','))
+        .map(name)
+        .collect::<Result<_, _>>()?;
     send(&context, permit, names, query).await
 }
 

@@ -51,8 +51,8 @@ pub(super) async fn put_offsite(
     // Copy the values, because the `deploy` role can change settings.
     let env = cfg
         .iter()
-        .map(|name| Ok((name.clone(), credential(&context.catalog, name)?)));
-    let env = env.collect::<Result<_, ApiError>>()?;
+        .map(|name| Ok((name.clone(), credential(&context.catalog, name)?)))
+        .collect::<Result<_, ApiError>>()?;
     let repository = Repository { url, password, env };
     let config = offsite::prepare(&context.volumes, &repository)
         .await
@@ -97,12 +97,12 @@ fn view(catalog: &Catalog) -> ApiResult<OffsiteView> {
 
 /// Reads the global setting that holds a storage credential.
 fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
-    let key = if CREDENTIALS.contains(&name) {
+    let credential = if CREDENTIALS.contains(&name) {
         name.parse().ok()
     } else {
         None
     };
-    let key = key
+    let key = credential
         .map(|name| CfgKey {
             component: None,
             name,
@@ -117,14 +117,16 @@ fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
         .read()
         .settings
         .get(&key)
-        .and_then(|setting| setting.row().cloned());
-    let row = row.ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, format!("secret {name} does not exist"))
-            .hint("create the secret with `maelctl secret put`")
-    })?;
+        .and_then(|setting| setting.row().cloned())
+        .ok_or_else(|| {
+            ApiError::new(ErrorCode::NotFound, format!("secret {name} does not exist"))
+                .hint("create the secret with `maelctl secret put`")
+        })?;
     let row_key = SettingRows::key(&key.row_name())?;
-    let value = catalog.cluster_key.decrypt(&row_key, &row);
-    let value = value.map_err(|error| ApiError::invalid(format!("{key} {error}")))?;
+    let value = catalog
+        .cluster_key
+        .decrypt(&row_key, &row)
+        .map_err(|error| ApiError::invalid(format!("{key} {error}")))?;
     Ok(String::from_utf8_lossy(&value).trim().to_owned())
 }
 

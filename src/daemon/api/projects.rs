@@ -391,8 +391,10 @@ impl ApiContext {
     fn project_view(&self, owner: &ReleaseOwner, project: &Project) -> ProjectView {
         let release = &project.release;
         let problem = release.stage.failure();
-        let components = project.members.components.iter();
-        let components: BTreeMap<_, _> = components
+        let components: BTreeMap<_, _> = project
+            .members
+            .components
+            .iter()
             .map(|member| {
                 (
                     member.to_string(),
@@ -417,8 +419,9 @@ impl ApiContext {
             ),
             ReleaseOwner::Component(_) => (None, None),
         };
-        let kept = release.kept.iter();
-        let mut kept: BTreeMap<_, _> = kept
+        let mut kept: BTreeMap<_, _> = release
+            .kept
+            .iter()
             .map(|(name, reason)| (name.to_string(), reason.to_string()))
             .collect();
         let failed = problem.and_then(|problem| Some(problem.component.as_ref()?.to_string()));
@@ -472,10 +475,13 @@ impl ApiContext {
     ) -> String {
         let release = &project.release;
         let definitions = self.catalog.read();
-        let target = definitions
-            .releases
-            .get(of, release.id, ReleaseSide::Target);
-        let target = target.filter(|_| release.stage == Stage::Rolling);
+        let target = if release.stage == Stage::Rolling {
+            definitions
+                .releases
+                .get(of, release.id, ReleaseSide::Target)
+        } else {
+            None
+        };
         let wanted = target.and_then(|target| target.components.get(name));
         let is_undo = release.undo_to.is_some();
         let awaits_start =
@@ -521,9 +527,9 @@ impl ApiContext {
                 "scaled to zero".to_owned()
             }
             _ => {
-                let counts = [(ready, "ready"), (starting, "starting"), (old, "old")].into_iter();
-                let counts = counts.filter(|(count, _)| *count > 0);
-                let counts: Vec<_> = counts
+                let counts: Vec<_> = [(ready, "ready"), (starting, "starting"), (old, "old")]
+                    .into_iter()
+                    .filter(|(count, _)| *count > 0)
                     .map(|(count, what)| format!("{count} {what}"))
                     .collect();
                 if counts.is_empty() {

@@ -97,8 +97,10 @@ impl ApiContext {
         let answers = begin.target.components.iter().map(async |(name, wanted)| {
             let new = self.catalog.read().wanted(name, wanted).ok()?;
             RouteProbe::of(&new, &begin.target)?;
-            let status = RouteProbe::of(&new, before)?.send(self).await;
-            let status = status.or_else(|| last?.answers.get(name).copied())?;
+            let status = RouteProbe::of(&new, before)?
+                .send(self)
+                .await
+                .or_else(|| last?.answers.get(name).copied())?;
             Some((name.clone(), status))
         });
         join_all(answers).await.into_iter().flatten().collect()
@@ -210,8 +212,8 @@ impl ApiContext {
                 .catalog
                 .read()
                 .component(&name)
-                .map(|entry| entry.version);
-            let version = version.map(|version| version.to_string());
+                .map(|entry| entry.version)
+                .map(|version| version.to_string());
             precondition.check(name.as_str(), version.as_deref())?;
             begin.into()
         };
@@ -291,13 +293,13 @@ impl ApiContext {
             artifacts = &artifacts - &begin.base.1.artifacts().collect();
         }
         for artifact in artifacts {
-            let warning = self.agent.blobs.secure(artifact).await.map_err(|reason| {
+            let shortfall = self.agent.blobs.secure(artifact).await.map_err(|reason| {
                 ApiError::new(
                     ErrorCode::Unavailable,
                     format!("nothing was changed: {reason}"),
                 )
             })?;
-            let warning = warning.map(|reason| {
+            let warning = shortfall.map(|reason| {
                 format!(
                     "uploaded image or directory {} is stored on only one node: {reason}",
                     artifact.digest()

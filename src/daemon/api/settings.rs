@@ -51,8 +51,8 @@ pub(super) async fn get_setting(
         let known: Vec<CfgKey> = definitions.settings.iter().map(|(key, _)| key).collect();
         let same_scope = known
             .iter()
-            .filter(|other| other.component == key.component);
-        let same_scope = same_scope.map(|other| other.name.as_str());
+            .filter(|other| other.component == key.component)
+            .map(|other| other.name.as_str());
         return Err(ApiError {
             message: format!("{key} does not exist"),
             ..ApiError::not_found("setting", key.name.as_str(), same_scope)
@@ -157,8 +157,8 @@ fn check_setting(
     let absent = key
         .component
         .as_ref()
-        .filter(|component| definitions.component(component).is_none());
-    let absent = absent.map(|component| format!("component {component} does not exist yet"));
+        .filter(|component| definitions.component(component).is_none())
+        .map(|component| format!("component {component} does not exist yet"));
     let outcome = EditOutcome {
         version: setting.map(Setting::version),
         created: setting.is_none(),

@@ -134,9 +134,12 @@ pub(super) async fn get_operation(
 ) -> ApiResult<OperationView> {
     let unknown = || ApiError::not_found("operation", &id, std::iter::empty());
     let node = operation::node_of(&id).ok_or_else(unknown)?;
-    let found = context.cluster.call(node, &GetOperation(id.clone())).await;
-    let found = found.map_err(|_| unreachable(&context, &name, node))?;
-    let found = found.filter(|operation| operation.volumes.contains(&name));
+    let found = context
+        .cluster
+        .call(node, &GetOperation(id.clone()))
+        .await
+        .map_err(|_| unreachable(&context, &name, node))?
+        .filter(|operation| operation.volumes.contains(&name));
     found.map(Json).ok_or_else(unknown)
 }
 

@@ -69,8 +69,9 @@ fn unanswered(context: &ApiContext, volume: &str, node: NodeId, is_alive: bool) 
     let catalog = &context.catalog;
     let resolver = context.node_bindings();
     let binding = catalog.read().node_bindings.having(volume).next();
-    let name = binding.map(|(_, binding)| resolver.with(|nodes| nodes.name_of(&binding)));
-    let name = name.unwrap_or_else(|| node.to_string());
+    let name = binding
+        .map(|(_, binding)| resolver.with(|nodes| nodes.name_of(&binding)))
+        .unwrap_or_else(|| node.to_string());
     let (code, what, hint) = if catalog.removed.borrow().contains(&node) {
         let hint = "rejoin the removed node to the cluster, or restore a snapshot with `maelctl volume restore`";
         (ErrorCode::Conflict, "was removed", hint)

@@ -140,8 +140,10 @@ impl ClusterBlobs {
         if let Artifact::Image(manifest) = artifact {
             self.fetch_one(manifest, &mut |_| {}).await?;
         }
-        let blobs = self.on_disk(move |store| Ok(store.blobs(artifact))).await?;
-        let blobs = blobs.ok_or_else(|| TransferError::NotAManifest(artifact.digest()))?;
+        let blobs = self
+            .on_disk(move |store| Ok(store.blobs(artifact)))
+            .await?
+            .ok_or_else(|| TransferError::NotAManifest(artifact.digest()))?;
         let all = Artifacts::from([(artifact, blobs)]);
         let mut problem = None;
         for (_, deficit) in self.survey(all.clone()).await.deficits() {

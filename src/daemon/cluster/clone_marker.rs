@@ -50,8 +50,8 @@ pub(crate) fn write_marker(data_dir: &Path, by: SocketAddr, peers: &[SocketAddr]
     if !peers.contains(&by) {
         peers.push(by);
     }
-    let written = join_token::write_peers(data_dir, &peers);
-    let written = written.and_then(|()| std::fs::write(&path, format!("{by}\n")));
+    let written = join_token::write_peers(data_dir, &peers)
+        .and_then(|()| std::fs::write(&path, format!("{by}\n")));
     if let Err(error) = written {
         tracing::warn!(%error, path = %path.display(), "cannot write the marker file that identifies this data directory as a copy");
     }

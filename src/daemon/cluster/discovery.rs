@@ -111,10 +111,9 @@ impl Discovery {
         now: Mono,
     ) {
         let is_alone = membership.alive_count() == 0;
-        let states = membership
+        let states: BTreeMap<SocketAddr, State> = membership
             .members()
-            .filter(|member| member.state != State::Left);
-        let states: BTreeMap<SocketAddr, State> = states
+            .filter(|member| member.state != State::Left)
             .map(|member| (member.peer.address, member.state))
             .collect();
         if !is_missing && !is_alone {
@@ -182,13 +181,13 @@ async fn dial(
     transport: &Transport,
     fatal: &watch::Sender<Option<String>>,
 ) -> Option<NodeId> {
-    let found = match tokio::time::timeout(DIAL_TIMEOUT, tokio::net::lookup_host(text)).await {
+    let resolved = match tokio::time::timeout(DIAL_TIMEOUT, tokio::net::lookup_host(text)).await {
         Ok(found) => found
             .map(Iterator::collect)
             .map_err(|error| error.to_string()),
         Err(_) => Err(format!("DNS lookup timed out after {DIAL_TIMEOUT:?}")),
     };
-    let found: Vec<SocketAddr> = found
+    let found: Vec<SocketAddr> = resolved
         .inspect_err(|why| log_failure(given, text, why))
         .ok()?;
     if found.is_empty() {

@@ -39,8 +39,9 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
         let mut failures = 0;
         loop {
             for seed in &seeds {
-                let found = tokio::net::lookup_host(seed).await;
-                let found = found.inspect_err(|error| problem = format!("{seed}: {error}"));
+                let found = tokio::net::lookup_host(seed)
+                    .await
+                    .inspect_err(|error| problem = format!("{seed}: {error}"));
                 for address in found.into_iter().flatten().collect::<Vec<_>>() {
                     match token.redeem(address).await {
                         Err(JoinError::Unreachable(why)) => {
@@ -93,8 +94,8 @@ pub(super) fn forget_joined(data_dir: &Path, cluster: ClusterId, taken: &Secret)
 pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, DaemonError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
-    let runtime = runtime.map_err(DaemonError::io("start"))?;
+        .build()
+        .map_err(DaemonError::io("start"))?;
     runtime.block_on(async {
         let io = DaemonError::io(format!("write to {}", data_dir.display()));
         let made = std::fs::DirBuilder::new()

@@ -140,8 +140,9 @@ impl SavedState {
                  state from a backup"
             );
         }
-        let token = token(config, &mut store, loaded.cluster, is_unused, last_cluster).await?;
-        let token = token.as_ref();
+        let owned_token =
+            token(config, &mut store, loaded.cluster, is_unused, last_cluster).await?;
+        let token = owned_token.as_ref();
         let mut seeds = config.join.clone();
         seeds.extend(token.iter().flat_map(|token| token.seeds.iter().cloned()));
         let secret = identity::resolve_secret(&mut store, &mut loaded, token, !seeds.is_empty())?;

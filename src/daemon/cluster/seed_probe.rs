@@ -61,8 +61,9 @@ impl SeedProbe {
             self.rounds = self.rounds.saturating_add(1);
             self.next = now.after(PROBE_BACKOFF.pause(self.rounds, fastrand::u64(..)));
             let me = *membership.me();
-            let live = membership.live_members().map(|member| member.peer);
-            let live = live
+            let live = membership
+                .live_members()
+                .map(|member| member.peer)
                 .chain([me])
                 .map(|peer| (peer.address, peer.node))
                 .collect();

@@ -60,8 +60,10 @@ pub(crate) async fn start(
     let (transport, incoming, me) = start_transport(config, saved, http, socket)?;
     check_with_peers(config, saved, &transport, me.address).await?;
     // Keep a host name unresolved, because its address can change.
-    let own_seed = config.advertise.clone();
-    let own_seed = own_seed.unwrap_or_else(|| me.address.to_string());
+    let own_seed = config
+        .advertise
+        .clone()
+        .unwrap_or_else(|| me.address.to_string());
     if let Err(error) = write_token(config, saved, own_seed.clone()) {
         tracing::warn!(%error, "cannot write the join token file used by `maelstromd token`");
     }
@@ -189,8 +191,8 @@ fn start_transport(
     http: SocketAddr,
     socket: UdpSocket,
 ) -> Result<(Transport, mpsc::Receiver<TransportEvent>, Peer), DaemonError> {
-    let trust = identity::trust(saved.cluster, &saved.keyring(), saved.node);
-    let trust = trust.map_err(|error| DaemonError::peer(config.peer, error))?;
+    let trust = identity::trust(saved.cluster, &saved.keyring(), saved.node)
+        .map_err(|error| DaemonError::peer(config.peer, error))?;
     // Peers can use the HTTP listener only if it listens on the address at which they reach this
     // node.
     let is_reachable = http.ip().is_unspecified() || http.ip() == config.peer.ip();

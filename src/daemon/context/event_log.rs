@@ -206,17 +206,17 @@ impl EventLog {
         contents.lost.retain(|_, lost| !lost.is_late(now));
         let lost = instances
             .into_iter()
-            .filter(|(_, instances)| *instances > 0);
-        let lost = lost.map(|(component, instances)| {
-            (
-                component,
-                LostInstances {
-                    node: name.to_owned(),
-                    instances,
-                    at: now,
-                },
-            )
-        });
+            .filter(|(_, instances)| *instances > 0)
+            .map(|(component, instances)| {
+                (
+                    component,
+                    LostInstances {
+                        node: name.to_owned(),
+                        instances,
+                        at: now,
+                    },
+                )
+            });
         contents.lost.extend(lost);
     }
 

@@ -66,8 +66,8 @@ fn is_loopback(url: &Url) -> bool {
 /// Builds a client config that trusts `roots`, or else the system roots, which are read from disk.
 fn config(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, ClientError> {
     let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions()?;
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()?;
     let builder = match roots {
         Some(roots) => {
             let mut store = RootCertStore::empty();

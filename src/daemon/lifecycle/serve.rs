@@ -230,8 +230,10 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
         .spawn()
         .map_err(failed)?;
     let output = child.wait_with_output().await.map_err(failed)?;
-    let id = String::from_utf8_lossy(&output.stdout).trim().parse();
-    let id = id.map_err(|_| failed(std::io::Error::other("see the messages above")))?;
+    let id = String::from_utf8_lossy(&output.stdout)
+        .trim()
+        .parse()
+        .map_err(|_| failed(std::io::Error::other("see the messages above")))?;
     wait_for_sigterm_handler(id).await;
     Ok(id)
 }
@@ -298,9 +300,10 @@ async fn check_successor(sockets: &Sockets) -> Result<(), SuccessorError> {
         .arg("--check")
         .stdin(input)
         .kill_on_drop(true);
-    let output = tokio::time::timeout(CHECK_TIMEOUT, command.output()).await;
-    let output = output.map_err(|_| SuccessorError::TimedOut(program()))?;
-    let output = output.map_err(|error| SuccessorError::Spawn(program(), error))?;
+    let output = tokio::time::timeout(CHECK_TIMEOUT, command.output())
+        .await
+        .map_err(|_| SuccessorError::TimedOut(program()))?
+        .map_err(|error| SuccessorError::Spawn(program(), error))?;
     if output.status.success() {
         return Ok(());
     }

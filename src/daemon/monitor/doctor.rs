@@ -100,8 +100,10 @@ impl Rpc for Diagnose {
             disk(&node),
             staging
         );
-        let staging = staging.ok().and_then(Result::ok);
-        let staging = staging.unwrap_or_else(|| Finding::skipped("the node cannot access volumes"));
+        let staging = staging
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or_else(|| Finding::skipped("the node cannot access volumes"));
         Ok(vec![
             (CheckKind::Udp, udp),
             // Measured last, so that handshakes do not distort the round trips.

@@ -39,12 +39,14 @@ impl Monitor {
             names
         };
         let now = self.context.clock.mono();
-        let faults = names.into_iter().filter_map(|name| {
-            let fault = self.fault(&name).filter(|fault| *fault != Fault::Stopped)?;
-            let since = self.faults.lock().get(&name).map_or(now, |known| known.0);
-            Some((name, (since, fault)))
-        });
-        let faults = faults.collect();
+        let faults = names
+            .into_iter()
+            .filter_map(|name| {
+                let fault = self.fault(&name).filter(|fault| *fault != Fault::Stopped)?;
+                let since = self.faults.lock().get(&name).map_or(now, |known| known.0);
+                Some((name, (since, fault)))
+            })
+            .collect();
         *self.faults.lock() = faults;
     }
 
@@ -62,8 +64,13 @@ impl Monitor {
         if component.is_completed() {
             return None;
         }
-        let sleep = self.context.view.status().sleep_status(&component).cloned();
-        let sleep = sleep.filter(|status| status.phase != SleepPhase::Awake);
+        let sleep = self
+            .context
+            .view
+            .status()
+            .sleep_status(&component)
+            .cloned()
+            .filter(|status| status.phase != SleepPhase::Awake);
         let state = ComponentState {
             is_stopped: component.overrides.is_stopped,
             min: if component.kind == Kind::Job || sleep.is_some() {
@@ -78,7 +85,10 @@ impl Monitor {
         let failure = sleep.and_then(|status| status.failure);
         let is_first = || {
             let definitions = self.context.catalog.read();
-            let members = (component.locality().project().into_iter())
+            let members = component
+                .locality()
+                .project()
+                .into_iter()
                 .flat_map(|project| definitions.colocated_services(project));
             let mut running = members.filter(|it| !it.is_completed() && !it.overrides.is_stopped);
             running.next().is_some_and(|first| first.name == *name)
@@ -161,8 +171,12 @@ impl Monitor {
             return None;
         }
         let ready: u32 = loads().map(|load| load.ready).sum();
-        let desired = status.desired.get(name)?.values();
-        let desired = desired.map(|desired| desired.count).max()?;
+        let desired = status
+            .desired
+            .get(name)?
+            .values()
+            .map(|desired| desired.count)
+            .max()?;
         drop(status);
         let max = self.definition(name)?.max_instances.get();
         (ready > 0 && (ready >= max || ready < desired))

@@ -103,13 +103,13 @@ impl QueueHealthTracker {
             .or_else(|| self.is_filling.then(fills));
         let dead = self
             .last_dead
-            .filter(|last| now.since(*last) < DEAD_LETTER_TIME);
-        let dead = dead.map(|_| {
-            (
-                ProblemKind::DeadLetter,
-                format!("One or more messages from queue {name} failed permanently."),
-            )
-        });
+            .filter(|last| now.since(*last) < DEAD_LETTER_TIME)
+            .map(|_| {
+                (
+                    ProblemKind::DeadLetter,
+                    format!("One or more messages from queue {name} failed permanently."),
+                )
+            });
         stuck
             .map(|text| (ProblemKind::Queue, text))
             .into_iter()
@@ -335,8 +335,11 @@ impl Monitor {
             .map(|member| member.peer.node)
             .filter(|node| members.peers.contains_key(node));
         let offsets = seen.take(CLOCK_PEERS).map(|node| self.clock_offset(node));
-        let offsets = futures_util::future::join_all(offsets).await;
-        let mut offsets: Vec<i64> = offsets.into_iter().flatten().collect();
+        let mut offsets: Vec<i64> = futures_util::future::join_all(offsets)
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
         offsets.sort_by_key(|offset| offset.unsigned_abs());
         offsets.get(offsets.len().saturating_sub(1) / 2).copied()
     }

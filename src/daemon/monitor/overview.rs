@@ -138,11 +138,12 @@ impl Monitor {
         if self.context.cluster.members.load().known.is_joining {
             return Some(format!("node {me} has not joined a cluster yet"));
         }
-        let silent = overview
+        let silent: Vec<_> = overview
             .nodes
             .iter()
-            .filter(|(_, node)| !node.answered && node.state != MemberState::Left);
-        let silent: Vec<_> = silent.map(|(name, _)| name.as_str()).collect();
+            .filter(|(_, node)| !node.answered && node.state != MemberState::Left)
+            .map(|(name, _)| name.as_str())
+            .collect();
         if !silent.is_empty() {
             return Some(format!("no response from node {}", silent.join(", ")));
         }

@@ -432,8 +432,11 @@ fn update(
     open: Vec<Diagnosis>,
     symptoms: &mut Symptoms,
 ) -> Vec<ProblemView> {
-    let views = open.into_iter().map(explain);
-    let mut views: BTreeMap<_, _> = views.map(|view| (view.key.clone(), view)).collect();
+    let mut views: BTreeMap<_, _> = open
+        .into_iter()
+        .map(explain)
+        .map(|view| (view.key.clone(), view))
+        .collect();
     attribute_to_nodes(facts, &mut views, symptoms);
     let mut all = known.to_vec();
     for known in all.iter_mut().filter(|known| known.until.is_none()) {

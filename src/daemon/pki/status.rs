@@ -20,8 +20,8 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
     let wildcards = definitions
         .sources
         .enabled_hosts()
-        .filter(|host| host.starts_with("*."));
-    let wildcards = wildcards.filter(|host| !host.ends_with(".localhost"));
+        .filter(|host| host.starts_with("*."))
+        .filter(|host| !host.ends_with(".localhost"));
     let names = records
         .keys()
         .chain(&wanted)

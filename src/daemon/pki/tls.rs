@@ -89,8 +89,8 @@ fn parse(
     name: &str,
     certificate: &Certificate,
 ) -> Result<Arc<CertifiedKey>, CertificateError> {
-    let key = PrivateKeyDer::try_from(unseal(&catalog.cluster_key, name, &certificate.key)?);
-    let key = key.map_err(|_| CertificateError::Secret(SecretError::Damaged))?;
+    let key = PrivateKeyDer::try_from(unseal(&catalog.cluster_key, name, &certificate.key)?)
+        .map_err(|_| CertificateError::Secret(SecretError::Damaged))?;
     let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).flatten();
     let pair = CertifiedKey::from_der(
         chain.collect(),

@@ -469,8 +469,8 @@ pub(crate) fn put_component(
         let others = content
             .components
             .iter()
-            .filter(|(other, _)| *other != name);
-        let others = others.filter_map(|(other, wanted)| definitions.wanted(other, wanted).ok());
+            .filter(|(other, _)| *other != name)
+            .filter_map(|(other, wanted)| definitions.wanted(other, wanted).ok());
         (
             definitions
                 .wanted(name, wanted)

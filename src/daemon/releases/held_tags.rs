@@ -32,11 +32,14 @@ pub(crate) fn hold(
         .flat_map(|row| &row.members.components)
         .filter_map(|name| Some(&*definitions.component(name)?.value))
         .collect();
-    let requested = target.components.iter().filter_map(|(name, wanted)| {
-        let pull = pulls.get(name.as_str()).copied();
-        Some((definitions.wanted(name, wanted).ok()?, pull))
-    });
-    let requested: Vec<_> = requested.collect();
+    let requested: Vec<_> = target
+        .components
+        .iter()
+        .filter_map(|(name, wanted)| {
+            let pull = pulls.get(name.as_str()).copied();
+            Some((definitions.wanted(name, wanted).ok()?, pull))
+        })
+        .collect();
     let mut messages = Vec::new();
     for (new, _) in &requested {
         if let Some((tag, digest)) = held_digest(new, &requested, &deployed)

@@ -102,10 +102,16 @@ pub(crate) async fn host_conflicts(
     let mut claims = BTreeSet::new();
     for new in components {
         let definitions = context.catalog.read();
-        let old = definitions.component(&new.name);
-        let old = old.map(|old| Claim::of(&old.value)).unwrap_or_default();
+        let old = definitions
+            .component(&new.name)
+            .map(|old| Claim::of(&old.value))
+            .unwrap_or_default();
         let added = Claim::of(new).into_iter().filter(|it| !old.contains(it));
-        let node = direct_node.filter(|_| new.locality().is_colocated());
+        let node = if new.locality().is_colocated() {
+            direct_node
+        } else {
+            None
+        };
         claims.extend(added.map(|claim| (claim, node.or_else(|| home(new)))));
     }
     let mut conflicts = BTreeSet::new();
@@ -149,12 +155,15 @@ pub(crate) async fn check_subnets(
         return Ok(());
     }
     let name = context.cluster.name(node);
-    let host = context.cluster.call(node, &GetInventory).await;
-    let host = host.map_err(|error| {
-        conflict(format!(
-            "cannot check the Docker networks of node {name}: {error}"
-        ))
-    })?;
+    let host = context
+        .cluster
+        .call(node, &GetInventory)
+        .await
+        .map_err(|error| {
+            conflict(format!(
+                "cannot check the Docker networks of node {name}: {error}"
+            ))
+        })?;
     let mut claims = claims.iter();
     let obstacle = claims.find_map(|(project, claim)| claim.obstacle(project, &name, &host));
     obstacle.map_or(Ok(()), |text| Err(conflict(text)))

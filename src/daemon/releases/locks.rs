@@ -34,14 +34,18 @@ pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<Str
             None => new.value.remaining_min() > 0 && !new.value.written_data().is_empty(),
         })
     };
-    let undecided = release.put.iter().filter(may_migrate).filter_map(|name| {
-        let revision = revisions::current_revision(&definitions, name)?;
-        revision
-            .outcome
-            .is_none()
-            .then_some((name, revision.fingerprint))
-    });
-    let undecided: Vec<_> = undecided.collect();
+    let undecided: Vec<_> = release
+        .put
+        .iter()
+        .filter(may_migrate)
+        .filter_map(|name| {
+            let revision = revisions::current_revision(&definitions, name)?;
+            revision
+                .outcome
+                .is_none()
+                .then_some((name, revision.fingerprint))
+        })
+        .collect();
     drop(definitions);
     let status = context.view.status();
     let have_started = undecided

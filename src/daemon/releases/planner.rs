@@ -289,8 +289,8 @@ impl<'a> ReleasePlanner<'a> {
         let own = definitions
             .projects
             .get(project)
-            .map(|project| project.members.clone());
-        let own = own.unwrap_or_default();
+            .map(|project| project.members.clone())
+            .unwrap_or_default();
         let check = |what: String, exists: bool, is_member: &dyn Fn(&ProjectResources) -> bool| {
             let mut projects = definitions.projects.iter();
             let whose = match projects.find(|(_, project)| is_member(&project.members)) {
@@ -451,8 +451,10 @@ fn label_restarts(before: &ProjectState, target: &mut ProjectState) {
     });
     let time = requested.unwrap_or_else(|| rfc3339(Clock::wall()).into());
     for name in target.plan.restarts.keys() {
-        let wanted = target.components.entry(name.clone());
-        let wanted = wanted.or_insert_with(|| before.components[name].clone());
+        let wanted = target
+            .components
+            .entry(name.clone())
+            .or_insert_with(|| before.components[name].clone());
         merge(&mut wanted.doc, &json!({"labels": {RESTART_LABEL: time}}));
     }
 }
@@ -544,11 +546,10 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
     if is_new_image && before["image"] == after["image"] {
         all.push("image: new digest".to_owned());
     }
-    let files = new
+    let files: Vec<_> = new
         .volumes
         .iter()
-        .filter(|volume| volume.kind == VolumeKind::Files || volume.seed.is_some());
-    let files: Vec<_> = files
+        .filter(|volume| volume.kind == VolumeKind::Files || volume.seed.is_some())
         .filter(|volume| !old.volumes.contains(volume))
         .collect();
     all.extend(

@@ -67,9 +67,8 @@ impl Controller for PreviewController {
                 .read()
                 .releases
                 .get(name, project.release.id, ReleaseSide::Target)
-                .cloned();
-            let target =
-                target.ok_or("the preview's release has not replicated to this node yet")?;
+                .cloned()
+                .ok_or("the preview's release has not replicated to this node yet")?;
             // During a partition, a permanent project may have taken the name.
             if target.preview.is_none() && !target.is_removal() {
                 return self.apply(vec![previews::remove(preview)]).await;
@@ -124,8 +123,10 @@ impl PreviewController {
     async fn delete_volume(&self, preview: &Preview, volume: &str) -> Result<(), BoxError> {
         let context = &*self.0;
         let name = || volume.to_owned();
-        let found = context.cluster.gather_all(&FindData([name()].into())).await;
-        let found = found
+        let found = context
+            .cluster
+            .gather_all(&FindData([name()].into()))
+            .await
             .responses
             .into_iter()
             .filter(|(_, names)| !names.is_empty());

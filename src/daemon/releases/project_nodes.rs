@@ -29,15 +29,15 @@ impl ProjectNodeController {
         if current.is_some_and(|node| restarting.contains_key(&node)) {
             return None;
         }
-        let members = definitions.colocated_services(project);
-        let members: Vec<_> = members.iter().map(|member| &**member).collect();
+        let services = definitions.colocated_services(project);
+        let members: Vec<_> = services.iter().map(|member| &**member).collect();
         let avoid = definitions.conflicting_nodes(&members);
         drop(definitions);
         let placement = self.0.view.placement();
         let live = self.0.cluster.live_nodes();
         let kept = current.filter(|node| !self.0.catalog.removed.borrow().contains(node));
-        let to = relocate(&members, kept, &placement, &live, &avoid);
-        let to = to.filter(|node| Some(*node) != current)?;
+        let to = relocate(&members, kept, &placement, &live, &avoid)
+            .filter(|node| Some(*node) != current)?;
         let name = self.0.node_bindings().name(to);
         Some(project_nodes::relocate(project.clone(), current, to, name))
     }

@@ -75,9 +75,8 @@ pub(crate) async fn check_spec(
     }
     for (name, doc) in spec.sources {
         let name: SourceName = parsed("sources", &name)?;
-        let source = Source::parse(&name, &doc);
-        let source =
-            source.map_err(|invalid| ApiError::fields(&format!("source {name}"), invalid))?;
+        let source = Source::parse(&name, &doc)
+            .map_err(|invalid| ApiError::fields(&format!("source {name}"), invalid))?;
         let wanted = content.components.get(&source.component);
         if wanted.is_none_or(|wanted| wanted.doc.get("kind").is_some_and(|kind| kind == "worker")) {
             return Err(ApiError::invalid(format!(
@@ -188,9 +187,9 @@ fn secret_row(
         };
         return current.as_ref().map(SettingRow::from).ok_or_else(missing);
     };
-    let value = BASE64_STANDARD.decode(value);
-    let value =
-        value.map_err(|_| ApiError::invalid(format!("secrets: {key} is not valid base64")))?;
+    let value = BASE64_STANDARD
+        .decode(value)
+        .map_err(|_| ApiError::invalid(format!("secrets: {key} is not valid base64")))?;
     let place = SettingRows::key(&key.row_name())?;
     let is_same = |row: &_| catalog.cluster_key.decrypt(&place, row).as_ref() == Ok(&value);
     match current.filter(is_same) {
@@ -245,9 +244,9 @@ pub(crate) fn undo_target(
             let mut before = content(origin, ReleaseSide::Before)?;
             let parent = project
                 .releases()
-                .find(|release| Some(release.number) == origin.parent);
-            let parent = parent.and_then(|release| content(release, ReleaseSide::Target));
-            let parent = parent.unwrap_or_default();
+                .find(|release| Some(release.number) == origin.parent)
+                .and_then(|release| content(release, ReleaseSide::Target))
+                .unwrap_or_default();
             before.seeds = parent.seeds;
             // The state of that time includes pauses and protections, which are not the file's.
             before.sources.extend(parent.sources);
@@ -265,8 +264,8 @@ pub(crate) fn undo_target(
     let release = project.succeeded().find(|release| release.number == number);
     let found = release.and_then(|release| {
         // The implied first release of a component has no previous state.
-        let before = content(release, ReleaseSide::Before);
-        let before = before.or_else(|| release.parent.is_none().then(ProjectState::default));
+        let before = content(release, ReleaseSide::Before)
+            .or_else(|| release.parent.is_none().then(ProjectState::default));
         content(release, ReleaseSide::Target).zip(before)
     });
     let (target, before) = found.ok_or_else(|| {

@@ -66,10 +66,11 @@ pub(crate) async fn locate_data(
         }
     }
     // A `node=NAME` constraint can select a same-named volume on another node.
-    let named = components
+    let named: BTreeSet<_> = components
         .iter()
-        .filter(|component| component.named_node().is_some() && component.home.is_none());
-    let named: BTreeSet<_> = named.flat_map(Component::data_sources).collect();
+        .filter(|component| component.named_node().is_some() && component.home.is_none())
+        .flat_map(Component::data_sources)
+        .collect();
     sources.retain(|source| !data.nodes.contains_key(source) || named.contains(&**source));
     let mut unreachable = Vec::new();
     if !sources.is_empty() {

@@ -137,8 +137,8 @@ async fn invoke(
         )));
     }
     let mut id = request_id();
-    let kind = headers.get("x-amz-invocation-type");
-    let kind = kind
+    let kind = headers
+        .get("x-amz-invocation-type")
         .and_then(|kind| kind.to_str().ok())
         .unwrap_or("RequestResponse");
     let response = match kind {
@@ -182,11 +182,12 @@ async fn list_functions(
     State(sources): InvokeApiState,
 ) -> Json<Value> {
     let definitions = sources.context.catalog.read();
-    let functions = definitions
+    let functions: Vec<Value> = definitions
         .components()
         .filter(|entry| entry.value.kind == Kind::Function)
-        .filter(|entry| caller.authorize(&definitions, &entry.value).is_ok());
-    let functions: Vec<Value> = functions.map(|entry| configuration(&entry.value)).collect();
+        .filter(|entry| caller.authorize(&definitions, &entry.value).is_ok())
+        .map(|entry| configuration(&entry.value))
+        .collect();
     Json(json!({"Functions": functions}))
 }
 
@@ -233,8 +234,9 @@ impl Sources {
         let catalog = &self.context.catalog;
         let wanted = function_name(name);
         let sibling = caller.sibling(&catalog.read(), &wanted);
-        let found = sibling.or_else(|| wanted.parse().ok());
-        let found = found.and_then(|name| catalog.live(&name));
+        let found = sibling
+            .or_else(|| wanted.parse().ok())
+            .and_then(|name| catalog.live(&name));
         match found {
             Some((component, _)) if component.kind == Kind::Function => {
                 caller.authorize(&catalog.read(), &component)?;
@@ -259,8 +261,9 @@ impl Sources {
 
         event_headers.insert(EVENT, HeaderValue::from_static("call"));
         event_headers.extend(HeaderValue::from_str(id).ok().map(|id| (RUN_ID, id)));
-        let passed = [CLIENT_CONTEXT, LOG_TYPE, CONTENT_TYPE].into_iter();
-        let passed = passed.filter_map(|name| Some((name.clone(), headers.get(name)?.clone())));
+        let passed = [CLIENT_CONTEXT, LOG_TYPE, CONTENT_TYPE]
+            .into_iter()
+            .filter_map(|name| Some((name.clone(), headers.get(name)?.clone())));
         let event = Event {
             source: "invoke"
                 .parse()

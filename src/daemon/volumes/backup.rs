@@ -88,14 +88,13 @@ pub(crate) fn restore_as(
                 sources: definitions.sources.len(),
             };
             let now = clock::Clock::wall();
-            let writes = runs::restored(&definitions, now);
-            let mut writes = writes.map_err(refused)?;
+            let mut writes = runs::restored(&definitions, now).map_err(refused)?;
             match original.get() {
                 Some(original) if is_copy => {
                     let moved = definitions.node_bindings.moved(original, node);
                     writes.extend(moved.map_err(refused)?);
-                    let claims = &definitions.volume_claims;
-                    let claims = claims.transfer(&claims.on(original), original, node);
+                    let all_claims = &definitions.volume_claims;
+                    let claims = all_claims.transfer(&all_claims.on(original), original, node);
                     writes.extend(claims.map_err(refused)?);
                     let stopped = stop_workers(&definitions, now);
                     writes.extend(stopped.map_err(refused)?);
@@ -112,8 +111,9 @@ pub(crate) fn restore_as(
                     key.keyring
                         .send_replace(key.keyring_with(&definitions.keyring.0));
                     seal(&key, origin)
-                });
-            let sealed = sealed.transpose().map_err(refused)?;
+                })
+                .transpose()
+                .map_err(refused)?;
             let offsite = offsite::restored(&definitions, Lineage(node.0), sealed, now);
             writes.extend(offsite.map_err(refused)?);
             let written = registry.write(writes, now).map_err(refused)?;

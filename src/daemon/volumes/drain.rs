@@ -120,8 +120,8 @@ pub(crate) fn project_move(
     let unproposed = || ApiError::invalid(format!("no move of project {name:.80} is proposed"));
     let project = name.parse().ok().ok_or_else(unproposed)?;
     let group = pinned_by_ports(&context.catalog.read(), &project, from).ok_or_else(unproposed)?;
-    let to = destination(context, &group, &BTreeSet::new(), from);
-    let to = to.map_err(|error| ApiError::invalid(error.to_string()))?;
+    let to = destination(context, &group, &BTreeSet::new(), from)
+        .map_err(|error| ApiError::invalid(error.to_string()))?;
     Ok((project, group, to))
 }
 

@@ -293,8 +293,8 @@ async fn list(
     let json = restic
         .run(repository, &["snapshots", "--no-lock", "--json"])
         .await?;
-    let all: Option<Vec<ResticSnapshot>> = serde_json::from_str(&json)?;
-    let mut all = all.unwrap_or_default();
+    let parsed: Option<Vec<ResticSnapshot>> = serde_json::from_str(&json)?;
+    let mut all = parsed.unwrap_or_default();
     all.sort_by_cached_key(|snapshot| std::cmp::Reverse(snapshot.time()));
     Ok(all)
 }

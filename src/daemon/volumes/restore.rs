@@ -135,8 +135,11 @@ impl Nodes {
 
     /// The live nodes whose container engine reports a volume with this name, managed or not.
     fn with_volume(&self, volume: &str) -> BTreeSet<NodeId> {
-        let nodes = self.status.nodes.iter();
-        let nodes = nodes.filter(|(_, info)| info.volumes.contains(volume));
+        let nodes = self
+            .status
+            .nodes
+            .iter()
+            .filter(|(_, info)| info.volumes.contains(volume));
         nodes.map(|(node, _)| *node).collect()
     }
 }
@@ -162,11 +165,14 @@ pub(crate) fn start(
         progress.phase("waiting for snapshots to finish", None);
         let lock = manager.snapshots.lock(names.clone()).await;
         let _move_lock = manager.agent.acquire_move_lock().await.map_err(busy)?;
-        let sources = request.step.volumes.iter();
-        let sources = sources.filter_map(|restored| match &restored.content {
-            VolumeContent::Snapshot { volume, .. } => Some(volume.clone()),
-            VolumeContent::Empty => None,
-        });
+        let sources = request
+            .step
+            .volumes
+            .iter()
+            .filter_map(|restored| match &restored.content {
+                VolumeContent::Snapshot { volume, .. } => Some(volume.clone()),
+                VolumeContent::Empty => None,
+            });
         let sources = Arc::new(sources.collect());
         *manager.snapshots.restore_sources.lock() = Arc::downgrade(&sources);
         let result = Box::pin(execute(&manager, &request, &names, lock, &progress)).await;
@@ -290,8 +296,8 @@ async fn execute(
     let snapshots = step
         .volumes
         .iter()
-        .map(|volume| find_snapshot(context, volume));
-    let snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
+        .map(|volume| find_snapshot(context, volume))
+        .collect::<Result<Vec<_>, _>>()?;
     if !fits_beside_staging(manager, &snapshots, &existing, &lock).await? {
         // The snapshot of the current data needs the staging copies, so it has to come first.
         if !lock.volumes.is_empty() {

@@ -156,8 +156,11 @@ impl Rpc for FindData {
         if context.runtime.copier().is_none() {
             return Ok(BTreeSet::new());
         }
-        let volumes = context.runtime.volumes().await;
-        let volumes = volumes.ok_or_else(|| RpcError::remote("cannot list the node's volumes"))?;
+        let volumes = context
+            .runtime
+            .volumes()
+            .await
+            .ok_or_else(|| RpcError::remote("cannot list the node's volumes"))?;
         let exists = move |source: &String| {
             let path = Path::new(source);
             if path.is_absolute() {

@@ -200,8 +200,10 @@ impl VolumeStatus {
             return None;
         }
         let cause = if self.has_stopped {
-            let error = self.error.as_deref();
-            let error = error.unwrap_or("none has completed for three intervals");
+            let error = self
+                .error
+                .as_deref()
+                .unwrap_or("none has completed for three intervals");
             format!("The volume is unprotected, and snapshots are failing: {error}")
         } else {
             let snapshot = self.snapshot.as_ref()?;

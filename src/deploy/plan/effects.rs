@@ -29,16 +29,18 @@ enum Resource<'a> {
 
 impl<'a> Resource<'a> {
     fn of(component: &'a Component) -> Vec<Self> {
-        let volumes = component.named_volumes();
-        let volumes = volumes.map(|volume| Self::Volume(&volume.source));
+        let volumes = component
+            .named_volumes()
+            .map(|volume| Self::Volume(&volume.source));
         let paths = component.kept_paths().into_iter().map(Self::Path);
         let ports = component.workload.published_ports().iter().map(Self::Port);
         let mut all: Vec<_> = volumes.chain(paths).chain(ports).collect();
         all.extend(component.fixed_container_name().map(Self::Name));
         for endpoint in component.endpoints() {
             if let Some(number) = component.fixed_host_number() {
-                let addresses = [IpAddr::V4(endpoint.fixed_address(number))].into_iter();
-                let addresses = addresses.chain(endpoint.ipv6_address.map(IpAddr::V6));
+                let addresses = [IpAddr::V4(endpoint.fixed_address(number))]
+                    .into_iter()
+                    .chain(endpoint.ipv6_address.map(IpAddr::V6));
                 all.extend(addresses.map(|address| Self::Address {
                     network: endpoint.network.name.clone(),
                     address,
@@ -155,8 +157,10 @@ pub fn dependencies<'a>(
     let mut found = BTreeSet::new();
     let mut pending = vec![name];
     while let Some(next) = pending.pop() {
-        let direct = services.get(next).into_iter();
-        let direct = direct.flat_map(|service| service.depends_on.keys());
+        let direct = services
+            .get(next)
+            .into_iter()
+            .flat_map(|service| service.depends_on.keys());
         pending.extend(direct.filter(|dependency| found.insert(*dependency)));
     }
     found

@@ -75,11 +75,12 @@ fn random_request(rng: &mut Rng) -> (Facts, Request) {
         services: file.services(),
         ..Request::default()
     };
-    let orphans = facts
+    let orphans: BTreeSet<_> = facts
         .deployed
         .keys()
-        .filter(|name| !request.services.contains_key(*name));
-    let orphans: BTreeSet<_> = orphans.cloned().collect();
+        .filter(|name| !request.services.contains_key(*name))
+        .cloned()
+        .collect();
     let changed = request.services.iter().find(|(name, new)| {
         facts
             .deployed
@@ -192,12 +193,13 @@ impl Scenario {
     /// Makes one pass of the controller, which may crash after any action.
     fn drive(&mut self, now: Mono) -> Checked {
         let names = self.old.keys().chain(self.new.keys());
-        let observations = names.map(|name| {
-            let mut observed = self.host.observe(name, self.goal());
-            observed.pull = self.pulls.get(name).cloned().unwrap_or_default();
-            (name.clone(), observed)
-        });
-        let observations = observations.collect();
+        let observations = names
+            .map(|name| {
+                let mut observed = self.host.observe(name, self.goal());
+                observed.pull = self.pulls.get(name).cloned().unwrap_or_default();
+                (name.clone(), observed)
+            })
+            .collect();
         for action in self
             .release
             .next(&self.plan, &observations, &mut self.driver, now)
@@ -294,9 +296,11 @@ impl Scenario {
             return Ok(());
         };
         if is_forward && self.request.removed.contains(name) {
-            let dependents = self.request.removed.iter();
-            let mut dependents =
-                dependents.filter(|it| self.facts.deployed[*it].depends_on.contains_key(name));
+            let mut dependents = self
+                .request
+                .removed
+                .iter()
+                .filter(|it| self.facts.deployed[*it].depends_on.contains_key(name));
             return check(dependents.all(|it| self.host.of(it).count() == 0), || {
                 format!("{name} stops after its dependents")
             });
@@ -485,8 +489,8 @@ impl Scenario {
             .filter(|step| is_direct && step.component == *name);
         let earlier = own
             .flat_map(|step| &step.after)
-            .map(|(index, _)| &steps[*index]);
-        let earlier = earlier.filter(|step| step.operation != Operation::Stop);
+            .map(|(index, _)| &steps[*index])
+            .filter(|step| step.operation != Operation::Stop);
         let mut all = declared.chain(earlier.map(|step| &step.component).filter(|it| *it != name));
         name == other || all.any(|next| self.waits_for(next, other))
     }

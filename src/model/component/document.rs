@@ -323,8 +323,9 @@ impl Component {
 
 /// Replaces the password if it equals `before`. Returns whether it did.
 fn replace_password(doc: &mut Value, before: &str, after: &str) -> bool {
-    let password = doc.pointer_mut("/credentials/password");
-    let password = password.filter(|password| *password == before);
+    let password = doc
+        .pointer_mut("/credentials/password")
+        .filter(|password| *password == before);
     password.map(|password| *password = json!(after)).is_some()
 }
 

@@ -191,8 +191,9 @@ impl Component {
         };
         let needs_gpu = image.container.gpus.iter().any(DeviceRequest::needs_gpu);
         let runtime = image.container.runtime.as_deref().and_then(runtime_label);
-        let labels = [needs_gpu.then_some(GPU_LABEL), runtime.as_deref()];
-        let labels = labels.into_iter().flatten();
+        let labels = [needs_gpu.then_some(GPU_LABEL), runtime.as_deref()]
+            .into_iter()
+            .flatten();
         labels.map(|key| Constraint::equals(key, "true")).collect()
     }
 }

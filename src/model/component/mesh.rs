@@ -307,8 +307,10 @@ impl ToDocValue for ServiceDependency {
 /// Reads `expose`, in ascending order.
 pub(super) fn read_ports(field: &Field<'_>, e: &mut Errors) -> Vec<NonZeroU16> {
     let items = field.items(e, "a list of ports");
-    let ports = items.iter().filter_map(|item| item.whole(e, 1..=65_535));
-    let ports: BTreeSet<NonZeroU16> = ports.collect();
+    let ports: BTreeSet<NonZeroU16> = items
+        .iter()
+        .filter_map(|item| item.whole(e, 1..=65_535))
+        .collect();
     if ports.len() > EXPOSE_MAX {
         field.reject(e, "has too many ports", format!("at most {EXPOSE_MAX}"));
     }

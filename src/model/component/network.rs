@@ -123,8 +123,10 @@ impl Endpoint {
 
     fn read(object: &Object<'_>, e: &mut Errors) -> Option<Self> {
         let items = object.get("subnets").items(e, "a list of subnets");
-        let subnets = items.iter().filter_map(|item| item.object(e, Subnet::read));
-        let subnets: Vec<_> = subnets.collect();
+        let subnets: Vec<_> = items
+            .iter()
+            .filter_map(|item| item.object(e, Subnet::read))
+            .collect();
         let name = object.get("name");
         Some(Self {
             ipv4_address: object

@@ -56,8 +56,9 @@ impl NodeBinding {
     /// If the rest disagree on the node, the earliest wins, because only its node has the data.
     pub fn read<'a>(siblings: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let siblings = siblings.into_iter();
-        let bindings = siblings.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
-        let mut bindings: Vec<Self> = bindings.collect();
+        let mut bindings: Vec<Self> = siblings
+            .filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok())
+            .collect();
         let latest = bindings.first()?.clone();
         bindings.retain(|binding| {
             let shares = !binding.volumes.is_disjoint(&latest.volumes)

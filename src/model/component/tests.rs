@@ -969,8 +969,7 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
 /// Generates arbitrary JSON, biased towards component field names.
 fn any_json() -> impl Strategy<Value = Value> {
     let all = good(json!({"image": "nginx"})).redacted();
-    let names = paths(&all);
-    let names: Vec<String> = names
+    let names: Vec<String> = paths(&all)
         .iter()
         .filter_map(|path| path.rsplit('.').next())
         .chain(["min", "max", "source", "target"])

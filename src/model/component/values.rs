@@ -45,8 +45,10 @@ pub(super) fn image(text: &str) -> Result<String, ValueError> {
 pub(super) fn digest(text: &str, reference: &str) -> Result<Option<String>, ValueError> {
     let mut pinned = ImageRef::parse(text)?;
     let form = "IMAGE@sha256:<64 hexadecimal digits>";
-    let digest = pinned.digest.take();
-    let digest = digest.ok_or_else(|| ValueError::new("has no digest", form))?;
+    let digest = pinned
+        .digest
+        .take()
+        .ok_or_else(|| ValueError::new("has no digest", form))?;
     // A missing tag defaults to `latest`, as in the `image` field.
     Ok((image(&pinned.to_string())? == reference).then_some(digest))
 }

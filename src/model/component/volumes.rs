@@ -94,8 +94,9 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
     };
     let target = target.required(e, PATH_FORM, check_target);
     let read_only = object.get("read_only").flag(e).unwrap_or(false);
-    let options = object.get("options");
-    let options = options.parsed(e, |text| check_options(kind, text));
+    let options = object
+        .get("options")
+        .parsed(e, |text| check_options(kind, text));
     let seed = object.get("seed").parsed(e, |text| {
         if kind == VolumeKind::Volume {
             text.parse()

@@ -84,8 +84,8 @@ impl Component {
         let run = self
             .before
             .as_ref()
-            .map(|job| format!("maelctl run {job} && "));
-        let run = run.unwrap_or_default();
+            .map(|job| format!("maelctl run {job} && "))
+            .unwrap_or_default();
         vec![format!(
             "running instances were not restarted; if the application's files changed, run `{run}maelctl \
              restart {name}`"

@@ -220,8 +220,9 @@ impl CronFieldSpec {
         if first > last {
             last += period;
         }
-        let values = (first..=last).step_by(step);
-        let values = values.map(|value| (base + (value - self.min) % period).to_string());
+        let values = (first..=last)
+            .step_by(step)
+            .map(|value| (base + (value - self.min) % period).to_string());
         Some(values.collect::<Vec<_>>().join(","))
     }
 

@@ -124,8 +124,12 @@ impl NodeDirectory<'_> {
                 .iter()
                 .filter(|component| component.workload.publishes_ports());
             let current = publishers.filter_map(|component| self.running(component));
-            let mut favorites = direct_node
-                .filter(|_| group.has_colocated_services())
+            let direct = if group.has_colocated_services() {
+                direct_node
+            } else {
+                None
+            };
+            let mut favorites = direct
                 .into_iter()
                 .chain(current)
                 .chain(used)
@@ -142,8 +146,9 @@ impl NodeDirectory<'_> {
                     .or_else(|| Some(all.first()?.name.clone()))?;
                 placement.first(&key, &combined_needs(all), &avoid, has_images)
             };
-            let remaining = groups[index..].iter().filter(|group| group.is_pinned());
-            let remaining: Vec<_> = remaining
+            let remaining: Vec<_> = groups[index..]
+                .iter()
+                .filter(|group| group.is_pinned())
                 .flat_map(|component| component.components.iter().copied())
                 .collect();
             let node = favorites
@@ -162,13 +167,14 @@ impl NodeDirectory<'_> {
                 assigned.entry(node).or_default().extend(&group.components);
             }
             for component in &group.components {
-                let binding = self.planned_binding(component, group, node);
-                // Constraints can separate components that only share a host path.
-                let binding = binding.filter(|binding| {
-                    !binding.volumes.is_empty()
-                        || !placement
-                            .violates_constraints(binding.node, &combined_needs(&[component]))
-                });
+                let binding = self
+                    .planned_binding(component, group, node)
+                    // Constraints can separate components that only share a host path.
+                    .filter(|binding| {
+                        !binding.volumes.is_empty()
+                            || !placement
+                                .violates_constraints(binding.node, &combined_needs(&[component]))
+                    });
                 result
                     .bindings
                     .extend(binding.map(|binding| (component.name.clone(), binding)));
@@ -225,8 +231,9 @@ impl NodeDirectory<'_> {
             }
             anchors.retain(|node| nodes.contains(node));
         }
-        let mut running = components().filter_map(|component| self.running(component));
-        let running = running.find(|node| anchors.contains(node));
+        let running = components()
+            .filter_map(|component| self.running(component))
+            .find(|node| anchors.contains(node));
         Ok(running.map_or(anchors, |node| [node].into()))
     }
 

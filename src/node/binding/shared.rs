@@ -54,10 +54,10 @@ impl NodeDirectory<'_> {
         let others = sharers.components.iter().map(|sharer| &**sharer);
         let mut all: Vec<&Component> = others.chain([component]).collect();
         all.sort_by_key(|member| &member.name);
-        let bindings = all
+        let bindings: BTreeSet<NodeId> = all
             .iter()
-            .filter_map(|member| Some(member.home.as_ref()?.node));
-        let bindings: BTreeSet<NodeId> = bindings.collect();
+            .filter_map(|member| Some(member.home.as_ref()?.node))
+            .collect();
         if bindings.len() > 1 {
             return Err(VolumeNodeConflict(bindings));
         }
@@ -99,8 +99,9 @@ impl NodeDirectory<'_> {
     /// Returns a node with an instance, preferring a ready one.
     pub(super) fn running(&self, component: &Component) -> Option<NodeId> {
         let mut loads = self.status.loads.get(&component.name)?.iter();
-        let starting = loads.find(|(_, load)| load.starting > 0);
-        let starting = starting.map(|(node, _)| *node);
+        let starting = loads
+            .find(|(_, load)| load.starting > 0)
+            .map(|(node, _)| *node);
         self.serving(component).next().or(starting)
     }
 

@@ -156,8 +156,10 @@ impl NotificationLog {
     /// Marks these entries as delivered. Entries that changed meanwhile stay pending.
     pub(super) fn mark_notified(&mut self, sent: &[NotificationEntry]) {
         for sent in sent {
-            let entry = self.marks.entry(sent.problem.key.clone());
-            let entry = entry.or_insert_with(|| sent.clone());
+            let entry = self
+                .marks
+                .entry(sent.problem.key.clone())
+                .or_insert_with(|| sent.clone());
             entry.is_told = entry.is_open() == sent.is_open();
         }
     }

@@ -50,16 +50,16 @@ impl NotifierScenario {
             let open = self
                 .problems
                 .iter()
-                .filter(|(_, open)| open.contains(&second));
-            let open = open.map(|(name, open)| Problem {
-                key: format!("crash/{name}"),
-                kind: self.kind,
-                subject: name.clone(),
-                component: Some(name.clone()),
-                title: format!("{name} crashes"),
-                text: "It says <é>. ".repeat(100),
-                since: Wall(open.start * 1000),
-            });
+                .filter(|(_, open)| open.contains(&second))
+                .map(|(name, open)| Problem {
+                    key: format!("crash/{name}"),
+                    kind: self.kind,
+                    subject: name.clone(),
+                    component: Some(name.clone()),
+                    title: format!("{name} crashes"),
+                    text: "It says <é>. ".repeat(100),
+                    since: Wall(open.start * 1000),
+                });
             notifier.handle_tick(open.collect(), stored.clone(), true, now);
             if let Some(save) = notifier.poll_save(now.mono) {
                 stored = if self.is_disk_full {
@@ -163,8 +163,9 @@ fn every_failed_rollout_is_notified_once() {
         kind: ProblemKind::Rollback,
         ..rig(AlertFormat::Ntfy, &problems)
     };
-    let sent = rig.run(1000).into_iter();
-    let sent: Vec<_> = sent
+    let sent: Vec<_> = rig
+        .run(1000)
+        .into_iter()
         .map(|(second, message)| (second, message.marks[0].is_open()))
         .collect();
     assert_eq!(sent, [(110, true), (140, true), (230, true), (330, true),]);

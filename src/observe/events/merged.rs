@@ -164,12 +164,13 @@ impl MergedEventLog {
     /// All entries that pass the filter, sorted by time.
     #[must_use]
     pub fn read(&self, filter: &Filter) -> Vec<Arc<EventRecord>> {
-        let all = self
+        let mut all: Vec<_> = self
             .nodes
             .values()
             .flat_map(BTreeMap::values)
-            .filter(|record| filter.takes(record));
-        let mut all: Vec<_> = all.map(Arc::clone).collect();
+            .filter(|record| filter.takes(record))
+            .map(Arc::clone)
+            .collect();
         all.sort_by_key(|record| {
             (
                 record.entry.at,

@@ -96,8 +96,11 @@ impl EventRing {
     /// Appends an entry, and returns its block with that block's index among [`BLOCKS_PER_NODE`]. Timestamps
     /// are clamped across small backward clock steps to preserve order.
     pub fn push(&mut self, mut entry: Entry) -> (u64, &EventBlock) {
-        let last = self.blocks.back().and_then(|block| block.entries.last());
-        let last = last.filter(|last| last.at.since(entry.at) <= BACKWARD_CLOCK_STEP_MAX);
+        let last = self
+            .blocks
+            .back()
+            .and_then(|block| block.entries.last())
+            .filter(|last| last.at.since(entry.at) <= BACKWARD_CLOCK_STEP_MAX);
         entry.at = entry.at.max(last.map_or(Wall(0), |last| last.at));
         let is_full =
             |block: &EventBlock| block.entries.len() >= BLOCK_ENTRIES || self.bytes >= BLOCK_BYTES;

@@ -250,8 +250,10 @@ fn of_two_nodes_that_start_together_only_the_elected_one_takes_a_partition() {
             }
             assignments.handle_sources(&[name()].into());
             assignments.handle_nodes(seen);
-            let known = claims.iter().filter(|(since, by, _)| is_known(*by, *since));
-            let known = known.map(|(_, by, claim): &(_, _, PartitionClaim)| (*by, claim.clone()));
+            let known = claims
+                .iter()
+                .filter(|(since, by, _)| is_known(*by, *since))
+                .map(|(_, by, claim): &(_, _, PartitionClaim)| (*by, claim.clone()));
             assignments.handle_claims(&[(name(), known.collect())].into());
             for output in outputs(assignments, now) {
                 match output {

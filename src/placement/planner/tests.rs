@@ -51,8 +51,12 @@ fn reference_plan(view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {
     let mut targets = vec![Targets::new(); wants.len()];
     let mut unplaced: Vec<_> = view.wants.values().map(PlacementRequest::count).collect();
     let mut loads = vec![0_u64; nodes.len()];
-    let rounds = view.wants.values().map(|want| want.max_per_node.get());
-    let rounds = rounds.max().unwrap_or(0);
+    let rounds = view
+        .wants
+        .values()
+        .map(|want| want.max_per_node.get())
+        .max()
+        .unwrap_or(0);
     for (hard, is_above_min) in [(false, false), (false, true), (true, false), (true, true)] {
         for round in 0..rounds {
             for (_, n, w, has) in &mut edges {

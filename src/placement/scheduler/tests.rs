@@ -76,7 +76,7 @@ impl Cluster {
     /// Runs all schedulers until none has an output.
     fn run(&mut self) {
         for _ in 0..50 {
-            let running = |cluster: &Self| -> BTreeMap<NodeId, InstanceCounts> {
+            let running_in = |cluster: &Self| -> BTreeMap<NodeId, InstanceCounts> {
                 let of = |(id, target): (&NodeId, &NodeTarget)| {
                     let events = cluster.events.get(id).copied().unwrap_or(0);
                     let ready = target.count;
@@ -102,7 +102,7 @@ impl Cluster {
                     .filter(|(id, target)| target.count > 0 || cluster.events.contains_key(id));
                 there.map(of).collect()
             };
-            let mut running = running(self);
+            let mut running = running_in(self);
             for (id, events) in &self.events {
                 running.entry(*id).or_insert_with(|| InstanceCounts {
                     events: *events,
@@ -598,14 +598,14 @@ fn waking_components_moves_nothing_while_the_cluster_has_memory() {
             definition: Some(definition.clone()),
             ..ObservedComponent::default()
         };
-        let host = if index < 16 {
+        let chosen = if index < 16 {
             scheduler.handle_component(&name, observed.clone());
             scheduler.settle(cluster.now);
             scheduler.planner.targets(&name).into_keys().next()
         } else {
             summary.first(&name, &definition.needs(), &[], |_| true)
         };
-        let host = host.expect("a node");
+        let host = chosen.expect("a node");
         *reserved.entry(host).or_default() += 1;
         let running = InstanceCounts {
             events: 1,

@@ -132,9 +132,9 @@ impl BodyBuffers {
         while let Some(body) = &mut rest
             && spool.spill_if_needed().await
         {
-            let frame = tokio::time::timeout(self.body_timeout, body.frame()).await;
-            let frame = frame.map_err(|_| RequestRejection::BodyTimeout)?;
-            let frame = frame
+            let frame = tokio::time::timeout(self.body_timeout, body.frame())
+                .await
+                .map_err(|_| RequestRejection::BodyTimeout)?
                 .transpose()
                 .map_err(|_| RequestRejection::BrokenBody)?;
             if frame.is_none() || body.is_end_stream() {

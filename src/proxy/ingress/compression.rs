@@ -192,8 +192,8 @@ mod tests {
     fn responses_over_the_encoder_limit_are_sent_uncompressed() {
         let compressor = Compressor(Arc::new(Semaphore::new(1)));
         let respond = || {
-            let response = Response::builder().header("content-type", "text/css");
-            let mut response = response
+            let mut response = Response::builder()
+                .header("content-type", "text/css")
                 .body(Body::from(Bytes::from(vec![0; 2000])))
                 .unwrap();
             compressor.apply(true, &mut response);

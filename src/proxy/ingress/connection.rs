@@ -207,8 +207,7 @@ async fn first_bytes(
     if options.proxy_protocol && options.trusted_proxies.contains(peer.ip()) {
         let header = timeout(options.head_timeout, stream::proxied(stream, &mut read))
             .await
-            .ok()?;
-        let header = header
+            .ok()?
             .inspect_err(|error| tracing::debug!(%peer, %error, "invalid PROXY protocol header"));
         if let Some(original) = header.ok()? {
             (info.client, info.local) = original;

@@ -144,7 +144,10 @@ async fn ask(
         .and_then(|all| all.live(component))
         .ok_or_else(|| Failure::NoComponent(component.clone()))?;
     let wake = live.0.sleeps_with().map(|_| live.0.start_timeout);
-    let limit = (live.0.request_timeout).min(TIMEOUT + wake.unwrap_or_default());
+    let limit = live
+        .0
+        .request_timeout
+        .min(TIMEOUT + wake.unwrap_or_default());
     // A probe must not wake the project of its auth service either.
     let probe = is_probe.then(|| (headers::PROBE, http::HeaderValue::from_static("1")));
     let target = RouteTarget {
@@ -169,8 +172,10 @@ async fn ask(
             )
             .await?;
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, BODY_MAX).collect().await;
-        let body = body.map_err(|error| failed(error.to_string()))?;
+        let body = Limited::new(body, BODY_MAX)
+            .collect()
+            .await
+            .map_err(|error| failed(error.to_string()))?;
         Ok::<_, Failure>(Response::from_parts(head, body.to_bytes()))
     });
     tokio::time::timeout(limit, exchange)

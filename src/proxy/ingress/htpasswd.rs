@@ -58,8 +58,10 @@ impl Verifier {
         login: &[u8],
     ) -> Result<(), LoginError> {
         let (user, password) = split(login).ok_or(LoginError::Invalid)?;
-        let entries = lines(file).filter_map(split);
-        let entries: Vec<_> = entries.filter(|(name, _)| *name == user).collect();
+        let entries: Vec<_> = lines(file)
+            .filter_map(split)
+            .filter(|(name, _)| *name == user)
+            .collect();
         let mut result = Err(LoginError::Invalid);
         for (_, stored) in entries {
             if HASH_PREFIXES
@@ -102,8 +104,9 @@ impl Verifier {
         if is_cached() {
             return Ok(());
         }
-        let cpu = tokio::time::timeout(WAIT_MAX, Arc::clone(&self.cpu).lock_owned()).await;
-        let cpu = cpu.map_err(|_| LoginError::Busy)?;
+        let cpu = tokio::time::timeout(WAIT_MAX, Arc::clone(&self.cpu).lock_owned())
+            .await
+            .map_err(|_| LoginError::Busy)?;
         let password = password.to_vec();
         let (sender, result) = oneshot::channel();
         // Not on the blocking pool, whose thread would keep the low priority.

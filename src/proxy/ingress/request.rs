@@ -332,8 +332,11 @@ fn builtin_response(
                     clients; if the client is your proxy, add its address to `--trusted-proxies`";
         server.limited(connection.info.client.ip().into(), what);
     }
-    let target = request.uri().path_and_query().map(|target| target.as_str());
-    let target = target.filter(|target| target.starts_with('/'))?;
+    let target = request
+        .uri()
+        .path_and_query()
+        .map(|target| target.as_str())
+        .filter(|target| target.starts_with('/'))?;
     error_response::redirect(&tls.secure_url(host, target)?)
 }
 

@@ -60,14 +60,18 @@ impl<'a> Change<'a> {
         {
             self.before.require_readable([&name])?;
             let declared = self.before.image_volumes.of(&name);
-            let new = doc().map(|doc| Component::parse_stored(&name, &doc, declared));
-            let new = new.transpose().map_err(EditError::Invalid)?;
+            let new = doc()
+                .map(|doc| Component::parse_stored(&name, &doc, declared))
+                .transpose()
+                .map_err(EditError::Invalid)?;
             self.components.insert(name, new);
         } else if kind == Kind::SOURCE
             && let Ok(name) = name.parse()
         {
-            let new = doc().map(|doc| Source::parse(&name, &doc));
-            let new = new.transpose().map_err(EditError::Invalid)?;
+            let new = doc()
+                .map(|doc| Source::parse(&name, &doc))
+                .transpose()
+                .map_err(EditError::Invalid)?;
             self.sources.insert(name, new);
         } else if kind == Kind::CONFIG
             && let Some(key) = CfgKey::from_row_name(name)
@@ -143,8 +147,10 @@ impl<'a> Change<'a> {
 
     /// The components that the change touches in any way.
     pub(super) fn affected(&self) -> BTreeSet<&ComponentName> {
-        let replaced = self.sources.keys();
-        let replaced = replaced.filter_map(|name| Some(&*self.before.sources.get(name)?.value));
+        let replaced = self
+            .sources
+            .keys()
+            .filter_map(|name| Some(&*self.before.sources.get(name)?.value));
         let sources = replaced.chain(self.sources.values().flatten());
         let configured = self.settings.keys().flat_map(|key| &key.component);
         let names = self

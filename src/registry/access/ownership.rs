@@ -38,11 +38,14 @@ impl Definitions {
     /// The image volumes of a removed component count as used, since they go to the next one of its
     /// name.
     fn volume_users<'a>(&'a self, volume: &str) -> impl Iterator<Item = &'a ComponentName> {
-        let declared = self.image_volumes.iter();
-        let declared = declared.filter(move |(_, mount)| mount.source == volume);
-        let declared = declared.map(|(name, _)| name).filter(move |name| {
-            self.component(name).is_some() || volume.starts_with(NODE_VOLUME_PREFIX)
-        });
+        let declared = self
+            .image_volumes
+            .iter()
+            .filter(move |(_, mount)| mount.source == volume)
+            .map(|(name, _)| name)
+            .filter(move |name| {
+                self.component(name).is_some() || volume.starts_with(NODE_VOLUME_PREFIX)
+            });
         self.node_bindings.mounting(volume).chain(declared)
     }
 
@@ -79,8 +82,9 @@ impl Change<'_> {
         match reference {
             Reference::Volume { name, .. } => before.volume_owners(name),
             Reference::Network { name, .. } => {
-                let members = before.network_members(name);
-                let members = members.map(|(member, _)| before.project_of(member));
+                let members = before
+                    .network_members(name)
+                    .map(|(member, _)| before.project_of(member));
                 members.chain(before.network_owner(name)).collect()
             }
             Reference::Component(name) if self.components.contains_key(name) => {
@@ -109,8 +113,10 @@ impl Change<'_> {
             }
             Reference::Network { name, alias } => {
                 let members = before.network_members(name);
-                let namesakes = members.filter(|(_, its)| its.name == alias);
-                let namesakes = namesakes.map(|(member, _)| member).collect();
+                let namesakes = members
+                    .filter(|(_, its)| its.name == alias)
+                    .map(|(member, _)| member)
+                    .collect();
                 (before.network_owner(name)?, namesakes)
             }
             Reference::Component(_)

@@ -80,8 +80,10 @@ impl Definitions {
 
     /// The definitions that open releases apply or would go back to, of the projects that `is_wanted`.
     fn planned(&self, is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = Component> {
-        let open = self.projects.open();
-        let open = open.filter(move |(owner, _)| is_wanted(self.project_released_by(owner)));
+        let open = self
+            .projects
+            .open()
+            .filter(move |(owner, _)| is_wanted(self.project_released_by(owner)));
         let states = open.flat_map(|(owner, row)| {
             [ReleaseSide::Target, ReleaseSide::Before]
                 .map(|side| self.releases.get(&owner, row.release.id, side))
@@ -121,8 +123,10 @@ impl Change<'_> {
 
     /// The projects that the change touches.
     fn projects(&self) -> BTreeSet<&str> {
-        let affected = self.affected().into_iter();
-        let affected = affected.map(|name| self.project_of(name));
+        let affected = self
+            .affected()
+            .into_iter()
+            .map(|name| self.project_of(name));
         affected
             .chain(self.project.as_ref().map(ProjectName::as_str))
             .collect()
@@ -330,8 +334,9 @@ impl Change<'_> {
             .old_components()
             .map(|it| (&it.name, self.of_component(it)));
         let planned = planned.iter().map(|it| (&it.name, self.of_component(it)));
-        let sources = self.old_sources();
-        let sources = sources.map(|it| (&it.component, self.of_source(it)));
+        let sources = self
+            .old_sources()
+            .map(|it| (&it.component, self.of_source(it)));
         let is_name = |it: &Reference<'_>| matches!(it, Reference::Component(used) if used == name);
         components
             .chain(planned)

@@ -276,22 +276,24 @@ impl Change<'_> {
             .old_sources()
             .filter(|source| is_ours(&source.component))
             .collect();
-        let granted = members
+        let granted: Vec<_> = members
             .iter()
-            .flat_map(|member| unchanged.of_component(member));
-        let granted = granted.chain(
-            sources
-                .iter()
-                .flat_map(|source| unchanged.of_source(source)),
-        );
-        let granted: Vec<_> = granted.collect();
+            .flat_map(|member| unchanged.of_component(member))
+            .chain(
+                sources
+                    .iter()
+                    .flat_map(|source| unchanged.of_source(source)),
+            )
+            .collect();
 
         // Without its own setting, an unchanged definition falls back to the shared one.
         let kept = members
             .iter()
             .filter(|member| !self.components.contains_key(&member.name));
-        let components = kept.copied().chain(self.components.values().flatten());
-        let components = components.filter(|component| is_ours(&component.name));
+        let components = kept
+            .copied()
+            .chain(self.components.values().flatten())
+            .filter(|component| is_ours(&component.name));
         let mut wanted: Vec<_> = components
             .flat_map(|component| self.of_component(component))
             .collect();
@@ -304,8 +306,8 @@ impl Change<'_> {
         // A release changes the settings before the sources, and its author can stall it in between.
         let remaining = sources
             .iter()
-            .filter(|source| !matches!(self.sources.get(&source.name), Some(None)));
-        let remaining = remaining.flat_map(|source| self.of_source(source));
+            .filter(|source| !matches!(self.sources.get(&source.name), Some(None)))
+            .flat_map(|source| self.of_source(source));
         wanted.extend(remaining.filter(|reference| self.shared_setting(reference).is_some()));
         wanted.extend(self.seeded.iter().map(|name| Reference::Volume {
             name,
@@ -356,8 +358,11 @@ impl Change<'_> {
                 .map(Reference::Component),
         );
         all.extend(host_ports(component).map(Reference::Port));
-        let settings = component.cfg.iter().map(|setting| &setting.name);
-        let settings = settings.filter(|name| !self.has_own_setting(&component.name, name));
+        let settings = component
+            .cfg
+            .iter()
+            .map(|setting| &setting.name)
+            .filter(|name| !self.has_own_setting(&component.name, name));
         all.extend(settings.map(|name| Reference::Setting { name, queue: None }));
         all
     }
@@ -399,8 +404,9 @@ impl Change<'_> {
             .old_sources()
             .filter(listens)
             .map(|source| &source.component);
-        let programs = self.old_components();
-        let programs = programs.filter(|program| host_ports(program).any(|used| used == port));
+        let programs = self
+            .old_components()
+            .filter(|program| host_ports(program).any(|used| used == port));
         sources
             .chain(programs.map(|program| &program.name))
             .map(|name| self.project_of(name))

@@ -221,8 +221,11 @@ impl Model {
 
     /// Removes a project, and keeps its data like `project rm`.
     fn remove(&mut self, project: &str) {
-        let members = self.definitions.members(project);
-        let members: Vec<_> = members.map(|member| member.name.clone()).collect();
+        let members: Vec<_> = self
+            .definitions
+            .members(project)
+            .map(|member| member.name.clone())
+            .collect();
         for member in members {
             self.allows("node", components::remove(member, Any));
         }
@@ -693,13 +696,19 @@ const SUFFIXES: [&str; 2] = ["data", "eu_data"];
 
 /// The volumes, networks and components that a definition reaches, including its own name.
 fn resources(component: &Component) -> Vec<String> {
-    let volumes = component.named_volumes();
-    let volumes = volumes.map(|volume| format!("volume {}", volume.source));
-    let networks = component.network_aliases.iter();
-    let networks = networks.map(|alias| format!("network {}", alias.network));
-    let names = component.uses.iter().map(|used| &used.component);
-    let names = names.chain([&component.name]);
-    let names = names.map(|name| format!("component {name}"));
+    let volumes = component
+        .named_volumes()
+        .map(|volume| format!("volume {}", volume.source));
+    let networks = component
+        .network_aliases
+        .iter()
+        .map(|alias| format!("network {}", alias.network));
+    let names = component
+        .uses
+        .iter()
+        .map(|used| &used.component)
+        .chain([&component.name])
+        .map(|name| format!("component {name}"));
     volumes.chain(networks).chain(names).collect()
 }
 

@@ -41,9 +41,12 @@ impl Rows for ComponentRows {
 
     fn set(definitions: &mut Definitions, name: ComponentName, lazy: Option<LazyComponent>) {
         let after = lazy.as_ref().map(|lazy| (&*lazy.uses, &*lazy.mounts));
-        let before = definitions.components.0.get(&name);
-        let before = before.map(|lazy| (&*lazy.uses, &*lazy.mounts));
-        let before = before.unwrap_or_default();
+        let before = definitions
+            .components
+            .0
+            .get(&name)
+            .map(|lazy| (&*lazy.uses, &*lazy.mounts))
+            .unwrap_or_default();
         let after = after.unwrap_or_default();
         definitions.settings.set_uses(&name, before.0, after.0);
         definitions
@@ -141,8 +144,10 @@ impl LazyComponent {
         let publishes_ports = !summary.publish.is_empty();
         let is_kept = publishes_ports || summary.kind == "worker" || summary.instances.global;
         let uses = summary.cfg.iter();
-        let constraints = summary.constraints.iter();
-        let mut constraints = constraints.filter_map(|text| text.parse::<Constraint>().ok());
+        let mut constraints = summary
+            .constraints
+            .iter()
+            .filter_map(|text| text.parse::<Constraint>().ok());
         let volumes = summary.volumes.iter();
         let named = volumes.filter(|volume| volume["type"] == "volume");
         let mounts = named.filter_map(|volume| volume["source"].as_str());
@@ -241,10 +246,12 @@ impl Definitions {
         job: &ComponentName,
         is_ignored: impl Fn(&ComponentName) -> bool,
     ) -> Result<(), EditError> {
-        let users = self.components().map(|entry| &entry.value);
-        let users =
-            users.filter(|user| user.before.as_ref() == Some(job) && !is_ignored(&user.name));
-        let users: Vec<_> = users.map(|user| user.name.clone()).collect();
+        let users: Vec<_> = self
+            .components()
+            .map(|entry| &entry.value)
+            .filter(|user| user.before.as_ref() == Some(job) && !is_ignored(&user.name))
+            .map(|user| user.name.clone())
+            .collect();
         if users.is_empty() {
             return Ok(());
         }
@@ -272,8 +279,10 @@ impl Definitions {
         let all = self.components.0.iter();
         let named = all.filter_map(|(name, lazy)| Some((name, lazy.named_node.as_deref()?)));
         let without = named.filter(move |(name, node)| {
-            let binding = self.node_bindings.own(name);
-            let binding = binding.filter(|binding| binding.named.as_deref() == Some(*node));
+            let binding = self
+                .node_bindings
+                .own(name)
+                .filter(|binding| binding.named.as_deref() == Some(*node));
             binding.is_none_or(|binding| is_lost(binding.node))
         });
         without.map(|(name, _)| name)

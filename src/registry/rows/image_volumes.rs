@@ -64,8 +64,11 @@ pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
         );
         let known = definitions.image_volumes.of(&name);
         let is_new = |target: &String| known.iter().all(|volume| volume.target != *target);
-        let new = volumes.into_iter().filter(|(target, _)| is_new(target));
-        let new: Vec<Volume> = new.map(volume).collect();
+        let new: Vec<Volume> = volumes
+            .into_iter()
+            .filter(|(target, _)| is_new(target))
+            .map(volume)
+            .collect();
         if new.is_empty() {
             return Ok(EditOutcome::default());
         }

@@ -124,9 +124,10 @@ pub fn is_unattached(row: &ComponentName) -> bool {
 
 /// Builds the write that pins the future users of `volume` to a node.
 pub(super) fn unattached(volume: &str, node: NodeId, name: &str) -> Result<Write, EditError> {
-    let row = format!("{UNATTACHED_PREFIX}{:016x}", hash64(volume.as_bytes()));
-    let row = row.parse::<ComponentName>();
-    let row = row.map_err(|error| EditError::Rejected(error.to_string()))?;
+    let row_name = format!("{UNATTACHED_PREFIX}{:016x}", hash64(volume.as_bytes()));
+    let row = row_name
+        .parse::<ComponentName>()
+        .map_err(|error| EditError::Rejected(error.to_string()))?;
     let binding = NodeBinding {
         node,
         name: name.to_owned(),
@@ -190,12 +191,13 @@ impl NodeBindingRows {
         name: ComponentName,
         binding: Option<NodeBinding>,
     ) -> BTreeSet<ComponentName> {
-        let before = self.all.remove(&name);
-        let before = before.iter().flat_map(|binding| &binding.volumes);
+        let old_binding = self.all.remove(&name);
+        let before = old_binding.iter().flat_map(|binding| &binding.volumes);
         let after = binding.iter().flat_map(|binding| &binding.volumes);
         super::reindex(&mut self.having, &name, before.clone(), after.clone());
-        let mounting = before.chain(after);
-        let mounting = mounting.filter_map(|volume| self.mounting.get(volume));
+        let mounting = before
+            .chain(after)
+            .filter_map(|volume| self.mounting.get(volume));
         let mut affected: BTreeSet<ComponentName> = mounting.flatten().cloned().collect();
         if let Some(binding) = binding {
             self.all.insert(name.clone(), Arc::new(binding));

@@ -169,7 +169,9 @@ impl Definitions {
     /// than a removal.
     pub fn is_releasing(&self, name: &ProjectName) -> bool {
         self.projects.open().any(|(owner, row)| {
-            let target = (self.releases).get(&owner, row.release.id, ReleaseSide::Target);
+            let target = self
+                .releases
+                .get(&owner, row.release.id, ReleaseSide::Target);
             let sleeper = self.first_sleeper(&owner);
             sleeper.is_some_and(|it| it.sleeps_with() == Some(name))
                 && !target.is_some_and(|target| target.is_removal())
@@ -231,8 +233,10 @@ impl Definitions {
 
     /// Iterates over the target states of in-progress releases.
     fn rolling(&self) -> impl Iterator<Item = &Arc<ProjectState>> {
-        let all = self.projects.iter();
-        let all = all.filter(|(_, project)| project.release.stage == Stage::Rolling);
+        let all = self
+            .projects
+            .iter()
+            .filter(|(_, project)| project.release.stage == Stage::Rolling);
         all.filter_map(|(name, project)| {
             self.releases
                 .get(name, project.release.id, ReleaseSide::Target)
@@ -401,8 +405,11 @@ impl BeginRelease {
         let rows = |release: &Release| {
             [ReleaseSide::Target, ReleaseSide::Before].map(|side| side.row_name(&name, release.id))
         };
-        let kept = project.succeeded().chain(project.in_place());
-        let kept: BTreeSet<_> = kept.flat_map(rows).collect();
+        let kept: BTreeSet<_> = project
+            .succeeded()
+            .chain(project.in_place())
+            .flat_map(rows)
+            .collect();
         let old = definitions
             .releases
             .of(&name)
@@ -503,8 +510,10 @@ impl ObservedRelease {
             };
             let found = definitions.projects.of(&name).filter(is_same);
             let mut project = Project::clone(found.ok_or(EditError::Conflict)?);
-            let edit_outcome = edit.map(|edit| edit.check(definitions, now));
-            let mut edit_outcome = edit_outcome.transpose()?.unwrap_or_default();
+            let mut edit_outcome = edit
+                .map(|edit| edit.check(definitions, now))
+                .transpose()?
+                .unwrap_or_default();
             if matches!(project.release.stage, Stage::GoingBack(_)) {
                 edit_outcome.principal = Principal::Rollback;
             }

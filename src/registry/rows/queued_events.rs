@@ -280,8 +280,10 @@ pub fn update(changes: BTreeMap<EventKey, Option<QueuedEvent>>) -> Edit {
 }
 
 fn write(key: EventKey, event: Option<&QueuedEvent>) -> Result<Write, EditError> {
-    let bytes = event.map(wire::encode).transpose();
-    let bytes = bytes.map_err(|error| EditError::Rejected(error.to_string()))?;
+    let bytes = event
+        .map(wire::encode)
+        .transpose()
+        .map_err(|error| EditError::Rejected(error.to_string()))?;
     QueuedEventRows::write(&key.slot, bytes.map(super::row))
 }
 

@@ -189,8 +189,7 @@ impl ProjectState {
     }
 
     pub fn mounts(&self) -> impl Iterator<Item = Volume> {
-        let all = self.components.iter();
-        let all = all.filter_map(|(name, component)| {
+        let all = self.components.iter().filter_map(|(name, component)| {
             Component::parse_stored(name, &component.doc, &[]).ok()
         });
         all.flat_map(|component| component.volumes)
@@ -198,8 +197,10 @@ impl ProjectState {
 
     /// Iterates over the components' artifacts.
     pub fn artifacts(&self) -> impl Iterator<Item = Artifact> {
-        let all = self.components.iter();
-        let all = all.filter_map(|(name, component)| Component::parse_lossy(name, &component.doc));
+        let all = self
+            .components
+            .iter()
+            .filter_map(|(name, component)| Component::parse_lossy(name, &component.doc));
         all.flat_map(|component| component.artifacts())
     }
 }
@@ -312,10 +313,12 @@ impl Definitions {
         known: &[&ProjectState],
     ) -> ProjectState {
         let component = |name: &ComponentName| {
-            let mut known = known
+            let known = known
                 .iter()
-                .filter_map(|content| content.components.get(name));
-            let known = known.next().cloned().unwrap_or_default();
+                .filter_map(|content| content.components.get(name))
+                .next()
+                .cloned()
+                .unwrap_or_default();
             let component = &self.component(name)?.value;
             let mut doc = component.to_doc();
             // Include `kind` so that the state round-trips.

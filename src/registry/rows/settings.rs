@@ -128,8 +128,9 @@ pub fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
             users.as_deref().unwrap_or("none")
         );
         let absent = component.filter(|name| definitions.component(name).is_none());
-        let warning = absent.map(|name| format!("component {name} does not exist yet"));
-        let warning = warning.or_else(|| project_warning(definitions, &key));
+        let warning = absent
+            .map(|name| format!("component {name} does not exist yet"))
+            .or_else(|| project_warning(definitions, &key));
         let write = SettingRows::write_if(&key.row_name(), Some(row), expect)?;
         Ok(EditOutcome {
             created,
@@ -142,12 +143,14 @@ pub fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
 /// Says so if a project's own value of the setting hides this one, or will replace it.
 fn project_warning(definitions: &Definitions, key: &CfgKey) -> Option<String> {
     let name = &key.name;
-    let projects = definitions.projects.iter().filter(|(_, project)| {
-        let own = project.members.settings.iter();
-        own.filter_map(|own| CfgKey::from_row_name(own))
-            .any(|own| own == *key || (key.component.is_none() && own.name == *name))
-    });
-    let projects = projects
+    let projects = definitions
+        .projects
+        .iter()
+        .filter(|(_, project)| {
+            let own = project.members.settings.iter();
+            own.filter_map(|own| CfgKey::from_row_name(own))
+                .any(|own| own == *key || (key.component.is_none() && own.name == *name))
+        })
         .map(|(project, _)| project.as_str())
         .collect::<Vec<_>>()
         .join(", ");
@@ -172,8 +175,8 @@ pub fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edit {
             let known: Vec<CfgKey> = settings.iter().map(|(known, _)| known).collect();
             let same_scope = known
                 .iter()
-                .filter(|other| other.component == key.component);
-            let same_scope = same_scope.map(|other| other.name.as_str());
+                .filter(|other| other.component == key.component)
+                .map(|other| other.name.as_str());
             return Err(not_found("setting", key.name.as_str(), same_scope));
         }
         let users = settings.needed_by(&key);
@@ -339,8 +342,7 @@ impl SettingRows {
     pub fn mark(&self, component: &Component) -> Option<String> {
         let resolved = self.resolve(component);
         let marks = resolved.iter().map(|resolved| {
-            let dot = resolved.setting.and_then(Setting::dot);
-            let dot = dot.map_or_else(
+            let dot = resolved.setting.and_then(Setting::dot).map_or_else(
                 || "missing".to_owned(),
                 |dot| format!("{:x}@{}", dot.at.0, dot.by),
             );

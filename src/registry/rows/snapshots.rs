@@ -48,8 +48,11 @@ pub fn update(
     Edit::new(move |definitions, now| {
         let mut writes = Vec::new();
         for volume in &volumes {
-            let before = definitions.snapshots.get(volume);
-            let before = before.cloned().unwrap_or_default();
+            let before = definitions
+                .snapshots
+                .get(volume)
+                .cloned()
+                .unwrap_or_default();
             let mut history = before.clone();
             change(volume, &mut history, now);
             history.expire(&definitions.snapshot_policies.get(volume), now);

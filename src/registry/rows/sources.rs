@@ -336,8 +336,9 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
     let Some(port) = source.tcp_port() else {
         return Ok(());
     };
-    let others = all.iter().filter(|other| other.name != source.name);
-    let others: BTreeMap<_, _> = others
+    let others: BTreeMap<_, _> = all
+        .iter()
+        .filter(|other| other.name != source.name)
         .filter_map(|other| Some((other.tcp_port()?, other)))
         .collect();
     let component = definitions.require_component(&source.component)?;

@@ -117,12 +117,15 @@ impl VolumeMoveRows {
 
 /// A hash that is equal on nodes that agree on the owner of every volume.
 pub fn ownership_digest(definitions: &Definitions) -> u64 {
-    let moves = definitions.volume_moves.0.iter();
-    let moves: Vec<_> = moves
+    let moves: Vec<_> = definitions
+        .volume_moves
+        .0
+        .iter()
         .map(|(name, (last, _))| (name, last.epoch, last.holder()))
         .collect();
-    let bindings = definitions.node_bindings.iter();
-    let bindings: Vec<_> = bindings
+    let bindings: Vec<_> = definitions
+        .node_bindings
+        .iter()
         .map(|(name, binding)| (name, binding.node))
         .collect();
     hash64(&json_row(&(moves, bindings)).bytes)
@@ -132,9 +135,8 @@ pub fn ownership_digest(definitions: &Definitions) -> u64 {
 pub fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let writes = volumes.iter().map(|volume| {
-            let first = VolumeMove::begin(definitions.volume_moves.get(volume), from, to);
-            let first =
-                first.map_err(|reason| EditError::Rejected(format!("volume {volume} {reason}")));
+            let first = VolumeMove::begin(definitions.volume_moves.get(volume), from, to)
+                .map_err(|reason| EditError::Rejected(format!("volume {volume} {reason}")));
             write(volume, &first?)
         });
         Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
@@ -262,8 +264,10 @@ pub(super) fn rebind(
         };
         node_bindings::write(row, Some(&binding))
     });
-    let projects = group.projects.iter();
-    let projects = projects.map(|project| project_nodes::write(project, node, name));
+    let projects = group
+        .projects
+        .iter()
+        .map(|project| project_nodes::write(project, node, name));
     writes.chain(projects).collect()
 }
 

@@ -74,9 +74,9 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
         let started_at = inspected
             .state
             .as_ref()
-            .and_then(|state| Wall::parse(state.started_at.as_deref()?));
-        // A parked container starts long before its instance.
-        let started_at = started_at.max(parking::claimed_at(shared, &id).await);
+            .and_then(|state| Wall::parse(state.started_at.as_deref()?))
+            // A parked container starts long before its instance.
+            .max(parking::claimed_at(shared, &id).await);
         all.push(AdoptedInstance {
             id,
             version: label(LABEL_VERSION).unwrap_or_default(),

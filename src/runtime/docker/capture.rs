@@ -57,9 +57,10 @@ impl LogCursors {
     async fn from_log_store(shared: &Shared, id: &InstanceId) -> Self {
         let logs = Arc::clone(&shared.logs);
         let id = id.clone();
-        let lines = on_disk(move || logs.tail(&id.component(), RESUME_SCAN_LINES, Some(&id))).await;
-        let lines = lines.unwrap_or_default();
-        let lines = lines.iter().filter(|line| line.stream != Stream::System);
+        let tail = on_disk(move || logs.tail(&id.component(), RESUME_SCAN_LINES, Some(&id)))
+            .await
+            .unwrap_or_default();
+        let lines = tail.iter().filter(|line| line.stream != Stream::System);
         Self::of(lines.map(|line| (line.stream, line.at)))
     }
 
@@ -408,7 +409,7 @@ mod tests {
     fn reading_again_repeats_no_line_and_loses_none_of_the_same_millisecond() {
         let out = Stream::Stdout;
         let err = Stream::Stderr;
-        let all = [
+        let times = [
             (out, 1),
             (out, 5),
             (err, 5),
@@ -417,14 +418,15 @@ mod tests {
             (err, 6),
             (err, 7),
         ];
-        let all = all.map(|(stream, at)| (stream, Wall(at)));
+        let all = times.map(|(stream, at)| (stream, Wall(at)));
         for known in 0..=all.len() {
             let mut skip = DuplicateFilter {
                 until: LogCursors::of(all[..known].iter().copied()),
                 passed: [0; 2],
             };
-            let new = all.into_iter();
-            let new = new.filter(|(stream, at)| !skip.is_known(*stream, *at));
+            let new = all
+                .into_iter()
+                .filter(|(stream, at)| !skip.is_known(*stream, *at));
             assert_eq!(new.collect::<Vec<_>>(), all[known..], "{known} known");
         }
     }

@@ -201,16 +201,10 @@ pub(super) fn body(
     let mut exposed: BTreeSet<_> = host_config
         .port_bindings
         .iter()
-        .flat_map(|ports| ports.keys().cloned());
-    // A project's own proxy finds the port of a container among those that it exposes.
-    let declared = component
-        .declared_ports()
-        .filter(|_| component.locality().is_direct());
-    let exposed: BTreeSet<_> = published
-        .chain(declared.map(|port| format!("{port}/tcp")))
+        .flat_map(|ports| ports.keys().cloned())
         .collect();
     // A project's own proxy finds the port of a container among those that it exposes.
-    if component.direct_project().is_some() {
+    if component.locality().is_direct() {
         exposed.extend(component.declared_ports().map(|port| format!("{port}/tcp")));
     }
     Ok(ContainerCreateBody {
@@ -358,8 +352,10 @@ fn dropped_capabilities(container: &ContainerOptions, is_on_host: bool) -> Vec<S
 /// Adds the component name as a DNS alias on user-defined networks, as Compose does. Built-in
 /// networks do not support aliases.
 fn names(component: &Component) -> Option<NetworkingConfig> {
-    let network = component.network.as_deref();
-    let network = network.filter(|name| ![HOST, "bridge", "none", "default"].contains(name))?;
+    let network = component
+        .network
+        .as_deref()
+        .filter(|name| ![HOST, "bridge", "none", "default"].contains(name))?;
     let endpoint = EndpointSettings {
         aliases: Some(vec![component.name.to_string()]),
         ..EndpointSettings::default()
@@ -381,8 +377,9 @@ pub(super) fn add_mesh_names(
     let env = body.env.get_or_insert_default();
     env.extend(variables.map(|(name, value)| format!("{name}={value}")));
     let host_config = body.host_config.get_or_insert_default();
-    let hosts = names.hosts(spec);
-    let hosts = hosts.map(|(dependency, address)| format!("{}:{address}", dependency.name));
+    let hosts = names
+        .hosts(spec)
+        .map(|(dependency, address)| format!("{}:{address}", dependency.name));
     host_config
         .extra_hosts
         .get_or_insert_default()
@@ -504,8 +501,10 @@ pub(super) fn add_exec_supervisor(body: &mut ContainerCreateBody, binary: &Path)
 
 /// Mounts an instance's settings files. Files without an explicit path share one directory.
 pub(super) fn add_settings(body: &mut ContainerCreateBody, settings_files: &SettingsFiles) {
-    let files = settings_files.files.iter();
-    let files = files.map(|(file, path)| read_only(file, path));
+    let files = settings_files
+        .files
+        .iter()
+        .map(|(file, path)| read_only(file, path));
     let dir = settings_files
         .dir
         .iter()

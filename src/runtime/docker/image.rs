@@ -102,8 +102,12 @@ pub(super) async fn list(client: &Client) -> Result<Vec<String>, CallError> {
     let names = call.await?.into_iter().flat_map(|image| {
         let id = &image.id;
         let repository = |tag: &String| Some(tag.rsplit_once(':')?.0.to_owned());
-        let ids = image.repo_tags.iter().filter_map(repository);
-        let ids: Vec<String> = ids.map(|name| format!("{name}@{id}")).collect();
+        let ids: Vec<String> = image
+            .repo_tags
+            .iter()
+            .filter_map(repository)
+            .map(|name| format!("{name}@{id}"))
+            .collect();
         let tags = image.repo_tags.into_iter();
         tags.chain(image.repo_digests).chain(ids)
     });
@@ -114,8 +118,11 @@ fn read(found: &ImageInspect) -> ImageMetadata {
     let Some(config) = &found.config else {
         return ImageMetadata::default();
     };
-    let ports = config.exposed_ports.iter().flatten();
-    let ports = ports.filter_map(|port| port.strip_suffix("/tcp")?.parse().ok());
+    let ports = config
+        .exposed_ports
+        .iter()
+        .flatten()
+        .filter_map(|port| port.strip_suffix("/tcp")?.parse().ok());
     let check = config.healthcheck.as_ref().and_then(|check| {
         let (kind, words) = check.test.as_deref()?.split_first()?;
         let command = match kind.as_str() {

@@ -41,8 +41,10 @@ pub(super) async fn load(
     };
     blobs.fetch(Artifact::Image(digest), progress).await?;
     let store = blobs.store().clone();
-    let manifest = on_disk(move || store.manifest(digest)).await.flatten();
-    let manifest = manifest.ok_or_else(|| failed(format!("{digest} is not an image manifest")))?;
+    let manifest = on_disk(move || store.manifest(digest))
+        .await
+        .flatten()
+        .ok_or_else(|| failed(format!("{digest} is not an image manifest")))?;
     let index = json!([{
         "Config": manifest.config.hex(),
         "RepoTags": [tag.to_string()],

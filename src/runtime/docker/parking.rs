@@ -98,8 +98,10 @@ impl ParkedContainers {
         let shared = Arc::clone(&self.0);
         // Spawned so that the container is cleaned up even if the caller is canceled.
         let task = self.0.pool.tasks.track_future(async move {
-            let instance = shared.table.insert(&spec.id);
-            let instance = instance.ok_or_else(|| failed("the instance already exists"))?;
+            let instance = shared
+                .table
+                .insert(&spec.id)
+                .ok_or_else(|| failed("the instance already exists"))?;
             let created = Box::pin(create_parked(&shared, spec, &instance)).await;
             let added = created.and_then(|parked| {
                 let mut state = shared.pool.state.lock();
@@ -282,17 +284,22 @@ async fn create_parked(
     );
     let host_config = plan.body.host_config.get_or_insert_default();
     let is_on_shared_network = host_config.network_mode.as_deref() == Some(SHARED_NETWORK);
-    let sources = spec.component.volumes.iter().filter_map(|volume| {
-        if volume.kind == VolumeKind::Bind {
-            return Some(&volume.source);
-        }
-        let mut mounts = host_config.mounts.iter().flatten();
-        mounts
-            .find(|mount| mount.target.as_ref() == Some(&volume.target))?
-            .source
-            .as_ref()
-    });
-    let sources: Vec<PathBuf> = sources.map(PathBuf::from).collect();
+    let sources: Vec<PathBuf> = spec
+        .component
+        .volumes
+        .iter()
+        .filter_map(|volume| {
+            if volume.kind == VolumeKind::Bind {
+                return Some(&volume.source);
+            }
+            let mut mounts = host_config.mounts.iter().flatten();
+            mounts
+                .find(|mount| mount.target.as_ref() == Some(&volume.target))?
+                .source
+                .as_ref()
+        })
+        .map(PathBuf::from)
+        .collect();
     let inodes = inodes(&sources).await;
     let (inspected, address) =
         start::launch(shared, &spec, instance, plan, &progress, &mut reply).await?;

@@ -244,9 +244,10 @@ pub(super) fn host_routes(shared: &Shared) -> Vec<Ipv4Net> {
     if !shared.client.is_local() {
         return Vec::new();
     }
-    let routes = procfs::net::route().unwrap_or_default().into_iter();
-    let routes =
-        routes.filter_map(|route| Ipv4Net::with_netmask(route.destination, route.mask).ok());
+    let routes = procfs::net::route()
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(|route| Ipv4Net::with_netmask(route.destination, route.mask).ok());
     routes
         .filter(|route| route.prefix_len() >= ROUTE_PREFIX_MIN)
         .collect()
@@ -260,8 +261,11 @@ async fn pools(shared: &Shared) -> Result<Vec<Ipv4Net>, CallError> {
     let call = shared
         .client
         .call("info", LONG_TIMEOUT, async |docker| docker.info().await);
-    let configured = call.await?.default_address_pools.into_iter().flatten();
-    let configured: Vec<_> = configured
+    let configured: Vec<_> = call
+        .await?
+        .default_address_pools
+        .into_iter()
+        .flatten()
         .filter_map(|pool| pool.base?.parse().ok())
         .collect();
     Ok(if configured.is_empty() {

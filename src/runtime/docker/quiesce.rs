@@ -263,8 +263,9 @@ struct Writer {
 }
 
 async fn writers(shared: &Shared, names: &[String]) -> io::Result<Vec<Writer>> {
-    let listed = volumes::writers(&shared.client, shared.owner.cluster, names).await;
-    let listed = listed.map_err(io::Error::other)?;
+    let listed = volumes::writers(&shared.client, shared.owner.cluster, names)
+        .await
+        .map_err(io::Error::other)?;
     let containers: BTreeSet<_> = listed.into_iter().map(|writer| writer.container).collect();
     let mut writers = Vec::new();
     for name in containers {

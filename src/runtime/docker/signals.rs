@@ -166,8 +166,10 @@ mod tests {
 
     #[test]
     fn a_process_that_sleeps_does_not_wait_for_signals() {
-        let mut sleeping = std::process::Command::new("sleep");
-        let mut sleeping = sleeping.arg("60").spawn().expect("a process");
+        let mut sleeping = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .expect("a process");
         let pid = i32::try_from(sleeping.id()).expect("a process id");
         let is_asleep = || tree::stat(pid).is_some_and(|stat| stat.state == 'S');
         while !is_asleep() {

@@ -126,8 +126,10 @@ async fn restart_or_create(
     reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) -> Result<SocketAddr, RuntimeError> {
     let failed = |error: CallError| error.at(Phase::Start);
-    let found = retention::find(shared, &spec.id).await.map_err(failed)?;
-    let found = found.unwrap_or_default();
+    let found = retention::find(shared, &spec.id)
+        .await
+        .map_err(failed)?
+        .unwrap_or_default();
     let plan = prepare(shared, spec, instance, found.image, progress, reply).await?;
     if let Some(container) = found.id {
         if found.state.and_then(|state| state.running) == Some(true) {
@@ -293,13 +295,13 @@ async fn add_files(
     {
         let path = VolumeCopier(Arc::clone(shared))
             .file_path(&volume.source)
-            .await;
-        let path = path.map_err(|error| {
-            RuntimeError::new(
-                Phase::Start,
-                format!("cannot mount single-file volume {}: {error}", volume.source),
-            )
-        })?;
+            .await
+            .map_err(|error| {
+                RuntimeError::new(
+                    Phase::Start,
+                    format!("cannot mount single-file volume {}: {error}", volume.source),
+                )
+            })?;
         let mut mount = create::read_only(&path, &volume.target);
         mount.read_only = Some(volume.read_only);
         create::mounts_of(body).push(mount);
@@ -318,14 +320,17 @@ async fn add_files(
         if !shared.client.is_local() {
             return Err(failed("not supported with a remote Docker host".to_owned()));
         }
-        let digest = volume.source.parse::<Digest>();
-        let digest = digest.map_err(|refusal| failed(refusal.problem))?;
+        let digest = volume
+            .source
+            .parse::<Digest>()
+            .map_err(|refusal| failed(refusal.problem))?;
         let blobs = shared.pulls.blobs()?;
         let fetched = blobs.fetch(Artifact::Archive(digest), Arc::clone(progress));
         fetched.await.map_err(|error| failed(error.reason))?;
-        let path = on_disk(move || blobs.store().unpacked(digest)).await;
-        let path = path.ok_or_else(super::panicked)?;
-        let path = path.map_err(|error| failed(format!("cannot unpack the archive: {error}")))?;
+        let path = on_disk(move || blobs.store().unpacked(digest))
+            .await
+            .ok_or_else(super::panicked)?
+            .map_err(|error| failed(format!("cannot unpack the archive: {error}")))?;
         create::mounts_of(body).push(create::read_only(&path, &volume.target));
     }
     Ok(())
@@ -404,14 +409,15 @@ pub(super) async fn prepare(
     {
         claim_port(shared, instance, port)?;
     }
-    let endpoints = Endpoints::prepare(shared, spec, &mut body).await;
-    let endpoints = endpoints.map_err(|error| error.at(Phase::Start))?;
+    let endpoints = Endpoints::prepare(shared, spec, &mut body)
+        .await
+        .map_err(|error| error.at(Phase::Start))?;
     if spec.component.network.is_none() && endpoints.subnets.is_empty() {
         let network = shared
             .network
             .name(&shared.client, image.container.internal)
-            .await;
-        let network = network.map_err(|error| error.at(Phase::Start))?;
+            .await
+            .map_err(|error| error.at(Phase::Start))?;
         body.host_config.get_or_insert_default().network_mode = network;
     }
     let own_ports = match spec.component.kind {
@@ -594,8 +600,11 @@ async fn start_container(
         docker.start_container(container, None).await
     });
     call.await.map_err(|error| error.at(Phase::Start))?;
-    let inspected = shared.client.inspect(container).await;
-    let inspected = inspected.map_err(|error| error.at(Phase::Start))?;
+    let inspected = shared
+        .client
+        .inspect(container)
+        .await
+        .map_err(|error| error.at(Phase::Start))?;
     let state = inspected.state.as_ref();
     if let Some(pid) = state.and_then(|state| state.pid) {
         _ = instance.pid.set(pid);

@@ -145,8 +145,11 @@ pub(super) fn is_import_helper(container: &ContainerSummary) -> bool {
 
 /// A container's own name, and not one of the `/other/alias` names that Docker's legacy links add.
 pub(super) fn name_of(container: &ContainerSummary) -> String {
-    let names = container.names.iter().flatten();
-    let mut names = names.map(|name| name.trim_start_matches('/'));
+    let mut names = container
+        .names
+        .iter()
+        .flatten()
+        .map(|name| name.trim_start_matches('/'));
     let own = names.find(|name| !name.contains('/'));
     own.unwrap_or_default().to_owned()
 }
@@ -172,8 +175,12 @@ pub fn undeclared(
     if !component.keeps_image_volumes() {
         return BTreeMap::new();
     }
-    let known = component.volumes.iter().chain(&component.image_volumes);
-    let known: BTreeSet<&str> = known.map(|volume| &*volume.target).collect();
+    let known: BTreeSet<&str> = component
+        .volumes
+        .iter()
+        .chain(&component.image_volumes)
+        .map(|volume| &*volume.target)
+        .collect();
     let paths = paths.iter().map(|path| path.trim_end_matches('/'));
     let new = paths.filter(|path| is_kept(path) && !known.contains(path));
     new.map(|path| (path.to_owned(), volume_name(cluster, &component.name, path)))
@@ -197,8 +204,7 @@ fn volume_name(cluster: ClusterId, component: &ComponentName, path: &str) -> Str
     } else {
         format!(".{:016x}", hash64(path.as_bytes()))
     };
-    let cluster = cluster.to_string();
-    let cluster: String = cluster.chars().take(6).collect();
+    let cluster: String = cluster.to_string().chars().take(6).collect();
     format!("maelstrom-{cluster}-{component}{short}{mark}")
 }
 
@@ -227,11 +233,11 @@ mod tests {
         };
         let paths = ["/var/lib/data/", "/tmp", "/tmp/x", "/tmpl"].map(str::to_owned);
         let names = |more| undeclared(ClusterId(0x3f2a_9000_0000_0000), &doc(more), &paths);
-        let expected = [
+        let pairs = [
             ("/tmpl", "maelstrom-3f2a90-db.tmpl"),
             ("/var/lib/data", "maelstrom-3f2a90-db.var.lib.data"),
         ];
-        let expected = expected.map(|(path, name)| (path.to_owned(), name.to_owned()));
+        let expected = pairs.map(|(path, name)| (path.to_owned(), name.to_owned()));
         assert_eq!(names(serde_json::json!({})), expected.clone().into());
         let given = serde_json::json!({"volumes": ["data:/var/lib/data"]});
         assert_eq!(names(given), expected.into_iter().take(1).collect());

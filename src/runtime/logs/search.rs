@@ -299,8 +299,8 @@ impl Search {
         // A segment without a match may have the context of one.
         let needle = grep
             .filter(|grep| is_plain(grep) && selection.context() == 0)
-            .or_else(|| instance.map(InstanceId::as_str));
-        let needle = needle.map(|needle| Finder::new(needle).into_owned());
+            .or_else(|| instance.map(InstanceId::as_str))
+            .map(|needle| Finder::new(needle).into_owned());
         Ok(Self {
             selection,
             needle,
@@ -484,9 +484,11 @@ impl LogStore {
                 Err(error) => found.damaged = Some(format!("{}: {error}", file.path.display())),
             }
         }
-        let oldest = sealed.first().map(|oldest| oldest.times.0);
-        let oldest = oldest.or_else(|| segments::decode(&current).next().map(|line| line.at));
-        let oldest = oldest.unwrap_or_else(Clock::wall);
+        let oldest = sealed
+            .first()
+            .map(|oldest| oldest.times.0)
+            .or_else(|| segments::decode(&current).next().map(|line| line.at))
+            .unwrap_or_else(Clock::wall);
         let needs_older_lines = match selection.since {
             Some(since) => since < oldest,
             None => {

@@ -240,8 +240,8 @@ impl SealedSegment {
         let compressed = fs::read(&self.path)?;
         let size = zstd::zstd_safe::get_frame_content_size(&compressed)
             .ok()
-            .flatten();
-        let size = size.and_then(|size| usize::try_from(size).ok());
+            .flatten()
+            .and_then(|size| usize::try_from(size).ok());
         zstd::bulk::decompress(&compressed, size.unwrap_or(0).min(UNPACKED_MAX))
     }
 }

@@ -281,8 +281,10 @@ fn program(name: &str, path: &OsString, cwd: &Path) -> Result<PathBuf, RuntimeEr
             non_executable = Some(file);
         }
     }
-    let mut local = PROGRAM_DIRS.iter().map(|dir| format!("{dir}/{name}"));
-    let local = local.find(|file| executable(&cwd.join(file)));
+    let local = PROGRAM_DIRS
+        .iter()
+        .map(|dir| format!("{dir}/{name}"))
+        .find(|file| executable(&cwd.join(file)));
     Err(failed(match (non_executable, local) {
         (Some(file), _) => format!(
             "command {} is not executable; add execute permission with `chmod +x`",

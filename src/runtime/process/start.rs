@@ -30,17 +30,17 @@ impl Inner {
         let Some(digest) = command::command_of(component)?.files else {
             return Ok(None);
         };
-        let blobs = self.blobs.get().and_then(Weak::upgrade);
-        let blobs = blobs.ok_or_else(|| {
+        let blobs = self.blobs.get().and_then(Weak::upgrade).ok_or_else(|| {
             failed("storage for uploaded images and files is not available on this node".to_owned())
         })?;
         blobs
             .fetch(Artifact::Archive(digest), Arc::clone(progress))
             .await?;
-        let path = on_disk(move || blobs.store().unpacked(digest)).await;
-        let path = path.ok_or_else(|| {
-            failed("internal error: panic while unpacking the uploaded files".to_owned())
-        })?;
+        let path = on_disk(move || blobs.store().unpacked(digest))
+            .await
+            .ok_or_else(|| {
+                failed("internal error: panic while unpacking the uploaded files".to_owned())
+            })?;
         path.map(Some).map_err(|error| {
             failed(format!(
                 "cannot unpack the uploaded files on this node: {error}"
@@ -210,9 +210,8 @@ impl Inner {
                 instance_dir.0.display()
             ))
         })?;
-        let handle = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK);
-        let handle =
-            handle.map_err(|error| failed(format!("cannot monitor process {raw}: {error}")))?;
+        let handle = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK)
+            .map_err(|error| failed(format!("cannot monitor process {raw}: {error}")))?;
         self.watch(record, pid, handle, instance_dir.clone(), false)?;
         Ok(RunningInstance {
             address,

@@ -29,8 +29,11 @@ pub(crate) fn stat(pid: i32) -> Option<Stat> {
 
 /// Whether every thread of a process is stopped or has exited.
 pub(super) fn is_stopped(pid: Pid) -> bool {
-    let threads = Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.tasks());
-    let threads = threads.into_iter().flatten().flatten();
+    let threads = Process::new(pid.as_raw_nonzero().get())
+        .and_then(|process| process.tasks())
+        .into_iter()
+        .flatten()
+        .flatten();
     threads
         .filter_map(|thread| thread.stat().ok())
         .all(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X'))
@@ -71,8 +74,11 @@ pub(crate) fn with_descendants(pid: i32) -> Vec<i32> {
 /// The processes that a process has started.
 pub(crate) fn children(pid: i32) -> Vec<i32> {
     // Check every thread, because `/proc` lists child processes per thread.
-    let threads = Process::new(pid).and_then(|process| process.tasks());
-    let threads = threads.into_iter().flatten().flatten();
+    let threads = Process::new(pid)
+        .and_then(|process| process.tasks())
+        .into_iter()
+        .flatten()
+        .flatten();
     let children = threads.flat_map(|thread| thread.children().unwrap_or_default());
     children.map(u32::cast_signed).collect()
 }
@@ -258,8 +264,10 @@ mod tests {
             cluster: maelstrom_base::id::ClusterId(1),
         };
         let script = "sleep 0.2; setsid env -i /bin/sleep 1000 & wait";
-        let mut child = std::process::Command::new("/bin/sh");
-        let mut child = child.args(["-c", script]).spawn().expect("a shell");
+        let mut child = std::process::Command::new("/bin/sh")
+            .args(["-c", script])
+            .spawn()
+            .expect("a shell");
         let pid = Pid::from_raw(child.id() as i32).expect("an id");
         set_mark(pid, &id);
         let tree = ProcessTree {

@@ -209,12 +209,13 @@ impl Inner {
             );
         }
         let status = running.leader.wait(handle.get_ref().as_fd());
-        let code = status.and_then(|status| {
-            status
-                .exit_status()
-                .or_else(|| status.terminating_signal().map(|signal| 128 + signal))
-        });
-        let code = code.or_else(|| running.instance_dir.exit_code());
+        let code = status
+            .and_then(|status| {
+                status
+                    .exit_status()
+                    .or_else(|| status.terminating_signal().map(|signal| 128 + signal))
+            })
+            .or_else(|| running.instance_dir.exit_code());
         self.files.remove(id);
         let kills = tree::out_of_memory_kills();
         let is_host_oom = kills > self.out_of_memory_kills.swap(kills, Ordering::AcqRel);

@@ -133,8 +133,11 @@ pub(super) async fn delete(
         entry.receipt_handle(&**receipt).build().ok()
     });
     let call = client.delete_message_batch().queue_url(&queue.url);
-    let response = call.set_entries(Some(entries.collect())).send().await;
-    let response = response.map_err(|error| SqsError::of("DeleteMessage", &queue.name, &error))?;
+    let response = call
+        .set_entries(Some(entries.collect()))
+        .send()
+        .await
+        .map_err(|error| SqsError::of("DeleteMessage", &queue.name, &error))?;
     Ok(results(receipts.len(), &response.failed))
 }
 
@@ -158,9 +161,11 @@ pub(super) async fn change(
     let call = client
         .change_message_visibility_batch()
         .queue_url(&queue.url);
-    let response = call.set_entries(Some(entries.collect())).send().await;
-    let response =
-        response.map_err(|error| SqsError::of("ChangeMessageVisibility", &queue.name, &error))?;
+    let response = call
+        .set_entries(Some(entries.collect()))
+        .send()
+        .await
+        .map_err(|error| SqsError::of("ChangeMessageVisibility", &queue.name, &error))?;
     Ok(results(changes.len(), &response.failed))
 }
 

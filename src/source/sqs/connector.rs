@@ -40,8 +40,10 @@ impl ComponentConnector {
     async fn send(self, request: HttpRequest) -> Result<HttpResponse, BoxError> {
         let live = self.components.live(&self.server);
         // As in the service mesh, which never reaches an undeclared port of the host.
-        let port = self.port.filter(|port| *port != CALL_PORT);
-        let port = port.and_then(|port| live.as_ref()?.0.port_for_caller(port));
+        let port = self
+            .port
+            .filter(|port| *port != CALL_PORT)
+            .and_then(|port| live.as_ref()?.0.port_for_caller(port));
         let target = RouteTarget {
             port,
             ..RouteTarget::direct(self.server, live)

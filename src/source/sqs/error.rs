@@ -208,8 +208,8 @@ fn chain(error: &dyn Error) -> String {
     let mut text = Vec::new();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let message = error.to_string();
-        let message = message
+        let message = error
+            .to_string()
             .lines()
             .map(str::trim)
             .collect::<Vec<_>>()

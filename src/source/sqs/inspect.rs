@@ -85,8 +85,8 @@ pub async fn find(client: &Client, source: &Sqs) -> Result<Vec<ResolvedQueue>, S
             .list_queues()
             .queue_name_prefix(&source.queue)
             .send()
-            .await;
-        let list = list.map_err(|error| SqsError::of("ListQueues", &source.queue, &error))?;
+            .await
+            .map_err(|error| SqsError::of("ListQueues", &source.queue, &error))?;
         let mut found: Vec<ResolvedQueue> = list
             .queue_urls()
             .iter()

@@ -168,11 +168,11 @@ mod tests {
             "NO_PROXY" => Some("intranet".into()),
             _ => None,
         };
-        let expected = [
+        let pairs = [
             ("NO_PROXY", "intranet,127.0.0.1"),
             ("no_proxy", "127.0.0.1"),
         ];
-        let expected = expected.map(|(name, hosts)| (name.into(), hosts.into()));
+        let expected = pairs.map(|(name, hosts)| (name.into(), hosts.into()));
         assert_eq!(no_proxy(set), expected);
         assert_eq!(no_proxy(|_| None), []);
     }

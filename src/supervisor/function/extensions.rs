@@ -144,14 +144,16 @@ pub(super) async fn start(
     variables: &EnvVars,
 ) -> Result<bool, FatalError> {
     for path in executables(instance.settings.extensions.as_deref()) {
-        let process = runtime_process::spawn(reaper, &[path.clone().into()], variables);
-        let process = process.map_err(|error| FatalError {
-            exit_code: 1,
-            reason: format!(
-                "Extension.LaunchError: cannot start {}: {error}",
-                path.display()
-            ),
-        })?;
+        let process =
+            runtime_process::spawn(reaper, &[path.clone().into()], variables).map_err(|error| {
+                FatalError {
+                    exit_code: 1,
+                    reason: format!(
+                        "Extension.LaunchError: cannot start {}: {error}",
+                        path.display()
+                    ),
+                }
+            })?;
         let name = path
             .file_name()
             .unwrap_or_default()
@@ -199,8 +201,11 @@ async fn monitor(instance: Rc<FunctionInstance>, name: String, process: Process)
 }
 
 fn executables(dir: Option<&Path>) -> Vec<PathBuf> {
-    let entries = dir.and_then(|dir| std::fs::read_dir(dir).ok());
-    let entries = entries.into_iter().flatten().flatten();
+    let entries = dir
+        .and_then(|dir| std::fs::read_dir(dir).ok())
+        .into_iter()
+        .flatten()
+        .flatten();
     let is_executable = |path: &PathBuf| {
         let metadata = std::fs::metadata(path);
         metadata

@@ -17,8 +17,10 @@ impl RawHead {
     /// Returns the header names just read, and pauses recording until [`Self::expect_next`].
     pub(super) fn names(&self) -> HeaderNames {
         let head = self.0.take().unwrap_or_default();
-        let lines = head.split(|byte| *byte == b'\n').skip(1);
-        let lines = lines.take_while(|line| !line.trim_ascii().is_empty());
+        let lines = head
+            .split(|byte| *byte == b'\n')
+            .skip(1)
+            .take_while(|line| !line.trim_ascii().is_empty());
         let names = lines.filter_map(|line| line.split(|byte| *byte == b':').next());
         names
             .map(|name| String::from_utf8_lossy(name).into_owned())

@@ -96,8 +96,11 @@ impl RequestInfo<'_> {
             },
             "isBase64Encoded": self.is_base64,
         });
-        let cookies = self.head.headers.get_all(header::COOKIE).iter();
-        let cookies: Vec<String> = cookies
+        let cookies: Vec<String> = self
+            .head
+            .headers
+            .get_all(header::COOKIE)
+            .iter()
             .flat_map(|value| value.as_bytes().split(|byte| *byte == b';'))
             .map(|cookie| String::from_utf8_lossy(cookie.trim_ascii()).into_owned())
             .collect();
@@ -311,9 +314,13 @@ fn source_ip(headers: &HeaderMap) -> String {
 }
 
 fn is_text(headers: &HeaderMap) -> bool {
-    let kind = first(headers, "content-type").unwrap_or_default();
-    let kind = kind.split(';').next().unwrap_or_default();
-    let kind = kind.trim().to_ascii_lowercase();
+    let kind = first(headers, "content-type")
+        .unwrap_or_default()
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
     let is_text = kind.starts_with("text/")
         || [
             "application/json",

@@ -49,18 +49,18 @@ pub(super) fn trace(sent: Option<&str>) -> String {
     let fields = sent.into_iter().flat_map(|sent| sent.split(';'));
     let root = fields
         .filter_map(|field| field.trim().strip_prefix("Root="))
-        .find(|root| is_trace_root(root));
-    let root = root.map_or_else(
-        || {
-            format!(
-                "1-{:08x}-{:08x}{:016x}",
-                random() >> 32,
-                random() >> 32,
-                random()
-            )
-        },
-        str::to_owned,
-    );
+        .find(|root| is_trace_root(root))
+        .map_or_else(
+            || {
+                format!(
+                    "1-{:08x}-{:08x}{:016x}",
+                    random() >> 32,
+                    random() >> 32,
+                    random()
+                )
+            },
+            str::to_owned,
+        );
     format!("Root={root};Parent={:016x};Sampled=0", random())
 }
 

@@ -118,9 +118,9 @@ async fn monitor(
     match runtime {
         Some(runtime) if runtime.has_polled => Ok(runtime.had_event),
         runtime => {
-            let error = runtime.and_then(|runtime| runtime.init_error);
-            let error =
-                error.unwrap_or_else(|| FunctionError::new("Runtime.ExitError", exit_text(code)));
+            let error = runtime
+                .and_then(|runtime| runtime.init_error)
+                .unwrap_or_else(|| FunctionError::new("Runtime.ExitError", exit_text(code)));
             Err(FatalError {
                 exit_code: 1,
                 reason: format!("{NOT_STARTED}{}: {}", error.kind, error.message),

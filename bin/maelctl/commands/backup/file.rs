@@ -28,15 +28,20 @@ pub(super) async fn run(path: &Path, context: &Context) -> Result<(), Failure> {
         save(&mut body, path).await?;
     }
     let components = context.client.components().await?;
-    let volumes = components.items.iter().flat_map(|component| {
-        let volumes = component.definition["volumes"].as_array();
-        let volumes = volumes.into_iter().flatten();
-        volumes.filter_map(|volume| volume["source"].as_str())
-    });
-    // Uploaded files are mounted by digest.
-    let volumes = volumes.filter(|source| source.parse::<Digest>().is_err());
-    let volumes: BTreeSet<&str> = volumes.collect();
-    let volumes: Vec<&str> = volumes.into_iter().collect();
+    let distinct: BTreeSet<&str> = components
+        .items
+        .iter()
+        .flat_map(|component| {
+            let volumes = component.definition["volumes"]
+                .as_array()
+                .into_iter()
+                .flatten();
+            volumes.filter_map(|volume| volume["source"].as_str())
+        })
+        // Uploaded files are mounted by digest.
+        .filter(|source| source.parse::<Digest>().is_err())
+        .collect();
+    let volumes: Vec<&str> = distinct.into_iter().collect();
     let without = if volumes.is_empty() {
         String::new()
     } else {

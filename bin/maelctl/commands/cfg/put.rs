@@ -76,8 +76,8 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
 
 /// Parses an env file. Validates all variables before any is written.
 fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
-    let text = String::from_utf8(input::read(path, BODY_MAX)?);
-    let text = text.map_err(|_| Failure::other(format!("{path} is not valid UTF-8")))?;
+    let text = String::from_utf8(input::read(path, BODY_MAX)?)
+        .map_err(|_| Failure::other(format!("{path} is not valid UTF-8")))?;
     let diagnostics = Diagnostics::default();
     let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
     if all.remove("PORT").is_some() {

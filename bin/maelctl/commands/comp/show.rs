@@ -135,15 +135,18 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     });
     details.field("events", events.collect::<Vec<_>>().join("\n"));
     if let Some(conflict) = &component.conflict {
-        let others = conflict.others.iter().zip(&conflict.definitions);
-        let others = others.map(|(other, definition)| {
-            if definition.is_null() {
-                format!("\n{other}")
-            } else {
-                format!("\n{other}: {definition}")
-            }
-        });
-        let others: String = others.collect();
+        let others: String = conflict
+            .others
+            .iter()
+            .zip(&conflict.definitions)
+            .map(|(other, definition)| {
+                if definition.is_null() {
+                    format!("\n{other}")
+                } else {
+                    format!("\n{other}: {definition}")
+                }
+            })
+            .collect();
         details.conflict("definition", &format!("Conflicting version:{others}"));
     }
     details.definition(&component.definition);

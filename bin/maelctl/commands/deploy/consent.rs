@@ -109,11 +109,11 @@ pub(super) async fn obtain(
         context.print_status(&format!("requires consent: {permission}"));
     }
     if !context.is_interactive() || !context.confirm("Grant these permissions? [y/N] ")? {
-        let kinds: BTreeSet<_> = missing
+        let distinct_kinds: BTreeSet<_> = missing
             .iter()
             .map(|permission| permission.kind.to_string())
             .collect();
-        let kinds = kinds.into_iter().collect::<Vec<_>>().join(",");
+        let kinds = distinct_kinds.into_iter().collect::<Vec<_>>().join(",");
         let hint =
             format!("nothing was changed; if you trust the Compose file, add `--allow {kinds}`");
         let problem = "the Compose file requests permissions that require your consent";

@@ -62,7 +62,7 @@ impl Runtime {
                 .any(|entry| entry.trim_start_matches("./") == name),
             None => code.join(name).is_file(),
         };
-        let module = match handler.rsplit_once('.') {
+        let module_name = match handler.rsplit_once('.') {
             Some((module, _)) if !exists(handler) => module,
             _ => {
                 return Err(Failure::usage(format!(
@@ -74,7 +74,7 @@ impl Runtime {
             ));
             }
         };
-        let module = module.trim_start_matches("./").replace('.', "/");
+        let module = module_name.trim_start_matches("./").replace('.', "/");
         let found = DEFAULTS
             .into_iter()
             .find(|(suffix, ..)| exists(&format!("{module}{suffix}")));
@@ -157,10 +157,13 @@ impl Runtime {
 
 /// Copies those `paths` that are below `code`, such as the local packages that a manifest names.
 fn copy_instructions<'a>(code: &Path, paths: impl Iterator<Item = &'a str>) -> String {
-    let paths = paths.map(|path| path.trim_start_matches("./"));
-    let paths = paths.filter(|path| {
-        path.starts_with(char::is_alphanumeric) && !path.contains("..") && code.join(path).exists()
-    });
+    let paths = paths
+        .map(|path| path.trim_start_matches("./"))
+        .filter(|path| {
+            path.starts_with(char::is_alphanumeric)
+                && !path.contains("..")
+                && code.join(path).exists()
+        });
     paths
         .map(|path| format!("COPY {}\n", json!([path, path])))
         .collect()

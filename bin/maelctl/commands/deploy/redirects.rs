@@ -44,8 +44,13 @@ async fn redirect(component: &str, host: &str, context: &Context) -> Option<Stri
     headers.insert(HOST, host.parse().ok()?);
     headers.insert("x-forwarded-proto", HeaderValue::from_static("https"));
     let response = context.client.invoke(component, &request).await.ok()?;
-    let location = response.headers.get(LOCATION)?.to_str().ok()?;
-    let location = location.trim_end_matches('/').trim_end_matches(":443");
+    let location = response
+        .headers
+        .get(LOCATION)?
+        .to_str()
+        .ok()?
+        .trim_end_matches('/')
+        .trim_end_matches(":443");
     response
         .status
         .is_redirection()

@@ -78,8 +78,8 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
         return Err(Failure::usage("--print cannot merge several Compose files")
             .hint("pass -f once, or use --dry-run to see the plan for the merged files"));
     }
-    let path = args.path.clone().unwrap_or_else(|| ".".into());
-    let path = path.canonicalize().map_err(unreadable(&path))?;
+    let given_path = args.path.clone().unwrap_or_else(|| ".".into());
+    let path = given_path.canonicalize().map_err(unreadable(&given_path))?;
     if !path.is_dir()
         && !path
             .extension()

@@ -311,13 +311,15 @@ fn document(mut args: Args) -> Result<Document, Failure> {
         );
     }
     // For each source kind, its flags and the subset that selects the kind.
-    let kinds: [(_, _, &[&str]); 4] = [
+    let all_kinds: [(_, _, &[&str]); 4] = [
         ("http", given(&args.http), &["host", "path"]),
         ("tcp", tcp, &["listen"]),
         ("cron", given(&args.cron), &["schedule"]),
         ("sqs", given(&args.sqs), &["queue"]),
     ];
-    let mut kinds = kinds.into_iter().filter(|(_, flags, _)| !flags.is_empty());
+    let mut kinds = all_kinds
+        .into_iter()
+        .filter(|(_, flags, _)| !flags.is_empty());
     let kind = kinds.next();
     if let (Some((first, ..)), Some((second, ..))) = (&kind, kinds.next()) {
         return Err(
@@ -335,15 +337,17 @@ fn document(mut args: Args) -> Result<Document, Failure> {
         doc.set_all(kind, &flags);
     }
     if let Some(port) = args.port {
-        let section = ["http", "tcp"].into_iter().find(|name| doc.has(name));
-        let section =
-            section.ok_or_else(|| Failure::usage("--port requires an HTTP route or --tcp"))?;
+        let section = ["http", "tcp"]
+            .into_iter()
+            .find(|name| doc.has(name))
+            .ok_or_else(|| Failure::usage("--port requires an HTTP route or --tcp"))?;
         doc.set(&format!("{section}.port"), port);
     }
     if let Some(method) = args.method {
-        let section = ["http", "cron"].into_iter().find(|name| doc.has(name));
-        let section =
-            section.ok_or_else(|| Failure::usage("--method requires an HTTP route or --cron"))?;
+        let section = ["http", "cron"]
+            .into_iter()
+            .find(|name| doc.has(name))
+            .ok_or_else(|| Failure::usage("--method requires an HTTP route or --cron"))?;
         doc.set(&format!("{section}.method"), method);
     }
     let RequestFlags { path, timeout } = args.request;

@@ -64,8 +64,12 @@ fn describe(source: &SourceView, context: &Context) -> DetailView {
         .field("updated", format!("{updated} ago"))
         .field("state", ls::state(source));
     if let Some(at) = &source.next_at {
-        let more = source.next.iter().skip(1).map(|at| format!("\n{at}"));
-        let more: String = more.collect();
+        let more: String = source
+            .next
+            .iter()
+            .skip(1)
+            .map(|at| format!("\n{at}"))
+            .collect();
         details.field("next", format!("{at} (in {}){more}", context.until(at)));
     }
     details.field("problem", optional(source.problem.as_ref()));

@@ -56,8 +56,8 @@ mod tests {
         for kind in ProblemKind::VARIANTS {
             assert_eq!(check_references(&kind.runbook_command()), 1);
         }
-        let rules = include_str!("../../../../packaging/monitoring/rules.yml");
-        let rules = rules.replace("{{ $labels.kind }}", "crash");
+        let rules = include_str!("../../../../packaging/monitoring/rules.yml")
+            .replace("{{ $labels.kind }}", "crash");
         for rule in rules.split("- alert:").skip(1) {
             assert_eq!(check_references(rule), 1, "{rule}");
         }

@@ -33,8 +33,10 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let unset = args.unset_label.into_iter().map(|key| (key, None));
-    let set = args.label.into_iter();
-    let set = set.map(|(key, value)| (key, Some(value)));
+    let set = args
+        .label
+        .into_iter()
+        .map(|(key, value)| (key, Some(value)));
     let change = NodeChange {
         name: args.name,
         labels: unset.chain(set).collect(),

@@ -36,8 +36,9 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     let peeked = context.client.peek_queue(&args.queue, &query).await?;
     let one_line = |text: &str| text.replace(['\n', '\r', '\t'], " ");
     let attributes = |message: &MessageView| {
-        let pairs = message.attributes.iter();
-        let pairs: Vec<_> = pairs
+        let pairs: Vec<_> = message
+            .attributes
+            .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
         pairs.join(",")

@@ -47,12 +47,16 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
         change.action == PlannedAction::Create && change.kind == "component"
     };
     let shows_placement = detail == Detail::Full || plan.changes.iter().any(creates_component);
-    let volumes = plan.volumes.iter();
-    let volumes = volumes.filter(|volume| shows_placement || volume.new || volume.snapshot);
+    let volumes = plan
+        .volumes
+        .iter()
+        .filter(|volume| shows_placement || volume.new || volume.snapshot);
     lines.extend(volumes.map(volume_line));
     if shows_placement && !plan.direct.is_empty() {
-        let node = plan.node.as_ref();
-        let node = node.map_or_else(|| "one node".to_owned(), |name| format!("node {name}"));
+        let node = plan
+            .node
+            .as_ref()
+            .map_or_else(|| "one node".to_owned(), |name| format!("node {name}"));
         let names = plan.direct.join(", ");
         lines.push(format!(
             "  direct, on {node} and the project's networks: {names}"

@@ -26,8 +26,11 @@ pub(super) struct Screen<'a> {
 
 impl<'a> Screen<'a> {
     pub(super) fn new(overview: &'a Overview, style: Style, columns: usize) -> Self {
-        let problems = overview.problems.values();
-        let mut problems: Vec<_> = problems.filter(|it| it.until.is_none()).collect();
+        let mut problems: Vec<_> = overview
+            .problems
+            .values()
+            .filter(|it| it.until.is_none())
+            .collect();
         problems.sort_by_key(|problem| (problem.kind != ProblemKind::Node, problem.since));
         Self {
             overview,
@@ -88,8 +91,9 @@ impl<'a> Screen<'a> {
         let components = self.overview.components.values();
         let asleep = components
             .filter(|it| it.asleep)
-            .filter_map(|it| it.project.as_ref());
-        let asleep = asleep.collect::<BTreeSet<_>>().len();
+            .filter_map(|it| it.project.as_ref())
+            .collect::<BTreeSet<_>>()
+            .len();
         let asleep = (asleep > 0).then(|| format!("{} asleep", pluralize(asleep, "project")));
         [headline, totals].into_iter().chain(asleep).collect()
     }
@@ -105,12 +109,17 @@ impl<'a> Screen<'a> {
             )
         });
         let width = self.columns.min(TEXT_WIDTH).saturating_sub(2);
-        let texts = [problem.text.clone()].into_iter().chain(release);
-        let texts = texts.flat_map(|text| wrapped(&text, width));
-        let commands = problem.commands.iter();
-        let commands = commands.map(|[command, why]| format!("$ {command}  # {why}"));
-        let details = texts.chain(commands);
-        let details = details.map(|line| format!("  {}", sanitized(&line)));
+        let texts = [problem.text.clone()]
+            .into_iter()
+            .chain(release)
+            .flat_map(|text| wrapped(&text, width));
+        let commands = problem
+            .commands
+            .iter()
+            .map(|[command, why]| format!("$ {command}  # {why}"));
+        let details = texts
+            .chain(commands)
+            .map(|line| format!("  {}", sanitized(&line)));
         [self.painted(RED, &title)]
             .into_iter()
             .chain(details)
@@ -194,8 +203,8 @@ mod tests {
 
     #[test]
     fn a_small_terminal_shows_the_problem_within_its_width() {
-        let lines = Screen::new(&overview(), style(true), 40).status();
-        let lines: Vec<_> = lines.iter().map(|line| sanitized(line)).collect();
+        let styled = Screen::new(&overview(), style(true), 40).status();
+        let lines: Vec<_> = styled.iter().map(|line| sanitized(line)).collect();
         assert!(lines[3..].iter().all(|line| line.chars().count() < 40));
         assert_eq!(lines[0], "1 problem.");
         assert_eq!(lines[3], "! c49 answers with errors (for 3m)");

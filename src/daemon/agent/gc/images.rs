@@ -62,8 +62,8 @@ impl LocalController for ImageController {
         let Some(names) = context.runtime.images().await else {
             return Ok(());
         };
-        let hashes: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
-        let hashes = hashes.into_iter().take(MAX_PUBLISHED).collect();
+        let distinct: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
+        let hashes = distinct.into_iter().take(MAX_PUBLISHED).collect();
         self.agent
             .update_info(move |info| info.images = hashes)
             .await;
@@ -131,8 +131,10 @@ impl GcCandidates {
         self.0 = unreferenced
             .map(|name| (name.clone(), since(name)))
             .collect();
-        let due = self.0.iter();
-        let due = due.filter(|(_, since)| now.since(**since) >= RETENTION);
+        let due = self
+            .0
+            .iter()
+            .filter(|(_, since)| now.since(**since) >= RETENTION);
         due.map(|(name, _)| name.clone()).collect()
     }
 }
@@ -143,12 +145,12 @@ mod tests {
 
     #[test]
     fn pulled_image_is_removed_a_day_after_last_reference() {
-        let names = [
+        let tags = [
             "app:maelstrom-0000000000000000000000000000000a",
             "app:maelstrom-0000000000000000000000000000000b",
             "app:1",
         ];
-        let names = names.map(str::to_owned);
+        let names = tags.map(str::to_owned);
         let hours = |hours: u64| Mono(0).after(Duration::from_secs(hours * 3600));
         let both = names.clone().into();
         let only_first = [names[0].clone()].into();

@@ -66,8 +66,10 @@ impl Agent {
             let probed = ports.substitute(address).await.unwrap_or(address);
             let target = agent.subject(&component, probed);
             let _no_idle_connections = agent.forwarder.pool().pause(&id);
-            let result = agent.check_health(&id, &component, &target).await;
-            let result = result.map_err(|error| EffectError(error.to_string()));
+            let result = agent
+                .check_health(&id, &component, &target)
+                .await
+                .map_err(|error| EffectError(error.to_string()));
             agent
                 .report(&id, ActivationInput::Checked(id.clone(), result))
                 .await;
@@ -160,11 +162,13 @@ impl Agent {
     /// changed after the instance started.
     pub(super) fn subject(&self, component: &Component, address: SocketAddr) -> ProbeTarget {
         let definitions = self.context.catalog.read();
-        let current = definitions.component(&component.name);
-        let current = current.map(|entry| &*entry.value).filter(|current| {
-            std::ptr::eq(*current, component)
-                || current.fingerprint(None) == component.fingerprint(None)
-        });
+        let current = definitions
+            .component(&component.name)
+            .map(|entry| &*entry.value)
+            .filter(|current| {
+                std::ptr::eq(*current, component)
+                    || current.fingerprint(None) == component.fingerprint(None)
+            });
         ProbeTarget {
             address,
             health: current.unwrap_or(component).health.clone(),

@@ -134,13 +134,14 @@ impl NodeTask {
                 }
                 StopScope::Component(name) => activation.component().name == *name,
             });
-        let instances = all.flat_map(|activation| {
-            let component = activation.component();
-            activation
-                .instances()
-                .map(move |shown| (shown.id, Arc::clone(component)))
-        });
-        let instances: Vec<_> = instances.collect();
+        let instances: Vec<_> = all
+            .flat_map(|activation| {
+                let component = activation.component();
+                activation
+                    .instances()
+                    .map(move |shown| (shown.id, Arc::clone(component)))
+            })
+            .collect();
         let mut stopped = Vec::new();
         for (id, component) in instances {
             if let Some(worker) = self.workers.get(&id) {

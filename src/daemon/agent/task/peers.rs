@@ -246,8 +246,11 @@ impl NodeTask {
             info.map_or_else(|| peer.node.to_string(), |info| info.hello.name.to_string())
         };
         let note = |kind, peer: Peer, text| {
-            let live = self.node.membership().live_members();
-            let live = live.map(|member| member.peer.node);
+            let live = self
+                .node
+                .membership()
+                .live_members()
+                .map(|member| member.peer.node);
             let publish = PublishMode::membership(self.node.view().me(), peer.node, live);
             log.record_peer_event(kind, &peer, &name(&peer), text, publish);
         };
@@ -319,8 +322,12 @@ impl NodeTask {
         {
             return;
         }
-        let alive = self.node.membership().live_members();
-        let alive: Vec<_> = alive.map(|member| member.peer.address).collect();
+        let alive: Vec<_> = self
+            .node
+            .membership()
+            .live_members()
+            .map(|member| member.peer.address)
+            .collect();
         match self
             .lockout
             .poll(&alive, self.node.known().others.len(), now.mono)
@@ -378,15 +385,16 @@ impl NodeTask {
         };
         context.cluster.members.store(Arc::new(members));
         context.cluster.transport.watch(&membership.neighbours());
-        let live = membership.live_members().map(|member| member.peer);
-        let live = live.map(|peer| (peer.node, (peer.start, peer.address)));
+        let live = membership
+            .live_members()
+            .map(|member| member.peer)
+            .map(|peer| (peer.node, (peer.start, peer.address)));
         context.cluster.transport.set_members(live.collect());
     }
 
     /// Bans the nodes that were removed from the cluster.
     pub(super) fn ban_removed(&mut self) {
-        let removed = &mut self.registry_watch.removed;
-        let removed = removed.borrow_and_update().clone();
+        let removed = self.registry_watch.removed.borrow_and_update().clone();
         if removed.contains(&self.node.view().me()) {
             self.fatal
                 .send_replace(Some(NODE_REMOVED_MESSAGE.to_owned()));

@@ -81,8 +81,9 @@ pub(super) fn authorize(
             .hint(format!("this operation requires the {role} role")));
     }
     // Every pattern that has a `{name}` begins with `/v1/KIND/{name}`.
-    let name = percent_decode_str(path.split('/').nth(3).unwrap_or_default());
-    let name = name.decode_utf8_lossy().into_owned();
+    let name = percent_decode_str(path.split('/').nth(3).unwrap_or_default())
+        .decode_utf8_lossy()
+        .into_owned();
     // Safe to collect into a map, because handlers reject duplicate parameters.
     let query: BTreeMap<String, String> =
         serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();

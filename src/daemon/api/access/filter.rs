@@ -132,10 +132,10 @@ pub(super) async fn apply(
     }
     // No limit is needed, because a JSON response is already in memory.
     let bytes = axum::body::to_bytes(body, usize::MAX).await;
-    let document = bytes
+    let mut document: Value = bytes
         .ok()
-        .and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    let mut document: Value = document.ok_or_else(unfilterable)?;
+        .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+        .ok_or_else(unfilterable)?;
     filter
         .retain(&catalog.read(), caller, &mut document)
         .ok_or_else(unfilterable)?;

@@ -76,8 +76,10 @@ impl ApiContext {
     /// The volumes of `new` that the cluster does not use on `node` now.
     fn new_mounts(&self, new: &Component, node: NodeId) -> BTreeSet<String> {
         let definitions = self.catalog.read();
-        let old = definitions.component(&new.name).map(|entry| &entry.value);
-        let old = old.filter(|old| old.home.as_ref().is_none_or(|home| home.node == node));
+        let old = definitions
+            .component(&new.name)
+            .map(|entry| &entry.value)
+            .filter(|old| old.home.as_ref().is_none_or(|home| home.node == node));
         let mut volumes: BTreeSet<_> = new
             .named_volumes()
             .map(|volume| volume.source.clone())

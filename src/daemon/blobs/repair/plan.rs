@@ -31,9 +31,12 @@ pub(super) struct Survey {
 impl Survey {
     pub(super) fn deficits(&self) -> impl Iterator<Item = (Artifact, UnderReplication)> {
         self.artifacts.iter().map(|(artifact, blobs)| {
-            let holders = self.found.iter();
-            let holders = holders.filter(|(_, has)| blobs.iter().all(|blob| has.contains(blob)));
-            let holders = holders.map(|(node, _)| *node).collect();
+            let holders = self
+                .found
+                .iter()
+                .filter(|(_, has)| blobs.iter().all(|blob| has.contains(blob)))
+                .map(|(node, _)| *node)
+                .collect();
             let deficit = replicas::under_replication(artifact.digest(), &holders, &self.eligible);
             (*artifact, deficit)
         })

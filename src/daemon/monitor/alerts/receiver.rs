@@ -128,8 +128,9 @@ impl Receiver {
     /// POSTs the JSON body, or sends a GET without one. Notifications are rare, so each builds its
     /// own client instead of keeping root certificates in memory.
     async fn call(&self, body: Option<String>) -> Result<(), NotificationError> {
-        let client = http_client::for_url(&self.url, None).await;
-        let client = client.map_err(|error| error.to_string())?;
+        let client = http_client::for_url(&self.url, None)
+            .await
+            .map_err(|error| error.to_string())?;
         let request = match body {
             Some(json) => client
                 .post(self.url.clone())
@@ -138,14 +139,17 @@ impl Receiver {
             None => client.get(self.url.clone()),
         };
         let host = self.url.host_str().unwrap_or_default();
-        let response = request.send().await;
-        let response =
-            response.map_err(|error| cause(&error.without_url()).replace(host, "HOST"))?;
+        let response = request
+            .send()
+            .await
+            .map_err(|error| cause(&error.without_url()).replace(host, "HOST"))?;
         if response.status().is_success() {
             return Ok(());
         }
-        let seconds = response.headers().get(RETRY_AFTER);
-        let seconds = seconds.and_then(|value| value.to_str().ok()?.parse().ok());
+        let seconds = response
+            .headers()
+            .get(RETRY_AFTER)
+            .and_then(|value| value.to_str().ok()?.parse().ok());
         Err(NotificationError {
             reason: format!("the receiver returned {}", response.status()),
             retry_after: seconds.map(Duration::from_secs),
@@ -179,8 +183,8 @@ impl Receiver {
                 .await;
         }
         let stderr_output = String::from_utf8_lossy(&stderr_output);
-        let words = stderr_output.split_whitespace();
-        let words: Vec<_> = words
+        let words: Vec<_> = stderr_output
+            .split_whitespace()
             .map(|word| if word.contains('@') { "ADDRESS" } else { word })
             .collect();
         let stderr = sanitized(&words.join(" ")).into_owned();

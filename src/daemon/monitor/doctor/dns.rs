@@ -123,7 +123,10 @@ async fn fetch_tag(origin: String, host: &str) -> Option<(StatusCode, String)> {
     let request = client.ok()?.get(url).header(HOST, host);
     let response = request.timeout(PROBE_TIMEOUT).send().await.ok()?;
     let status = response.status();
-    let body = Limited::new(reqwest::Body::from(response), TAG_MAX);
-    let body = body.collect().await.unwrap_or_default().to_bytes();
+    let body = Limited::new(reqwest::Body::from(response), TAG_MAX)
+        .collect()
+        .await
+        .unwrap_or_default()
+        .to_bytes();
     Some((status, String::from_utf8_lossy(&body).into_owned()))
 }

@@ -260,8 +260,11 @@ impl CallerSockets {
             for callee in self.names.callees.clone() {
                 let ports = self.ports_of(&callee).await;
                 let name = &callee.name;
-                let all = ports.iter().map(u16::to_string);
-                let all = all.collect::<Vec<_>>().join(", ");
+                let all = ports
+                    .iter()
+                    .map(u16::to_string)
+                    .collect::<Vec<_>>()
+                    .join(", ");
                 self.log_once(format!(
                     "{name} is reachable on port(s) {all}; to use other ports, add them to the `expose` field of {name}"
                 ));

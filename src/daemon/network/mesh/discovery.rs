@@ -51,11 +51,13 @@ impl Directory {
             .iter()
             .filter(|callee| mesh.peers.get(&callee.name) != Some(&callee.component));
         names.extend(fixed.map(|callee| (callee.name.clone(), callee.component.clone())));
-        let direct = names.values().filter_map(|callee| {
-            let address = fixed_address(&definitions, context.me.node, mesh, callee)?;
-            Some((callee.clone(), address))
-        });
-        let direct = direct.collect();
+        let direct = names
+            .values()
+            .filter_map(|callee| {
+                let address = fixed_address(&definitions, context.me.node, mesh, callee)?;
+                Some((callee.clone(), address))
+            })
+            .collect();
         let shared = current.map(|entry| shared_aliases(&definitions, &entry.value, &names));
         drop(definitions);
         let status = context.view.status();

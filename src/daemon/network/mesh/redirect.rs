@@ -81,8 +81,9 @@ fn restore(rules: &str) -> io::Result<()> {
         .args(["--wait=10", "--noflush"])
         .stdin(Stdio::from(input));
     let failed = |reason: &str| io::Error::other(format!("iptables-restore: {}", reason.trim()));
-    let output = iptables.output();
-    let output = output.map_err(|error| failed(&error.to_string()))?;
+    let output = iptables
+        .output()
+        .map_err(|error| failed(&error.to_string()))?;
     if output.status.success() {
         Ok(())
     } else {

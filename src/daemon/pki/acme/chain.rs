@@ -63,8 +63,9 @@ pub(crate) fn parse(
         .iter_common_name()
         .find_map(|value| value.as_str().ok());
     // Keep only the certificate blocks; HAProxy-style bundles also contain the key.
-    let blocks = pem.split_inclusive("-----END CERTIFICATE-----");
-    let blocks = blocks.filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..));
+    let blocks = pem
+        .split_inclusive("-----END CERTIFICATE-----")
+        .filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..));
     Ok(Certificate {
         chain: blocks.collect::<Vec<_>>().join("\n"),
         key: sealed,

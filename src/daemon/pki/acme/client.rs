@@ -123,11 +123,14 @@ pub(super) async fn complete(
         let reason = "the stored ACME order belongs to a different CA";
         return Err(AcmeError::new(OrderLost, reason));
     }
-    let order = account(context, authority).await?.order(placed.url).await;
-    let mut order = order.map_err(|error| match AcmeError::from(error) {
-        error if error.fault == Rejected => AcmeError::new(OrderLost, error.reason),
-        transient => transient,
-    })?;
+    let mut order = account(context, authority)
+        .await?
+        .order(placed.url)
+        .await
+        .map_err(|error| match AcmeError::from(error) {
+            error if error.fault == Rejected => AcmeError::new(OrderLost, error.reason),
+            transient => transient,
+        })?;
     if placed.self_check == SelfCheck::Redirected {
         // A node serves the temporary certificate only once it has received the order.
         tokio::time::sleep(PROPAGATION_DELAY).await;
@@ -220,8 +223,9 @@ fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
 /// Returns the cluster's ACME account. Replaces one that is deactivated or predates a key rotation.
 async fn account(context: &Context, authority: &AcmeConfig) -> Result<Account, AcmeError> {
     let url = Url::parse(&authority.directory).map_err(AcmeError::transient)?;
-    let client = http_client::for_url(&url, authority.roots.clone()).await;
-    let client = client.map_err(AcmeError::transient)?;
+    let client = http_client::for_url(&url, authority.roots.clone())
+        .await
+        .map_err(AcmeError::transient)?;
     if let Some((stored, is_exposed)) = AccountKey::load_any(&context.catalog) {
         match register(&client, authority, &stored.key).await {
             // The CA caches authorizations, so a stolen account key could issue and revoke

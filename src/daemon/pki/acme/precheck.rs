@@ -64,8 +64,11 @@ pub(crate) async fn probe(
         let request = client.get(format!("http://{address}{CHALLENGE}check"));
         let response = request.header(HOST, name).send().await.ok()?;
         let status = response.status();
-        let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE_SIZE);
-        let body = body.collect().await.unwrap_or_default().to_bytes();
+        let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE_SIZE)
+            .collect()
+            .await
+            .unwrap_or_default()
+            .to_bytes();
         Some(if status.is_redirection() {
             SelfCheck::Redirected
         } else if String::from_utf8_lossy(&body).contains(thumbprint) {

@@ -247,8 +247,8 @@ pub(crate) async fn presence(context: &Context, name: &ComponentName) -> Presenc
         .catalog
         .read()
         .component(name)
-        .and_then(|it| it.value.home.clone());
-    let home = home.map(|binding| binding.node);
+        .and_then(|it| it.value.home.clone())
+        .map(|binding| binding.node);
     nodes.extend(home.filter(|node| !context.catalog.removed.borrow().contains(node)));
     let answers = context
         .cluster

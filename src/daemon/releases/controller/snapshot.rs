@@ -107,8 +107,9 @@ async fn poll(
             };
         }
     }
-    let node = snapshots::owners(&context.catalog.read()).remove(volume);
-    let node = node.ok_or(TransientError::Unbound)?;
+    let node = snapshots::owners(&context.catalog.read())
+        .remove(volume)
+        .ok_or(TransientError::Unbound)?;
     // The node needs the snapshot settings that were written with this release, and a competing
     // release must finish its migration first.
     let request = GetLockHolder(observed.project.members.components.clone());
@@ -122,8 +123,10 @@ async fn poll(
         volumes: [volume.to_owned()].into(),
         trigger: Trigger::Release,
     };
-    let started = cluster.call(node, &request).await;
-    let started = started.map_err(|error| unavailable(node, error))?;
+    let started = cluster
+        .call(node, &request)
+        .await
+        .map_err(|error| unavailable(node, error))?;
     let operation = started
         .map_err(|error| TransientError::Remote(error.message))?
         .id;

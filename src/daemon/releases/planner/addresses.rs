@@ -23,8 +23,10 @@ impl ReleasePlanner<'_> {
         project: &ProjectName,
         target: &mut ProjectState,
     ) -> Result<(), ApiError> {
-        let routes = target.sources.values();
-        let routes = routes.filter(|doc| doc.get("http").or_else(|| doc.get("tcp")).is_some());
+        let routes = target
+            .sources
+            .values()
+            .filter(|doc| doc.get("http").or_else(|| doc.get("tcp")).is_some());
         let routed: BTreeSet<_> = routes.filter_map(|doc| doc["component"].as_str()).collect();
         let mut fixed = Vec::new();
         for (name, wanted) in &mut target.components {
@@ -118,9 +120,9 @@ fn host_numbers(
     for (name, endpoints) in services {
         let unused = HOST_NUMBERS.filter(|number| taken.values().all(|used| used != number));
         let mut candidates = taken.get(&name).copied().into_iter().chain(unused);
-        let number = candidates
+        let free = candidates
             .find(|number| fits(&endpoints, *number) && numbers.values().all(|it| it != number));
-        let number = number.ok_or_else(|| {
+        let number = free.ok_or_else(|| {
             ApiError::invalid(format!("no fixed address is left for component {name}")).hint(
                 "fixed addresses are the first 126 in the lower half of a subnet; enlarge the subnet, set `ipv4_address`, or split the project",
             )

@@ -55,9 +55,11 @@ impl ReleasePlanner<'_> {
     ) -> Result<Request, ApiError> {
         let mut services = Services::new();
         for (name, wanted) in &target.components {
-            let new = self.catalog.read().wanted(name, wanted);
-            let new =
-                new.map_err(|errors| ApiError::fields(&format!("component {name}"), errors))?;
+            let new = self
+                .catalog
+                .read()
+                .wanted(name, wanted)
+                .map_err(|errors| ApiError::fields(&format!("component {name}"), errors))?;
             let planned = target.bindings.get(name);
             let (bound, _) = self.node_bindings.bind(new, &[], planned)?;
             services.insert(name.clone(), service(bound, wanted));
@@ -122,18 +124,19 @@ impl ReleasePlanner<'_> {
         let jobs = request
             .services
             .values()
-            .filter_map(|new| new.component.before.as_ref());
-        let jobs = jobs.filter(|job| {
-            definitions
-                .component(job)
-                .is_some_and(|entry| entry.value.kind == Kind::Job)
-        });
+            .filter_map(|new| new.component.before.as_ref())
+            .filter(|job| {
+                definitions
+                    .component(job)
+                    .is_some_and(|entry| entry.value.kind == Kind::Job)
+            });
         facts.other_jobs = jobs.cloned().collect();
         drop(definitions);
         let all: BTreeMap<_, _> = facts.deployed.iter().chain(&request.services).collect();
         for (name, service) in all {
-            let obstacle = self.missing_setting(&service.component, target.components.get(name));
-            let obstacle = obstacle.or_else(|| self.missing_node(&service.component));
+            let obstacle = self
+                .missing_setting(&service.component, target.components.get(name))
+                .or_else(|| self.missing_node(&service.component));
             facts
                 .obstacles
                 .extend(obstacle.map(|reason| (name.clone(), reason)));

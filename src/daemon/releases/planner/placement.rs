@@ -69,12 +69,15 @@ impl ReleasePlanner<'_> {
             ReleaseOwner::Component(_) => None,
         };
         let placement = self.view.placement();
-        let placed = self.node_bindings.with(|directory| {
+        let attempt = self.node_bindings.with(|directory| {
             directory.place_project(components, data, preferred.or(origin), current, &placement)
         });
-        let placed = placed.map_err(|VolumeNodeConflict(nodes)| {
-            let names: Vec<_> = nodes.into_iter().map(|node| self.node_bindings.name(node)).collect();
-            let names = names.join(" and ");
+        let placed = attempt.map_err(|VolumeNodeConflict(nodes)| {
+            let names = nodes
+                .into_iter()
+                .map(|node| self.node_bindings.name(node))
+                .collect::<Vec<_>>()
+                .join(" and ");
             ApiError::invalid(format!(
                 "volumes that one service or the direct services of one project use must be on the same node, but are on different nodes: {names}"
             ))

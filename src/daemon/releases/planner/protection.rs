@@ -107,8 +107,9 @@ impl ReleasePlanner<'_> {
             }
             let old = self.catalog.read().snapshot_policies.get(&volume.name);
             let update = target.policies.get(&volume.name);
-            let new = update.and_then(|update| old.updated(update).ok());
-            let new = new.unwrap_or_else(|| old.clone());
+            let new = update
+                .and_then(|update| old.updated(update).ok())
+                .unwrap_or_else(|| old.clone());
             volume.unprotected = self.impossible(&new, node);
             // A failure under other settings may not happen again.
             let failure = if new == old && volume.unprotected.is_none() {

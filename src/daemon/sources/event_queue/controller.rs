@@ -105,15 +105,16 @@ impl EventQueueController {
             .excess_dead_letters(name, COMPONENT_BACKLOG_MAX, BACKLOG_MAX)
             .count();
         // Delivering a dead letter deletes it.
-        let due = list(EventState::Dead)
+        let due: Vec<_> = list(EventState::Dead)
             .enumerate()
             .take_while(|(index, event)| *index < excess || event.at.after(RETENTION) <= now)
             .map(|(_, event)| event)
             .chain(list(EventState::Delayed).take_while(|event| event.at <= now))
             .chain(list(EventState::Ready))
             .filter(|event| !claims.contains_key(&event.key))
-            .take(free.min(CLAIMS_MAX - claims.len()));
-        let due: Vec<_> = due.cloned().collect();
+            .take(free.min(CLAIMS_MAX - claims.len()))
+            .cloned()
+            .collect();
         claims.extend(due.iter().map(|event| (event.key, Claim::Delivering)));
         if !claims.is_empty() {
             all.insert(name.clone(), claims);

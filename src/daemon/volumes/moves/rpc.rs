@@ -83,8 +83,10 @@ async fn begin_move(
             ));
         }
         None => {
-            let peer = context.cluster.live_peer(to);
-            let peer = peer.ok_or_else(|| refused(format!("node {target} is unavailable")))?;
+            let peer = context
+                .cluster
+                .live_peer(to)
+                .ok_or_else(|| refused(format!("node {target} is unavailable")))?;
             for component in group.components.values() {
                 check_fit(&context.view.placement(), component, to, &target)
                     .map_err(|error| refused(error.to_string()))?;
@@ -154,8 +156,8 @@ pub(crate) fn movable(context: &Context, name: &str) -> Result<(VolumeGroup, Nod
     let (message, hint) = match nodes[..] {
         [node] => return Ok((group, node)),
         [] if group.components.is_empty() => {
-            let known = volume_users(&context.catalog);
-            let known = known.keys().map(String::as_str);
+            let users_by_volume = volume_users(&context.catalog);
+            let known = users_by_volume.keys().map(String::as_str);
             return Err(ApiError::not_found("volume", name, known));
         }
         [] => (

@@ -43,9 +43,11 @@ pub(super) async fn begin(
     group: VolumeGroup,
     to: Peer,
 ) -> Result<(), MoveError> {
-    let move_lock = manager.agent.acquire_move_lock().await;
-    let move_lock =
-        move_lock.map_err(|cause| MoveError::OnNode(manager.own_name(), Box::new(cause.into())))?;
+    let move_lock = manager
+        .agent
+        .acquire_move_lock()
+        .await
+        .map_err(|cause| MoveError::OnNode(manager.own_name(), Box::new(cause.into())))?;
     let manager = Arc::clone(manager);
     let (reply, started) = oneshot::channel();
     telemetry::spawn("volume move", async move {
@@ -254,8 +256,10 @@ pub(crate) async fn check_no_foreign_writer(
 }
 
 async fn count_instances(agent: &Agent, name: ComponentName) -> Result<usize, MoveError> {
-    let statuses = agent.statuses(Some(name)).await;
-    let statuses = statuses.ok_or(MoveError::SourceStopping)?;
+    let statuses = agent
+        .statuses(Some(name))
+        .await
+        .ok_or(MoveError::SourceStopping)?;
     Ok(statuses.iter().map(|status| status.instances.len()).sum())
 }
 

@@ -48,8 +48,10 @@ pub(crate) async fn serve(
         }
         Err(busy) => Err(busy.into()),
     };
-    let answer = result.err().map(|error| error.to_string());
-    let answer = answer.unwrap_or_default();
+    let answer = result
+        .err()
+        .map(|error| error.to_string())
+        .unwrap_or_default();
     if let Err(error) = write_frame(&mut stream.send, answer.as_bytes()).await {
         tracing::info!(answer, %error, "cannot respond to the source node of a volume move");
     }
@@ -88,8 +90,9 @@ impl VolumeManager {
         let group = self.context.catalog.read().moving_group(names.clone());
         for component in group.components.values() {
             if let Workload::Image(image) = &component.workload {
-                let fetch = copier.fetch(image);
-                let fetch = fetch.map_err(|cause| MoveError::Image(component.name.clone(), cause));
+                let fetch = copier
+                    .fetch(image)
+                    .map_err(|cause| MoveError::Image(component.name.clone(), cause));
                 within(STEP_TIMEOUT, "pulling the images", fetch).await?;
             }
         }

@@ -77,8 +77,12 @@ impl Offsite<'_> {
             .gather_all(&ListVolumes)
             .await
             .responses;
-        let existing = listed.values().flatten().filter(|volume| !volume.stale);
-        let existing: BTreeSet<_> = existing.map(|volume| volume.name.clone()).collect();
+        let existing: BTreeSet<_> = listed
+            .values()
+            .flatten()
+            .filter(|volume| !volume.stale)
+            .map(|volume| volume.name.clone())
+            .collect();
         let unbound = || {
             let definitions = catalog.read();
             let owners = owners(&definitions);
@@ -288,10 +292,11 @@ impl Offsite<'_> {
         let store = self.manager.agent.blobs.store().clone();
         let dir = dir.join(BLOBS_DIR);
         try_on_disk(move || {
-            let digests = available
+            let digests: BTreeSet<_> = available
                 .into_iter()
-                .filter_map(|artifact| store.blobs(artifact));
-            let digests: BTreeSet<_> = digests.flatten().collect();
+                .filter_map(|artifact| store.blobs(artifact))
+                .flatten()
+                .collect();
             for digest in &digests {
                 fs::hard_link(store.path(*digest), dir.join(digest.hex()))?;
             }

@@ -120,8 +120,10 @@ impl Case {
         }
         let component = (self.user != User::Removed).then(|| json_row(&doc));
         let peer = if self.owner == N1 { N2 } else { N1 };
-        let arrival = VolumeMove::begin(None, peer, self.owner).unwrap();
-        let arrival = arrival.advanced().advanced();
+        let arrival = VolumeMove::begin(None, peer, self.owner)
+            .unwrap()
+            .advanced()
+            .advanced();
         let last = match self.history {
             History::Pinned => None,
             History::Moved => Some(arrival),

@@ -212,8 +212,11 @@ impl Planner<'_> {
         let is_unknown =
             |name: &&String| !self.owners.contains_key(*name) && self.history(name).is_empty();
         if let Some(name) = volumes.iter().find(is_unknown) {
-            let known = self.definitions.snapshots.iter();
-            let known = known.map(|(known, _)| known.as_str());
+            let known = self
+                .definitions
+                .snapshots
+                .iter()
+                .map(|(known, _)| known.as_str());
             let others = known.filter(|known| *known != name.as_str());
             return Err(ApiError::not_found("volume", name, others));
         }
@@ -233,10 +236,14 @@ impl Planner<'_> {
             (true, Some(project), None, false) => self.select_project(project),
             (true, None, Some(from), false) => {
                 // Match by volume, because the membership no longer knows a removed node.
-                let on_node = self.owners.iter().filter(|(volume, node)| {
-                    node.to_string() == *from || self.node_name(volume, **node) == *from
-                });
-                let on_node: Volumes = on_node.map(|(volume, _)| volume.clone()).collect();
+                let on_node: Volumes = self
+                    .owners
+                    .iter()
+                    .filter(|(volume, node)| {
+                        node.to_string() == *from || self.node_name(volume, **node) == *from
+                    })
+                    .map(|(volume, _)| volume.clone())
+                    .collect();
                 if on_node.is_empty() && self.nodes.directory().named(from).is_empty() {
                     return Err(ApiError::new(
                         ErrorCode::NotFound,

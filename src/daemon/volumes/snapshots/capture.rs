@@ -127,8 +127,8 @@ pub(crate) async fn create(
     let id = captured
         .values()
         .next()
-        .map(|(snapshot, _)| snapshot.id.clone());
-    let id = id.unwrap_or_default();
+        .map(|(snapshot, _)| snapshot.id.clone())
+        .unwrap_or_default();
     progress.set_snapshot(&id);
     if trigger != Trigger::Restore {
         record_attempt(
@@ -213,8 +213,10 @@ async fn capture(
 
     let definitions = context.catalog.read();
     let now = Clock::wall();
-    let key = definitions.snapshot_keys.current();
-    let key = key.ok_or(SnapshotError::Key)?;
+    let key = definitions
+        .snapshot_keys
+        .current()
+        .ok_or(SnapshotError::Key)?;
     let id = format!("{:08x}", fastrand::u32(..));
     let mut new = Captured::new();
     let mut unchanged = Captured::new();
@@ -444,8 +446,8 @@ pub(crate) async fn observe(
     let bytes = usage.as_ref().ok().map(|usage| usage.bytes);
     let error = usage
         .err()
-        .filter(|error| matches!(error, CopyError::CustomDriver(_)));
-    let error = error.map(|error| error.to_string());
+        .filter(|error| matches!(error, CopyError::CustomDriver(_)))
+        .map(|error| error.to_string());
     let edit = snapshots::update([volume.clone()], move |_, history, now| {
         if is_replaced {
             history.retire(now);

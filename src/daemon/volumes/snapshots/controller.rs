@@ -179,13 +179,13 @@ impl Controller for SnapshotController {
     fn keys(&mut self) -> BTreeSet<String> {
         let context = &self.manager.context;
         let me = self.manager.context.me.node;
-        let local = context
+        let mut local = context
             .view
             .status()
             .nodes
             .get(&me)
-            .map(|info| info.volumes.clone());
-        let mut local = local.unwrap_or_default();
+            .map(|info| info.volumes.clone())
+            .unwrap_or_default();
         if local.is_empty() || fencing::is_fenced(context) {
             return BTreeSet::new();
         }

@@ -65,16 +65,20 @@ impl Gateway {
         let volume = volume.to_owned();
         let key = snapshot.key.clone();
         let request = SessionRequest { volume, key, mode };
-        let password = context.catalog.snapshot_password(&request.key);
-        let password = password.ok_or(SnapshotError::Key)?;
+        let password = context
+            .catalog
+            .snapshot_password(&request.key)
+            .ok_or(SnapshotError::Key)?;
         let stream = if node == context.me.node {
             let (client, server) = local_streams();
             let store = Arc::clone(&manager.snapshots.store);
             telemetry::spawn("repository session", store.serve(request, server));
             client
         } else {
-            let peer = context.cluster.live_peer(node);
-            let peer = peer.ok_or(SnapshotError::NodeDown)?;
+            let peer = context
+                .cluster
+                .live_peer(node)
+                .ok_or(SnapshotError::NodeDown)?;
             let request = StreamRequest::Repository(request);
             request.send(&context.cluster.transport, peer).await?
         };

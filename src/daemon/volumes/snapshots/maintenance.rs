@@ -116,8 +116,12 @@ async fn run(
     let stored = found.iter().flat_map(|local| local.snapshots.clone());
     let garbage = garbage(&stored.collect(), &expected, Clock::wall());
     for local in found {
-        let ids = local.snapshots.keys().filter(|id| garbage.contains(*id));
-        let ids: Vec<String> = ids.cloned().collect();
+        let ids: Vec<String> = local
+            .snapshots
+            .keys()
+            .filter(|id| garbage.contains(*id))
+            .cloned()
+            .collect();
         if ids.len() == local.snapshots.len() {
             try_on_disk(move || fs::remove_dir_all(local.dir)).await?;
         } else if !local.is_quarantined() && (requested.prune || !ids.is_empty()) {
@@ -153,8 +157,8 @@ async fn scan(parent: &Path) -> io::Result<Vec<LocalRepository>> {
         for entry in fs::read_dir(parent)? {
             let dir = entry?.path();
             let snapshots = files(&dir.join("snapshots"))?.into_iter();
-            let stamp = fs::metadata(dir.join(VERIFIED_STAMP));
-            let stamp = stamp.or_else(|_| fs::metadata(dir.join("config")));
+            let stamp = fs::metadata(dir.join(VERIFIED_STAMP))
+                .or_else(|_| fs::metadata(dir.join("config")));
             found.push(LocalRepository {
                 snapshots: snapshots.map(|(id, file)| (id, modified(file))).collect(),
                 verified: stamp.map(modified).unwrap_or_default(),
@@ -402,8 +406,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_that_awaits_its_record_is_not_pruned() {
-        let stored = [("expired", 1), ("recorded", 2), ("uploaded", 3)];
-        let stored = stored.map(|(id, at)| (id.to_owned(), Wall(at))).into();
+        let times = [("expired", 1), ("recorded", 2), ("uploaded", 3)];
+        let stored = times.map(|(id, at)| (id.to_owned(), Wall(at))).into();
         let pruned = |now| {
             garbage(&stored, &["rec".to_owned()].into(), now)
                 .into_iter()

@@ -114,9 +114,10 @@ impl Host {
     pub(super) fn addresses(&self, caller: &Component) -> BTreeMap<String, Vec<Address>> {
         let peers = caller.peers.iter().filter_map(|peer| {
             let callee = &self.definitions.get(&peer.component)?.component;
-            let shared = callee.endpoints().into_iter();
-            let shared =
-                shared.filter(|it| caller.project_networks().contains_key(&*it.network.name));
+            let shared = callee
+                .endpoints()
+                .into_iter()
+                .filter(|it| caller.project_networks().contains_key(&*it.network.name));
             let number = callee.fixed_host_number();
             let addresses =
                 shared.filter_map(|it| Some((it.network.clone(), it.fixed_address(number?))));

@@ -178,8 +178,11 @@ impl File {
     }
 
     fn service(&self, entry: &Entry) -> Service {
-        let neighbors = self.entries.iter().flatten();
-        let neighbors = neighbors.filter(|other| !other.networks.is_disjoint(&entry.networks));
+        let neighbors = self
+            .entries
+            .iter()
+            .flatten()
+            .filter(|other| !other.networks.is_disjoint(&entry.networks));
         let peers = neighbors
             .flat_map(|other| other.names().map(|name| format!("{name}={}", other.name())));
         let aliases = entry.networks.iter().flat_map(|network| {

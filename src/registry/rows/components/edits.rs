@@ -41,7 +41,9 @@ impl From<PutComponent> for Edit {
             let component = workers::checked(definitions, new.component, new.has_explicit_kind)?;
             let name = &component.name;
             if let Some(project) = component.declared_project()
-                && !(definitions.projects.get(project))
+                && !definitions
+                    .projects
+                    .get(project)
                     .is_some_and(|row| row.members.components.contains(name))
             {
                 return Err(EditError::Rejected(format!(
@@ -282,8 +284,9 @@ fn put(
     is_serving: bool,
     now: Wall,
 ) -> Result<Vec<Write>, EditError> {
-    let before = definitions.component(&component.name);
-    let before = before.map(|entry| &*entry.value);
+    let before = definitions
+        .component(&component.name)
+        .map(|entry| &*entry.value);
     let mut component =
         before.map_or_else(|| component.clone(), |before| component.bound_like(before));
     if let Some(before) = before
@@ -348,8 +351,8 @@ mod tests {
         let put = |registry: &mut Registry, max: u32| {
             let before = Definitions::of(registry);
             let doc = json!({"image": "db", "max": max});
-            let component = Component::parse_with(&name, &doc, before.image_volumes.of(&name));
-            let component = component.expect("valid");
+            let component =
+                Component::parse_with(&name, &doc, before.image_volumes.of(&name)).expect("valid");
             let old = before.component(&name);
             let warnings = old.and_then(|old| component.orphaned_data_warning(&old.value));
             let put = PutComponent {

@@ -135,8 +135,8 @@ impl Definitions {
                 .mounting
                 .get(volume)
                 .into_iter()
-                .flatten();
-            let others = others.filter(|name| **name != component.name);
+                .flatten()
+                .filter(|name| **name != component.name);
             for other in others.filter_map(|name| self.component(name)) {
                 sharers.volumes.insert(volume.clone());
                 sharers.components.push(Arc::clone(&other.value));
@@ -185,16 +185,19 @@ impl Definitions {
 
     /// The components that may mount a volume: their definition names it, or their image declares it.
     pub fn users(&self, volume: &str) -> BTreeSet<ComponentName> {
-        let declared = self.image_volumes.iter();
-        let declared =
-            declared.filter_map(|(name, mount)| (mount.source == volume).then_some(name));
+        let declared = self
+            .image_volumes
+            .iter()
+            .filter_map(|(name, mount)| (mount.source == volume).then_some(name));
         let named = self.node_bindings.mounting(volume);
         named.chain(declared).cloned().collect()
     }
 
     fn mounting(&self, volume: &str) -> Vec<Arc<Component>> {
-        let users = self.users(volume).into_iter();
-        let users = users.filter_map(|name| Some(Arc::clone(&self.component(&name)?.value)));
+        let users = self
+            .users(volume)
+            .into_iter()
+            .filter_map(|name| Some(Arc::clone(&self.component(&name)?.value)));
         let mounts = |component: &Arc<Component>| {
             component
                 .named_volumes()

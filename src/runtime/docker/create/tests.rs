@@ -115,8 +115,8 @@ fn gpu_requests_and_runtime_are_passed_to_docker() {
 
 #[test]
 fn a_network_without_an_address_is_refused() {
-    let error = body_with("", |component| component.network = Some("none".into()));
-    let error = error.expect_err("refused");
+    let error =
+        body_with("", |component| component.network = Some("none".into())).expect_err("refused");
     assert!(error.reason.contains("\"none\""), "{error}");
 }
 
