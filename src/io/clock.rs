@@ -1,9 +1,15 @@
 //! The only place that reads clocks and system randomness. All other code gets the values as
 //! arguments.
+//!
+//! With the feature `test-util`, both clocks follow a tokio runtime whose time is paused.
 
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+#[cfg(feature = "test-util")]
+mod paused;
+
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use maelstrom_base::time::{Mono, Now, Wall};
+use tokio::time::Instant;
 
 /// Source of monotonic and wall-clock time.
 #[derive(Debug, Clone, Copy)]
@@ -38,9 +44,10 @@ impl Clock {
 
     #[expect(clippy::disallowed_methods, reason = "this is where the clock is read")]
     pub fn wall() -> Wall {
-        let since = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
+        let now = SystemTime::now();
+        #[cfg(feature = "test-util")]
+        let now = paused::system_time().unwrap_or(now);
+        let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         Wall(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
@@ -60,8 +67,8 @@ impl Clock {
     }
 
     /// Converts `deadline` to the time that tokio's timers use.
-    pub fn instant(&self, deadline: Mono) -> tokio::time::Instant {
-        tokio::time::Instant::from_std(self.start + std::time::Duration::from_nanos(deadline.0))
+    pub fn instant(&self, deadline: Mono) -> Instant {
+        self.start + std::time::Duration::from_nanos(deadline.0)
     }
 }
 
