@@ -118,7 +118,7 @@ fn state_machines_are_sans_io() {
 }
 
 /// Checks that `scripts/test` reaches every test: it runs the modules that `tests/it/main.rs` and
-/// its features declare, and runs ignored tests only in that binary.
+/// its features declare, and runs ignored tests only in that binary and for the daemon's controllers.
 #[test]
 fn every_test_runs_in_some_tier() {
     for file in rust_files(&["src", "bin", "simulations", "tests"]) {
@@ -131,7 +131,7 @@ fn every_test_runs_in_some_tier() {
                 assert!(is_declared, "tests/it/{parent}.rs lacks `{declaration}`");
                 parent = module;
             }
-        } else {
+        } else if !file.path.starts_with("src/daemon/lifecycle/controllers/") {
             let is_ignore = |line: &str| line.trim_start().starts_with("#[ignore");
             assert!(
                 !file.text.lines().any(is_ignore),

@@ -74,3 +74,6 @@ pub(super) fn start(
     }
     runner.errors
 }
+
+#[cfg(test)]
+mod tests;
