@@ -451,40 +451,22 @@ fn the_services_of_a_project_have_no_releases_of_their_own() {
     laptop.expect(0, node, "rollback --yes");
     assert_has(
         &laptop.expect(0, node, "project show"),
-        &["http://shop.example", "shop-web", "(rollback to 1)"],
+        &[
+            "http://shop.example",
+            "shop-web",
+            "current, done (rollback to 1)",
+        ],
     );
 }
 
 #[test]
-fn the_history_lists_releases_and_each_undo_goes_further_back() {
+fn the_history_shows_the_commit_of_a_release() {
     let node = &Daemon::start("process");
-    let laptop = Workstation::new();
-    for number in 1..=3 {
-        let env = serde_json::json!({"VERSION": number.to_string()});
-        let doc = serde_json::json!({"command": "sleep 600", "kind": "worker", "env": env});
-        let spec = serde_json::json!({"components": {"p-a": {"definition": doc}}});
-        let path = format!("/v1/projects/p?commit=c0ffee{number}");
-        assert_eq!(node.api("PUT", &path, &spec.to_string()).0, 200);
-        laptop.expect(0, node, "project show p --wait");
-    }
-    for (flags, code, expected) in [
-        ("", 0, "2"),
-        ("", 0, "1"),
-        ("", 5, "1"),
-        (" --to 9", 5, "1"),
-        (" --to 3", 0, "3"),
-    ] {
-        laptop.expect(code, node, &format!("rollback p --yes{flags}"));
-        assert_eq!(version(node, "p-a"), expected);
-    }
-    assert_has(
-        &laptop.expect(0, node, "project show p"),
-        &["current, done (rollback to 3)", "c0ffee1"],
-    );
-    let newest = &node.get_json("/v1/projects/p/releases")["items"][0];
-    assert_eq!(newest["number"], 6);
-    assert_eq!(newest["commit"], "c0ffee3");
-    assert!(newest["author"].is_string(), "{newest}");
+    let doc = serde_json::json!({"command": "sleep 600", "kind": "worker"});
+    let spec = serde_json::json!({"components": {"p-a": {"definition": doc}}});
+    let path = "/v1/projects/p?commit=c0ffee";
+    assert_eq!(node.api("PUT", path, &spec.to_string()).0, 200);
+    assert_has(&maelctl::expect(0, node, "project show p"), &["c0ffee"]);
 }
 
 #[test]

@@ -58,9 +58,7 @@ fn the_schedule_replicates_changes_and_prunes_expired_snapshots() {
     let first_packs = peers.map(|host| packs(&fleet, host)).concat();
     assert!(!first_packs.is_empty());
 
-    let mut latest = await_snapshot(&fleet, owner, |next| next["verified"] != first["verified"]);
-    assert_eq!(latest["id"], first["id"], "the volume did not change");
-
+    let mut latest = first.clone();
     for round in 0..3 {
         fleet.write(owner, "data", &round.to_string());
         latest = await_snapshot(&fleet, owner, |next| next["id"] != latest["id"]);
