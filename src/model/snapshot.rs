@@ -84,15 +84,25 @@ pub struct Replica {
     pub is_damaged: bool,
 }
 
+/// Identifies a release of a project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseRef {
+    pub number: u32,
+    /// Numbers repeat when a project is removed and deployed again on the same volumes.
+    pub id: u64,
+}
+
 /// A crash-consistent, point-in-time copy of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// Eight hex digits, shared by the volumes that were captured together.
+    /// Eight hex digits, shared by the volumes that were captured together: a project's *recovery point*.
     pub id: String,
     /// The volume's restore epoch. Ranks the snapshots of a stale copy below current ones.
     pub epoch: u64,
     /// Orders the snapshots of an epoch without relying on clocks.
     pub sequence: u64,
+    /// The instant of the content. Equal within a recovery point, unless a volume had to follow the
+    /// others.
     pub taken: Wall,
     /// When the volume was last seen to have exactly this content.
     pub verified: Wall,
@@ -101,6 +111,9 @@ pub struct Snapshot {
     pub trigger: Trigger,
     /// The components that mounted the volume.
     pub components: BTreeSet<ComponentName>,
+    /// The last release of the volume's project whose jobs had all run on this data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<ReleaseRef>,
     /// Allocated size of the volume.
     pub bytes: u64,
     /// Size of the volume including the holes of sparse files.

@@ -6,6 +6,7 @@ pub mod access;
 pub mod audit;
 pub mod cascade;
 pub mod edit;
+pub mod recovery;
 pub mod rows;
 pub mod secrets;
 mod start_order;

@@ -64,7 +64,7 @@ mod volumes;
 pub use volumes::undeclared as undeclared_volumes;
 
 pub use super::volume::CopyError;
-pub use copier::{PendingImport, VolumeCopier};
+pub use copier::{PendingImport, StagedSet, VolumeCopier, VolumeSet};
 pub use inventory::{ExistingNetwork, Inventory};
 pub use parking::ParkedContainers;
 pub use project_networks::{NetworkOwner, ProjectNetworks};

@@ -63,7 +63,7 @@ pub(super) async fn list_snapshots(
     Ok(context.list(views.collect()))
 }
 
-/// Starts an asynchronous snapshot of a volume and of the volumes that are mounted together with it.
+/// Starts an asynchronous snapshot of a volume and of its project's other volumes on that node.
 #[utoipa::path(
     post,
     path = "/v1/volumes/{name}/snapshots",

@@ -403,7 +403,8 @@ async fn displace(
     progress.phase("stopping instances that write to the volume", None);
     takeover.stop_writers().await?;
     if !lock.volumes.is_empty() {
-        let created = snapshots::create(manager, lock, Trigger::Restore, progress).await;
+        let created =
+            snapshots::create(manager, lock, &lock.volumes, Trigger::Restore, progress).await;
         created.map_err(RestoreError::UndoSnapshot)?;
         lock.volumes.clear();
     }

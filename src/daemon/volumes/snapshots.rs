@@ -14,6 +14,7 @@ pub(crate) mod restic;
 pub(crate) mod rpc;
 mod session;
 mod store;
+mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,6 +22,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use maelstrom_base::id::NodeId;
+use maelstrom_io::clock::Clock;
 use maelstrom_model::snapshot::SnapshotSupport;
 use maelstrom_model::units::round_bytes;
 use maelstrom_node::ClusterView;
@@ -229,11 +231,24 @@ pub(crate) fn owners(definitions: &Definitions) -> BTreeMap<String, NodeId> {
     owners
 }
 
-/// Adds the local volumes that are mounted together with `volumes` and have snapshots turned on.
-fn with_group(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<String> {
+/// Adds the other local volumes of the projects of `volumes`, and those that are mounted together with
+/// any of them, unless their snapshots are turned off or suspended.
+fn with_project(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<String> {
     let definitions = context.catalog.read();
-    let group = definitions.group(volumes.clone());
     let owners = owners(&definitions);
+    let mut included = volumes.clone();
+    for project in volumes
+        .iter()
+        .filter_map(|it| definitions.project_using(it))
+    {
+        let others = definitions.project_volumes(project).into_iter();
+        included.extend(others.filter(|volume| {
+            owners.get(volume) == Some(&context.me.node)
+                && definitions.wants_snapshots(volume)
+                && !is_suspended(&definitions, volume)
+        }));
+    }
+    let group = definitions.group(included);
     volumes.extend(group.volumes.into_iter().filter(|volume| {
         owners
             .get(volume)
@@ -241,6 +256,16 @@ fn with_group(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<Stri
             && definitions.wants_snapshots(volume)
     }));
     volumes
+}
+
+/// Whether automatic snapshots of a volume wait, because a recent one has hit `max_freeze`.
+fn is_suspended(definitions: &Definitions, volume: &str) -> bool {
+    let max_freeze = definitions.snapshot_policies.get(volume).max_freeze;
+    let status = definitions
+        .snapshots
+        .get(volume)
+        .and_then(|it| it.status.as_ref());
+    status.is_some_and(|status| status.is_suspended(max_freeze, Clock::wall()))
 }
 
 /// Why `node` cannot take snapshots, if it has reported a reason.

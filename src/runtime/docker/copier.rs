@@ -19,6 +19,8 @@ mod import;
 mod merge;
 mod stage;
 
+pub use stage::{StagedSet, VolumeSet};
+
 pub(super) use import::HELPER_PREFIX;
 pub use import::PendingImport;
 

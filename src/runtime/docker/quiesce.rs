@@ -134,23 +134,27 @@ pub(super) struct Quiescence {
 }
 
 impl Quiescence {
+    /// Waits for the writers that are stopping. A stop holds its instance's lock for the grace period,
+    /// which is too long for [`Self::prepare`] to block starts.
+    pub(super) async fn await_stops(shared: &Shared, names: &[String]) {
+        let is_stopping = shared
+            .table
+            .running()
+            .iter()
+            .any(|instance| instance.is_stopping());
+        if is_stopping && let Ok(writers) = writers(shared, names).await {
+            for instance in instances(shared, &writers) {
+                drop(timeout(STOP_TIMEOUT, instance.frozen.lock()).await);
+            }
+        }
+    }
+
     /// Takes the locks and arms the watchdog, without freezing yet.
     pub(super) async fn prepare(
         shared: &Shared,
         names: &[String],
         budget: Duration,
     ) -> io::Result<Self> {
-        // A stop holds its instance's lock for the grace period, which is too long to block starts.
-        if shared
-            .table
-            .running()
-            .iter()
-            .any(|instance| instance.is_stopping())
-        {
-            for instance in instances(shared, &writers(shared, names).await?) {
-                drop(timeout(STOP_TIMEOUT, instance.frozen.lock()).await);
-            }
-        }
         let prepared = timeout(PREPARE_TIMEOUT, Self::lock(shared, names, budget)).await;
         prepared
             .map_err(|_| io::Error::other("timed out waiting for containers to start or stop"))?

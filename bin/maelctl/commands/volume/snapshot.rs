@@ -15,9 +15,10 @@ use crate::output::age;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl volume snapshot pgdata\n",
-    after_help = "Containers that write to the volume are frozen briefly, and their other volumes \
-                  are captured at the same instant. The snapshot is stored on up to two other \
-                  nodes. Maelstrom also takes a snapshot every hour by default."
+    after_help = "The other volumes of the project on that node are captured at the same instant, as \
+                  one recovery point. Containers that write to them are frozen briefly. The \
+                  snapshot is stored on up to two other nodes. Maelstrom also takes one every hour \
+                  by default, after a migration, and when the project falls asleep."
 )]
 pub(crate) struct TakeArgs {
     /// Names of the volumes
@@ -50,7 +51,7 @@ pub(super) async fn take(args: &TakeArgs, context: &Context) -> Result<(), Failu
     let mut captured: Vec<String> = Vec::new();
     context
         .each(&args.volumes, async |volume| {
-            // A snapshot includes the volumes that are mounted together.
+            // A snapshot includes the other volumes of the project.
             if captured.contains(volume) {
                 return Ok(());
             }

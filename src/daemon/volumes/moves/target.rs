@@ -153,11 +153,11 @@ async fn displace(manager: &VolumeManager, names: &[String]) -> Result<(), MoveE
     }
     let lock = manager.snapshots.lock(names.to_vec()).await;
     let progress = Progress::default();
-    let saved = snapshots::create(manager, &lock, Trigger::Restore, &progress).await;
+    let saved = snapshots::create(manager, &lock, &lock.volumes, Trigger::Restore, &progress).await;
     for name in names {
         manager.agent.copier()?.discard_staging(name).await?;
     }
-    saved.map(drop).map_err(|cause| MoveError::StaleCopy {
+    saved.map_err(|cause| MoveError::StaleCopy {
         name: names.join(" "),
         node: manager.context.cluster.name(manager.context.me.node),
         cause: Box::new(cause),

@@ -15,7 +15,7 @@ use maelstrom_runtime::docker::{CopyError, VolumeCopier};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::operation::Progress;
-use super::{SnapshotError, capture, owners, replicas, with_group};
+use super::{SnapshotError, capture, owners, replicas, with_project};
 use crate::context::controller::{BoxError, Controller, SingletonKey};
 use crate::volumes::{VolumeManager, fencing};
 
@@ -49,7 +49,7 @@ pub(crate) struct VolumeState {
     /// The start of the sleep during which the last snapshot began.
     captured_sleep: Option<Wall>,
     /// A snapshot that is slow and continues in the background.
-    running: Option<AbortOnDropHandle<Result<String, SnapshotError>>>,
+    running: Option<AbortOnDropHandle<Result<(), SnapshotError>>>,
 }
 
 impl SnapshotController {
@@ -81,8 +81,7 @@ impl SnapshotController {
         let Some(status) = &history.status else {
             return false;
         };
-        let policy = context.catalog.read().snapshot_policies.get(volume);
-        if status.is_suspended(policy.max_freeze, Clock::wall()) {
+        if super::is_suspended(&context.catalog.read(), volume) {
             return false;
         }
         let lacks_replica = history
@@ -250,14 +249,15 @@ impl Controller for SnapshotController {
             return self.confirm_unchanged(volume).await;
         }
         // Do not let a long operation on one volume delay the others.
-        let volumes = with_group(context, [volume.clone()].into());
+        let required = BTreeSet::from([volume.clone()]);
+        let volumes = with_project(context, required.clone());
         let lock = tokio::time::timeout(INTERVAL, manager.snapshots.lock(volumes)).await;
         if let Ok(lock) = lock
             && self.is_due(volume, every, is_reconfigured)
         {
             let manager = Arc::clone(&self.manager);
             let mut task = AbortOnDropHandle::new(telemetry::spawn("snapshot", async move {
-                capture::create(&manager, &lock, Trigger::Scheduled, &Progress::default()).await
+                capture::refresh(&manager, &lock, &required).await
             }));
             match tokio::time::timeout(COPY_WAIT, &mut task).await {
                 Ok(result) => {

@@ -57,8 +57,14 @@ impl Progress {
         self.view.lock().warnings.push(warning);
     }
 
-    pub(super) fn set_snapshot(&self, id: &str) {
-        self.view.lock().snapshot = Some(id.to_owned());
+    /// Reports that a volume was saved as snapshot `id`.
+    pub(super) fn add_snapshot(&self, volume: &String, id: &str) {
+        let mut view = self.view.lock();
+        view.snapshot = Some(id.to_owned());
+        if !view.volumes.contains(volume) {
+            view.volumes.push(volume.clone());
+            view.volumes.sort();
+        }
     }
 
     fn view(&self) -> OperationView {

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::rpc::{Rpc, RpcResult};
 use crate::volumes::{VolumeManager, restore, snapshots};
 
-/// Starts one snapshot of volumes on the receiving node. Volumes that are mounted together with
-/// them are included, unless their snapshots are turned off.
+/// Starts one snapshot of volumes on the receiving node. It includes the other volumes of their
+/// projects, but does not fail with those.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StartSnapshot {
     pub(crate) volumes: BTreeSet<String>,
@@ -27,15 +27,14 @@ impl Rpc for StartSnapshot {
     type State = VolumeManager;
 
     async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
-        let volumes = snapshots::with_group(&manager.context, self.volumes);
+        let volumes = snapshots::with_project(&manager.context, self.volumes.clone());
         let shared = Arc::clone(&manager);
         Ok(shared
             .snapshots
             .operations
-            .spawn(volumes.clone(), |progress| async move {
+            .spawn(self.volumes.clone(), |progress| async move {
                 let lock = manager.snapshots.lock(volumes).await;
-                let created = snapshots::create(&manager, &lock, self.trigger, &progress).await;
-                created.map(drop)
+                snapshots::create(&manager, &lock, &self.volumes, self.trigger, &progress).await
             }))
     }
 }

@@ -73,6 +73,7 @@ impl TestCluster {
                 is_damaged: false,
             }],
             retired: None,
+            release: None,
         });
         SnapshotRows::set(&mut self.definitions, volume.to_owned(), Some(history));
     }
