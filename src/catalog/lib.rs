@@ -365,6 +365,10 @@ impl ComponentDefinitions for Catalog {
         self.read().is_releasing(project)
     }
 
+    fn awaits_job(&self, name: &ComponentName) -> bool {
+        self.read().awaited_job(name).is_some()
+    }
+
     fn is_outgoing(&self, name: &ComponentName) -> bool {
         self.read().is_outgoing(name)
     }

@@ -1,4 +1,4 @@
-//! Operator overrides for a component: stop it, or terminate its instances.
+//! Operator overrides for a component: stop it, terminate its instances, or run it again.
 //!
 //! Stored separately from the definition, so that a concurrent deploy cannot undo them.
 
@@ -18,6 +18,9 @@ pub struct OperatorOverrides {
     /// Time of the latest request to terminate all instances. Strictly increasing.
     #[serde(default)]
     pub ended: Wall,
+    /// Set while a job has yet to run again on restored data. Its dependents do not start meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rerun: Option<Rerun>,
     /// The number of completed replicas of the current revision, derived from its observations.
     #[serde(skip)]
     pub completed: u32,
@@ -27,6 +30,14 @@ pub struct OperatorOverrides {
     /// This node's boot fence, if it applies to the component.
     #[serde(skip)]
     pub boot_fence: BootFence,
+}
+
+/// A run of a job that a restore has asked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Rerun {
+    pub requested: Wall,
+    /// The number of runs since then, all of which have failed.
+    pub failures: u32,
 }
 
 impl OperatorOverrides {
@@ -42,6 +53,7 @@ impl OperatorOverrides {
         Some(others.fold(latest, |all, sibling| Self {
             is_stopped: all.is_stopped || sibling.is_stopped,
             ended: all.ended.max(sibling.ended),
+            rerun: all.rerun.max(sibling.rerun),
             ..all
         }))
     }

@@ -81,6 +81,11 @@ pub trait ComponentDefinitions: Debug + Send + Sync {
         false
     }
 
+    /// Whether a component waits for a job that runs again after a restore.
+    fn awaits_job(&self, _: &ComponentName) -> bool {
+        false
+    }
+
     /// The other services on the node of a service's project that do not depend on it, each with
     /// whether the service declares that it depends on them. Those come first.
     fn possible_dependencies(&self, _: &ComponentName) -> Vec<(ComponentName, bool)> {

@@ -5,8 +5,8 @@
 //! wake, and turns its state into an order for each activation.
 //!
 //! Invariants: an event from outside is served only while the gate is open, except by a job during a
-//! release. The gate closes only while there is none. A gate that is asleep is not visited until
-//! something changes.
+//! release or after a restore. The gate closes only while there is none. A gate that is asleep is not
+//! visited until something changes.
 
 mod gate;
 mod pressure;
@@ -430,12 +430,16 @@ impl Node {
         let clients = self.definitions.stop_order(&leaving);
         let waking = gate.and_then(|gate| gate.waking_for(now.mono));
         let outgoing = waking.map(|_| self.outgoing(name)).unwrap_or_default();
-        // The release replaces those only after its jobs, which therefore wait for just the others.
-        let admits_jobs = !outgoing.is_empty()
+        // These start only after a job, which therefore waits for just the others.
+        let follows_job = |member: &Activation| {
+            let name = &member.component().name;
+            outgoing.contains(name) || self.definitions.awaits_job(name)
+        };
+        let admits_jobs = waking.is_some()
+            && self.members(name).any(follows_job)
             && (waking >= Some(WAKE_TIMEOUT)
                 || self.members(name).all(|it| {
-                    outgoing.contains(&it.component().name)
-                        || !gate::is_awaited(it.start_state(now.mono), Duration::ZERO)
+                    follows_job(it) || !gate::is_awaited(it.start_state(now.mono), Duration::ZERO)
                 }));
         let mut inputs = Vec::new();
         for member in self.members(name) {

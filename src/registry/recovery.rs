@@ -1,11 +1,20 @@
 //! Relates the data in a project's volumes to its releases.
+//!
+//! A snapshot records the release whose jobs its data has seen. A restore marks the later jobs in the
+//! edit that commits it, so no service starts on an older schema, whatever happens to the client.
 
 use std::collections::BTreeSet;
 
-use maelstrom_base::id::ProjectName;
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::Write;
+use maelstrom_deploy::release::Stage;
+use maelstrom_model::component::Kind;
 use maelstrom_model::snapshot::ReleaseRef;
 
-use crate::rows::Definitions;
+use crate::edit::EditError;
+use crate::rows::releases::ReleaseSide;
+use crate::rows::{Definitions, overrides};
 
 impl Definitions {
     /// The volumes that a project's components mount.
@@ -34,10 +43,94 @@ impl Definitions {
     /// The last release whose jobs have all run on the present data of a volume.
     pub fn release_of(&self, volume: &String) -> Option<ReleaseRef> {
         let project = self.projects.get(self.project_using(volume)?)?;
+        let mut members = project.members.components.iter();
+        if members.any(|name| self.overrides.of(name).rerun.is_some()) {
+            return None;
+        }
         let release = project.in_place()?;
         Some(ReleaseRef {
             number: release.number,
             id: release.id,
         })
+    }
+
+    /// The jobs that the deployed code relies on, and that have run since `release` ended, if that is
+    /// known. A service that has completed, such as a migration without dependents, counts as a job.
+    pub fn jobs_since(
+        &self,
+        volume: &String,
+        release: Option<ReleaseRef>,
+    ) -> BTreeSet<ComponentName> {
+        let mut jobs = BTreeSet::new();
+        let Some(name) = self.project_using(volume) else {
+            return jobs;
+        };
+        let component = |name: &ComponentName| Some(&self.component(name)?.value);
+        let is_job = |name: &&ComponentName| component(name).is_some_and(|it| it.kind == Kind::Job);
+        let is_completed =
+            |name: &&ComponentName| component(name).is_some_and(|it| it.is_completed());
+        for later in self.projects[name].releases() {
+            if release.is_some_and(|it| it.id == later.id) {
+                return jobs;
+            }
+            if later.was_applied() || later.stage == Stage::Rolling {
+                jobs.extend(later.ran.iter().filter(is_job).cloned());
+                jobs.extend(later.put.iter().filter(is_completed).cloned());
+            }
+        }
+        // The data is older than the history.
+        if let Some(current) = self.current_content(name)
+            && self.projects[name].halted().is_none()
+        {
+            let due = current.components.iter().filter(|(_, it)| it.runs);
+            jobs.extend(due.map(|(name, _)| name).filter(is_job).cloned());
+        }
+        jobs
+    }
+
+    /// A job that must run again before a component starts.
+    pub fn awaited_job(&self, name: &ComponentName) -> Option<ComponentName> {
+        let mut jobs = self.overrides.reruns().map(|(job, _)| job);
+        let found = jobs.find(|job| {
+            let before = self.component(name).and_then(|it| it.value.before.as_ref());
+            before == Some(job) || self.all_dependencies(name).contains(job)
+        });
+        found.cloned()
+    }
+
+    /// Whether a job may run again now. Two runs of a migration must not overlap.
+    pub fn may_rerun(&self, job: &ComponentName) -> bool {
+        let is_planned = self.projects.open().any(|(owner, row)| {
+            let target = self
+                .releases
+                .get(&owner, row.release.id, ReleaseSide::Target);
+            row.release.stage == Stage::Rolling
+                && !row.release.ran.contains(job)
+                && target.is_some_and(|it| it.plan.jobs().any(|planned| planned == job))
+        });
+        !is_planned && self.awaited_job(job).is_none()
+    }
+}
+
+/// What changes along with the commit of a restore.
+#[derive(Debug, Clone, Default)]
+pub struct Recovery {
+    /// The volumes whose data must catch up with the deployed code, each with its release.
+    pub releases: Vec<(String, Option<ReleaseRef>)>,
+}
+
+impl Recovery {
+    pub(crate) fn writes(
+        &self,
+        definitions: &Definitions,
+        now: Wall,
+    ) -> Result<Vec<Write>, EditError> {
+        let mut jobs = BTreeSet::new();
+        for (volume, release) in &self.releases {
+            jobs.extend(definitions.jobs_since(volume, *release));
+        }
+        jobs.iter()
+            .map(|job| overrides::rerun(definitions, job, now))
+            .collect()
     }
 }

@@ -103,7 +103,7 @@ impl Definitions {
         })
     }
 
-    fn all_dependencies(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
+    pub(crate) fn all_dependencies(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
         reachable(name, |name| self.depends_on(name))
     }
 }

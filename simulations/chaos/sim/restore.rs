@@ -14,6 +14,7 @@ use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_model::volume_restore::{
     BootFence, Epochs, ProtocolError, Step, VolumeEpochs, VolumeRestore, read_proposal,
 };
+use maelstrom_registry::recovery::Recovery;
 use maelstrom_registry::rows::volume_moves::ownership_digest;
 use maelstrom_registry::rows::volume_restores;
 
@@ -259,7 +260,7 @@ impl Simulation {
         // The disk decides, because the power may fail between the write and its acknowledgment.
         self.edit(
             host,
-            volume_restores::commit(&restore.protocol, me, me.to_string()),
+            volume_restores::commit(&restore.protocol, me, me.to_string(), Recovery::default()),
         );
         if self.epochs(host, name)[name.as_str()].committed != epoch {
             return None;

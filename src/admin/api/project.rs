@@ -258,6 +258,9 @@ pub struct ProjectView {
     /// After a failure or a rollback, the commands that restore volumes from their pre-release snapshots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restore_commands: Vec<String>,
+    /// The jobs that have yet to run again after a restore, each with the number of its failed runs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pending_jobs: BTreeMap<String, u32>,
     /// A short status for each component.
     pub components: BTreeMap<String, String>,
     /// A description of each event source's trigger.

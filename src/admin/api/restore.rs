@@ -1,5 +1,7 @@
 //! API types for restoring volumes.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -45,10 +47,16 @@ pub struct RestoreStep {
     pub node: String,
     pub node_id: String,
     pub volumes: Vec<RestoredVolume>,
-    /// The components that mount the volumes, whose instances are stopped.
+    /// The project that uses the volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// The components that mount the volumes or move with them, whose instances are stopped.
     pub components: Vec<String>,
-    /// The subset of `components` that starts again without waiting for an event.
+    /// The subset of `components` that is ready once the project runs.
     pub restarted: Vec<String>,
+    /// The jobs that the restored data has missed. They run again before their dependents start.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub jobs: BTreeSet<String>,
 }
 
 /// One volume of a restore.
@@ -66,6 +74,22 @@ pub struct RestoredVolume {
     pub version: String,
 }
 
+impl RestoredVolume {
+    /// The volume whose snapshot this one receives.
+    pub fn source(&self) -> Option<&String> {
+        match &self.content {
+            VolumeContent::Snapshot { volume, .. } => Some(volume),
+            VolumeContent::Empty => None,
+        }
+    }
+
+    /// Whether an intact volume goes back to its own past, in place. That often undoes a migration, so
+    /// no job runs again.
+    pub fn is_rewound_on(&self, node: &String) -> bool {
+        !self.lost && self.from.as_ref() == Some(node) && self.source() == Some(&self.name)
+    }
+}
+
 /// The data that a volume receives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
@@ -77,6 +101,9 @@ pub enum VolumeContent {
         created_at: String,
         /// When the volume last matched the snapshot. Later changes are lost.
         verified_at: String,
+        /// The number of the release that the data belongs to, if known.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        release: Option<u32>,
     },
     Empty,
 }

@@ -460,6 +460,12 @@ impl ApiContext {
             snapshots: snapshot_outcomes(release),
             operation: None,
             expires_at: preview.map(|preview| rfc3339(preview.expires)),
+            pending_jobs: definitions
+                .overrides
+                .reruns()
+                .filter(|(job, _)| project.members.components.contains(job))
+                .map(|(job, rerun)| (job.to_string(), rerun.failures))
+                .collect(),
             restore_commands: definitions.restore_commands(owner, project),
             components,
             sources: sources.collect(),
@@ -515,6 +521,9 @@ impl ApiContext {
             }
             _ if component.is_completed() => "completed".to_owned(),
             _ if component.overrides.is_stopped => "stopped".to_owned(),
+            _ if component.overrides.rerun.is_some() => {
+                "job must run again after a restore".to_owned()
+            }
             _ if self.view.status().is_asleep(&component) => ASLEEP.to_owned(),
             (Kind::Job, _) if release.ran.contains(name) => "job completed".to_owned(),
             (Kind::Job, _) if ready + starting > 0 => "job is running".to_owned(),

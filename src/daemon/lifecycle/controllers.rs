@@ -13,7 +13,7 @@ use crate::shutdown::Shutdown;
 use crate::sources::event_queue::controller::EventQueueController;
 use crate::volumes::snapshots::controller::{SnapshotController, SupportController};
 use crate::volumes::snapshots::maintenance::RepositoryController;
-use crate::volumes::{binding, fencing, moves, offsite, seeds};
+use crate::volumes::{binding, fencing, moves, offsite, restore, seeds};
 use crate::{blobs, network, releases, volumes};
 
 /// Spawns all controllers, and returns the table in which they report their errors.
@@ -37,6 +37,7 @@ pub(super) fn start(
     runner.spawn(rollout::RolloutController::new(context));
     runner.spawn(previews::PreviewController(Arc::clone(context)));
     runner.spawn(project_nodes::ProjectNodeController(Arc::clone(context)));
+    runner.spawn(restore::jobs::RerunController(Arc::clone(agent)));
     runner.spawn(alerts::AlertController::new(monitor));
     runner.spawn(disk_pressure::DiskPressureController::new(monitor));
     runner.spawn(rotation::KeyringController::new(agent, config));

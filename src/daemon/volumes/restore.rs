@@ -3,6 +3,7 @@
 //! The new data is written beside the volumes while the application keeps running, and is swapped in
 //! only once it is complete. An interrupted restore can therefore simply be repeated.
 
+pub(crate) mod jobs;
 pub(crate) mod plan;
 pub(crate) mod takeover;
 
@@ -23,6 +24,7 @@ use maelstrom_model::snapshot::{Snapshot, SnapshotSupport, Trigger};
 use maelstrom_node::binding::NodeDirectory;
 use maelstrom_node::status::StatusView;
 use maelstrom_placement::PlacementSummary;
+use maelstrom_registry::recovery::Recovery;
 use maelstrom_registry::rows::{Definitions, volume_restores};
 use maelstrom_runtime::docker::CopyError;
 
@@ -169,11 +171,8 @@ pub(crate) fn start(
             .step
             .volumes
             .iter()
-            .filter_map(|restored| match &restored.content {
-                VolumeContent::Snapshot { volume, .. } => Some(volume.clone()),
-                VolumeContent::Empty => None,
-            });
-        let sources = Arc::new(sources.collect());
+            .filter_map(RestoredVolume::source);
+        let sources = Arc::new(sources.cloned().collect());
         *manager.snapshots.restore_sources.lock() = Arc::downgrade(&sources);
         let result = Box::pin(execute(&manager, &request, &names, lock, &progress)).await;
         manager.agent.clear_copier().await;
@@ -192,15 +191,22 @@ fn version(definitions: &Definitions, volume: &str) -> String {
     version.unwrap_or_default()
 }
 
-/// The components that mount any of `volumes`.
-fn components(definitions: &Definitions, volumes: &BTreeSet<String>) -> Vec<Arc<Component>> {
-    let group = definitions.group(volumes.clone()).components.into_values();
-    group
-        .filter(|component| {
-            component
-                .named_volumes()
-                .any(|mount| volumes.contains(&mount.source))
-        })
+fn mounts_any(component: &Component, volumes: &BTreeSet<String>) -> bool {
+    component
+        .named_volumes()
+        .any(|mount| volumes.contains(&mount.source))
+}
+
+/// The components that mount any of `volumes`, or move with them to `node`.
+fn components(
+    definitions: &Definitions,
+    volumes: &BTreeSet<String>,
+    node: NodeId,
+) -> Vec<Arc<Component>> {
+    let group = definitions.moving_group(volumes.clone());
+    let is_moving = !group.nodes().contains(&node);
+    let all = group.components.into_values();
+    all.filter(|it| is_moving || mounts_any(it, volumes))
         .collect()
 }
 
@@ -226,7 +232,7 @@ fn check_target(
         Some(SnapshotSupport::NoRestic) if !needs_restic => {}
         Some(support) => return Err(RestoreError::Unsupported(name, support)),
     }
-    for component in components(definitions, volumes) {
+    for component in components(definitions, volumes, node) {
         if component
             .home
             .as_ref()
@@ -263,13 +269,28 @@ async fn execute(
     }
     let nodes = Nodes::of(context);
     check_target(&context.catalog.read(), &nodes, names, me, false)?;
-    let mut takeover = Takeover::begin(&manager.agent, &nodes, names, options.force).await?;
-    let components = components(&context.catalog.read(), names);
+    let mut snapshots = Vec::new();
+    let mut recovery = Recovery::default();
+    for volume in &step.volumes {
+        let found = find_snapshot(context, volume)?;
+        if !volume.is_rewound_on(&step.node) {
+            let release = found.as_ref().and_then(|(_, snapshot)| snapshot.release);
+            recovery.releases.push((volume.name.clone(), release));
+        }
+        snapshots.push(found);
+    }
+    let mut takeover =
+        Takeover::begin(&manager.agent, &nodes, names, recovery, options.force).await?;
+    let components = components(&context.catalog.read(), names, me);
     for component in &components {
         if let Workload::Image(image) = &component.workload {
             let fetch = async { copier.fetch(image).await.map_err(MoveError::Copy) };
             let fetched = within(STEP_TIMEOUT, "pulling the image", fetch).await;
-            fetched.map_err(|cause| RestoreError::Image(component.name.clone(), cause))?;
+            match fetched.map_err(|cause| RestoreError::Image(component.name.clone(), cause)) {
+                // Only a restored project can be given another image.
+                Err(error) if !mounts_any(component, names) => progress.warn(error.to_string()),
+                result => _ = result?,
+            }
         }
     }
     let mut existing = Vec::new();
@@ -293,11 +314,6 @@ async fn execute(
     let names: Vec<_> = names.iter().cloned().collect();
     let writers = check_no_foreign_writer(context, &names).await;
     writers.map_err(TakeoverError::Stop)?;
-    let snapshots = step
-        .volumes
-        .iter()
-        .map(|volume| find_snapshot(context, volume))
-        .collect::<Result<Vec<_>, _>>()?;
     if !fits_beside_staging(manager, &snapshots, &existing, &lock).await? {
         // The snapshot of the current data needs the staging copies, so it has to come first.
         if !lock.volumes.is_empty() {

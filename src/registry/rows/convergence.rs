@@ -212,7 +212,7 @@ impl Cluster {
         assert!(self.edit(node, volume_restores::propose(&restore)));
         assert!(self.edit(
             node,
-            volume_restores::commit(&restore, node, node.to_string())
+            volume_restores::commit(&restore, node, node.to_string(), Default::default())
         ));
         self.data
             .entry(volume)

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register, Write};
 use maelstrom_model::event_kind::EventKind;
-use maelstrom_model::overrides::OperatorOverrides;
+use maelstrom_model::overrides::{OperatorOverrides, Rerun};
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
@@ -48,6 +49,12 @@ impl OverrideRows {
     pub fn of(&self, name: &ComponentName) -> OperatorOverrides {
         self.0.get(name).copied().unwrap_or_default()
     }
+
+    /// The jobs that have yet to run again, unless they are stopped.
+    pub fn reruns(&self) -> impl Iterator<Item = (&ComponentName, Rerun)> {
+        let enabled = self.0.iter().filter(|(_, it)| !it.is_stopped);
+        enabled.filter_map(|(name, it)| Some((name, it.rerun?)))
+    }
 }
 
 /// Stops a component until it is started again, or starts it, including its completed replicas.
@@ -75,6 +82,55 @@ pub fn stop(name: ComponentName, is_stopped: bool) -> Edit {
             );
         }
         Ok(EditOutcome::of(writes).logged(AuditEntry::component(kind, &name, text)))
+    })
+}
+
+/// Builds the write that makes a job, or a service that has completed, run again.
+pub(crate) fn rerun(
+    definitions: &Definitions,
+    name: &ComponentName,
+    now: Wall,
+) -> Result<Write, EditError> {
+    let component = definitions.require_component(name)?;
+    if component.is_completed() {
+        let fingerprint = definitions.fingerprint(component);
+        return definitions
+            .observations
+            .reset_completions(name, &fingerprint);
+    }
+    let mut overrides = definitions.overrides.of(name);
+    overrides.rerun = Some(Rerun {
+        requested: now,
+        failures: 0,
+    });
+    write(name, overrides)
+}
+
+/// Records the result of a job's run, unless another restore has asked for a new one since.
+pub fn end_rerun(name: ComponentName, run: Rerun, result: Result<(), String>) -> Edit {
+    Edit::new(move |definitions, _| {
+        let mut overrides = definitions.overrides.of(&name);
+        if overrides.rerun.take() != Some(run) {
+            return Ok(EditOutcome::default());
+        }
+        let (kind, text) = match result {
+            Ok(()) => (
+                EventKind::Action,
+                "ran again on the restored data".to_owned(),
+            ),
+            Err(cause) => {
+                overrides.rerun = Some(Rerun {
+                    failures: run.failures.saturating_add(1),
+                    ..run
+                });
+                (
+                    EventKind::Failed,
+                    format!("failed on the restored data, and will be retried: {cause}"),
+                )
+            }
+        };
+        let entry = AuditEntry::component(kind, &name, &text);
+        Ok(EditOutcome::of([write(&name, overrides)?]).logged(entry))
     })
 }
 

@@ -12,6 +12,7 @@ use maelstrom_model::volume_state::VolumeState;
 
 use super::{Definitions, Rows, json_row, node_bindings, values, volume_claims, volume_moves};
 use crate::edit::{Edit, EditError, EditOutcome};
+use crate::recovery::Recovery;
 
 /// The highest proposed epoch of each volume. A row outlives its volume, like the snapshots that
 /// refer to its epochs.
@@ -94,9 +95,9 @@ pub fn pause(volumes: BTreeSet<String>, me: NodeId) -> Edit {
 
 /// Makes the local node `me`, which is called `name`, the owner of the restored volumes. Bindings
 /// keep their `node=` constraint, as after a move.
-pub fn commit(restore: &VolumeRestore, me: NodeId, name: String) -> Edit {
+pub fn commit(restore: &VolumeRestore, me: NodeId, name: String, recovery: Recovery) -> Edit {
     let restore = restore.clone();
-    Edit::new(move |definitions, _| {
+    Edit::new(move |definitions, now| {
         let volumes = restore.volumes();
         let mut writes =
             volume_moves::rebind(&definitions.moving_group(volumes.clone()), me, &name)?;
@@ -117,6 +118,7 @@ pub fn commit(restore: &VolumeRestore, me: NodeId, name: String) -> Edit {
                 writes.push(node_bindings::unattached(volume, me, &name)?);
             }
         }
+        writes.extend(recovery.writes(definitions, now)?);
         Ok(EditOutcome::of(writes))
     })
 }

@@ -2,7 +2,7 @@
 
 use maelstrom_admin::api::{
     InstanceView, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
-    RestoredVolume, VolumeContent, rfc3339,
+    RestoredVolume, RolloutState, VolumeContent, rfc3339,
 };
 use maelstrom_model::instance::InstanceState;
 
@@ -34,6 +34,9 @@ const AFTER_HELP: &str = "\
 /// Number of polls (about 20 s) for which start failures are tolerated, because a component may
 /// depend on another one that is still starting.
 const FAILED_POLLS_MAX: u32 = 100;
+
+/// A job may fail at first because its database is still recovering.
+const FAILED_RUNS_MAX: u32 = 4;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -159,9 +162,16 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
                     id,
                     created_at,
                     verified_at,
+                    release,
                     ..
                 } => (
-                    format!("snapshot {id} ({} old)", context.ago(created_at)),
+                    format!(
+                        "snapshot {id} ({} old{})",
+                        context.ago(created_at),
+                        release
+                            .map(|it| format!(", release {it}"))
+                            .unwrap_or_default()
+                    ),
                     format!(
                         "changes from the last {} will be lost",
                         context.ago(verified_at)
@@ -185,6 +195,11 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
             let components = step.components.join(", ");
             context.print_status(&format!(
                 "components that will restart on node {to}: {components}"
+            ));
+        }
+        for job in &step.jobs {
+            context.print_status(&format!(
+                "{job} will run again, because the data predates its last run"
             ));
         }
     }
@@ -251,6 +266,10 @@ async fn wait_until_ready(
     context: &Context,
 ) -> Result<(), Failure> {
     for step in &plan.steps {
+        if let Some(project) = &step.project {
+            let done = wait_for_jobs(project, wait, context);
+            interrupt::detach_on_interrupt(done, "data restored; jobs are running").await?;
+        }
         for name in &step.restarted {
             context.print_status(&format!("waiting for component {name} to become ready"));
             let ready = wait_for_component(name, step, wait, context);
@@ -258,6 +277,23 @@ async fn wait_until_ready(
         }
     }
     Ok(())
+}
+
+async fn wait_for_jobs(project: &str, wait: WaitOptions, context: &Context) -> Result<(), Failure> {
+    let pending = format!(
+        "the volume data was restored, but the jobs of project {project} have not finished"
+    );
+    let hint = format!("check `maelctl project show {project}`");
+    wait.until(&pending, &hint, async || {
+        let jobs = context.client.project(project).await?.pending_jobs;
+        if let Some((job, _)) = jobs.iter().find(|(_, failures)| **failures >= FAILED_RUNS_MAX) {
+            let message = format!("the volume data was restored, but job {job} keeps failing, and its dependents wait for it");
+            let hint = format!("check `maelctl logs {job}`; to go on without it, run `maelctl stop {job}`");
+            return Err(Failure::other(message).hint(hint));
+        }
+        Ok(jobs.is_empty().then_some(()))
+    })
+    .await
 }
 
 async fn wait_for_component(
@@ -271,7 +307,17 @@ async fn wait_for_component(
     let component = name.parse().ok();
     let mut failed_polls = 0;
     wait.until(&not_ready, &hint, async || {
-        let mut nodes = context.client.rollout(name).await?.nodes.into_iter();
+        // Only a wake shows that a sleeping project works with this data, and on this node.
+        if let Some(project) = &step.project
+            && context.client.project(project).await?.asleep
+        {
+            context.client.start(name).await?;
+        }
+        let rollout = context.client.rollout(name).await?;
+        if rollout.state == RolloutState::Stopped {
+            return Ok(Some(()));
+        }
+        let mut nodes = rollout.nodes.into_iter();
         let Some(status) = nodes.find(|status| status.node == step.node) else {
             return Ok(None);
         };

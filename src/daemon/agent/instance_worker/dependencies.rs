@@ -58,6 +58,7 @@ impl InstanceTask {
         if let StartState::Ready(_) = agent.start_state(component).await {
             return;
         }
+        self.await_jobs(&component.name).await;
         let services = agent
             .context
             .catalog
@@ -75,6 +76,22 @@ impl InstanceTask {
                 }
             });
         futures_util::future::join_all(waits).await;
+    }
+
+    /// Waits without a deadline, because code that runs on an older schema can damage the data.
+    async fn await_jobs(&self, name: &ComponentName) {
+        let awaited = || self.agent.context.catalog.read().awaited_job(name);
+        let Some(job) = awaited() else {
+            return;
+        };
+        self.note(&format!(
+            "waiting for {job} to succeed on the restored data; `maelctl stop {job}` skips it"
+        ));
+        self.report(ActivationInput::StartIdle(self.id.clone()))
+            .await;
+        while awaited().is_some() {
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns whether the condition has come to hold.

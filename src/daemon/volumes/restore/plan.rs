@@ -20,6 +20,7 @@ use crate::volumes::fencing::FindForeignVolume;
 use crate::volumes::rpc::ListVolumes;
 use crate::volumes::{conflict, snapshots};
 
+mod consistency;
 #[cfg(test)]
 mod tests;
 
@@ -106,16 +107,10 @@ fn plan(
             lost.insert(volume.clone());
         }
     }
-    let projects = definitions.projects.iter().map(|(name, project)| {
-        let members = project.members.components.iter();
-        let mounts = members
-            .filter_map(|name| definitions.component(name))
-            .flat_map(|entry| entry.value.named_volumes());
-        (
-            name.to_string(),
-            mounts.map(|mount| mount.source.clone()).collect(),
-        )
-    });
+    let projects = definitions
+        .projects
+        .keys()
+        .map(|name| (name.to_string(), definitions.project_volumes(name)));
     let mut planner = Planner {
         definitions,
         nodes,
@@ -185,6 +180,12 @@ impl Planner<'_> {
             return Err(ApiError::new(first.code, skipped.join("; ")));
         }
         self.warn_about_remaining();
+        for step in self.steps.values_mut() {
+            self.warnings
+                .extend(consistency::compare_instants(self.definitions, step));
+            self.warnings
+                .extend(consistency::match_release(self.definitions, step));
+        }
         for volume in self.steps.values().flat_map(|step| &step.volumes) {
             let desired = self.definitions.seed(&volume.name);
             if desired.is_some_and(|desired| !desired.seed.is_empty) {
@@ -305,6 +306,7 @@ impl Planner<'_> {
                     id: snapshot.id.clone(),
                     created_at: rfc3339(snapshot.taken),
                     verified_at: rfc3339(snapshot.verified),
+                    release: snapshot.release.map(|it| it.number),
                 },
             };
             let version = super::version(self.definitions, name);
@@ -317,12 +319,6 @@ impl Planner<'_> {
             });
         }
         let chosen: Vec<_> = chosen.into_values().flatten().collect();
-        if chosen.windows(2).any(|pair| pair[0].id != pair[1].id) {
-            self.warnings.push(format!(
-                "the snapshots of {} are from different points in time",
-                list(&names)
-            ));
-        }
         let candidates = match in_place.or(self.target) {
             Some(node) => vec![node],
             None => self.keep_named(&names, self.rank_nodes(&names, &chosen))?,
@@ -375,8 +371,8 @@ impl Planner<'_> {
             .unwrap_or_default()
     }
 
-    /// Chooses the newest matching snapshot that is readable for all volumes of `group` that share
-    /// it, so that they are restored to one instant.
+    /// Chooses the newest matching snapshot that is also readable for the other volumes of its recovery
+    /// point, so that they are restored to one instant.
     fn choose_snapshot(&mut self, name: &str, group: &Volumes) -> Option<Snapshot> {
         let source = self.source(name).to_owned();
         let mut history = self.history(&source);
@@ -402,20 +398,31 @@ impl Planner<'_> {
             Location::Node(node) => live.contains(&node),
             Location::Offsite => true,
         };
-        let unreadable: BTreeSet<String> = group
-            .iter()
-            .flat_map(|member| self.history(self.source(member)))
-            .filter(|snapshot| {
-                !snapshot
-                    .replicas
+        let is_readable = |snapshot: &Snapshot, volumes: &Volumes| {
+            let histories = volumes
+                .iter()
+                .filter_map(|it| self.definitions.snapshots.get(it));
+            let mut parts = histories.filter_map(|history| history.find(&snapshot.id));
+            parts.all(|part| {
+                part.replicas
                     .iter()
-                    .any(|replica| is_reachable(replica) && !replica.is_damaged)
+                    .any(|it| is_reachable(it) && !it.is_damaged)
             })
-            .map(|snapshot| snapshot.id)
-            .collect();
+        };
+        let mut together: Volumes = group.iter().map(|it| self.source(it).to_owned()).collect();
+        let sharing = &self.definitions.group([source.clone()]).volumes & &together;
+        if let Some((_, project)) = self.project_of(group)
+            && self.lost.contains(name)
+        {
+            together.extend(project.iter().cloned());
+        }
+        // An interrupted upload is worth one step back. A volume that keeps failing must not cost the
+        // others their newer snapshots, unless they share a container.
         let readable = history
             .iter()
-            .find(|snapshot| !unreadable.contains(&snapshot.id));
+            .take(2)
+            .find(|it| is_readable(it, &together))
+            .or_else(|| history.iter().find(|it| is_readable(it, &sharing)));
         // A damaged repository may still hold everything that one snapshot needs.
         let chosen = readable.or_else(|| {
             history
@@ -481,9 +488,10 @@ impl Planner<'_> {
     }
 
     fn project_of(&self, names: &Volumes) -> Option<(&String, &Volumes)> {
-        self.projects
+        let project = names
             .iter()
-            .find(|(_, volumes)| !volumes.is_disjoint(names))
+            .find_map(|name| self.definitions.project_using(name))?;
+        self.projects.get_key_value(project.as_str())
     }
 
     /// Orders the available nodes by preference: with the project's other volumes, eligible for
@@ -589,14 +597,14 @@ impl Planner<'_> {
     }
 
     fn add_step(&mut self, node: NodeId, names: Volumes, volumes: Vec<RestoredVolume>) {
-        let components = super::components(self.definitions, &names);
+        let components = super::components(self.definitions, &names, node);
+        let project = self.project_of(&names).map(|(project, _)| project.clone());
         self.lost = &self.lost - &names;
         self.owners
             .extend(names.iter().map(|name| (name.clone(), node)));
-        let key = match self.project_of(&names) {
-            Some((project, _)) => StepKey::Project(project.clone()),
-            None => StepKey::Group(names),
-        };
+        let key = project
+            .clone()
+            .map_or(StepKey::Group(names), StepKey::Project);
         let step = self
             .steps
             .entry((key, node))
@@ -606,13 +614,14 @@ impl Planner<'_> {
                 volumes: Vec::new(),
                 components: Vec::new(),
                 restarted: Vec::new(),
+                jobs: BTreeSet::new(),
+                project,
             });
         step.volumes.extend(volumes);
         for component in components {
             step.components.push(component.name.to_string());
             if component.kind != Kind::Job
                 && component.min_instances > 0
-                && !component.sleeps_with_project()
                 && !component.overrides.is_stopped
             {
                 step.restarted.push(component.name.to_string());

@@ -8,6 +8,7 @@ use std::time::Duration;
 use maelstrom_base::id::NodeId;
 use maelstrom_model::volume_restore::{ProtocolError, Step, VolumeRestore, is_majority};
 use maelstrom_registry::edit::EditError;
+use maelstrom_registry::recovery::Recovery;
 use maelstrom_registry::rows::{Definitions, volume_restores};
 
 use super::Nodes;
@@ -59,6 +60,7 @@ pub(crate) enum TakeoverError {
 pub(crate) struct Takeover<'a> {
     agent: &'a Agent,
     restore: VolumeRestore,
+    recovery: Recovery,
 }
 
 /// Whether this is a two-node cluster that has lost its quorum, so that every restore needs `force`.
@@ -104,6 +106,7 @@ impl<'a> Takeover<'a> {
         agent: &'a Agent,
         nodes: &Nodes,
         volumes: &BTreeSet<String>,
+        recovery: Recovery,
         force: bool,
     ) -> Result<Self, TakeoverError> {
         let context = &agent.context;
@@ -115,7 +118,11 @@ impl<'a> Takeover<'a> {
         let live = context.cluster.live_nodes();
         let owners = check_owners(&context.catalog.read(), &live, volumes, me)?;
         let restore = VolumeRestore::new(me, base, owners, force);
-        let mut takeover = Self { agent, restore };
+        let mut takeover = Self {
+            agent,
+            restore,
+            recovery,
+        };
         takeover.run(&[Step::Propose]).await?;
         Ok(takeover)
     }
@@ -165,7 +172,8 @@ impl<'a> Takeover<'a> {
                 }
                 Step::Commit => {
                     let name = context.node_bindings().name(me);
-                    let commit = volume_restores::commit(&self.restore, me, name);
+                    let commit =
+                        volume_restores::commit(&self.restore, me, name, self.recovery.clone());
                     context.registry_writer.edit(commit).await?;
                     self.restore.commit();
                     self.await_quorum().await?;
