@@ -380,6 +380,16 @@ impl SnapshotHistory {
         })
     }
 
+    /// Whether the writes until `time` may be unsaved, and no attempt has failed since then.
+    pub fn predates(&self, time: Wall) -> bool {
+        self.status.as_ref().is_some_and(|status| {
+            (status.error.is_none() || status.attempted < time)
+                && self
+                    .current(status.epoch)
+                    .is_none_or(|current| current.verified < time)
+        })
+    }
+
     /// Whether the next scheduled attempt is due.
     pub fn is_due(&self, every: Duration, is_under_replicated: bool, now: Wall) -> bool {
         let Some(status) = &self.status else {

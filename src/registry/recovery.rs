@@ -88,6 +88,16 @@ impl Definitions {
         jobs
     }
 
+    /// Whether a first release, or one with jobs, has ended since a volume was saved at `release`.
+    pub fn has_migrated_since(&self, volume: &String, release: Option<ReleaseRef>) -> bool {
+        self.release_of(volume)
+            .is_some_and(|present| Some(present) != release)
+            && self
+                .project_using(volume)
+                .is_some_and(|name| !self.projects[name].release.is_open())
+            && (release.is_none() || !self.jobs_since(volume, release).is_empty())
+    }
+
     /// A job that must run again before a component starts.
     pub fn awaited_job(&self, name: &ComponentName) -> Option<ComponentName> {
         let mut jobs = self.overrides.reruns().map(|(job, _)| job);

@@ -1,6 +1,6 @@
 //! Takes the scheduled snapshots of this node's volumes, one at a time unless one is slow.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +31,12 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long a snapshot may delay those of other volumes, which would compete with it for the disk.
 const COPY_WAIT: Duration = Duration::from_mins(15);
 
+/// Minimum time between two snapshots of a project that are due because it has fallen asleep.
+const SLEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Time after which the last writes before a sleep can be copied without blocking a wake.
+const SETTLE_TIME: Duration = Duration::from_millis(2500);
+
 /// Bounds the time until a newly installed restic is noticed.
 const SUPPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -38,6 +44,8 @@ pub(crate) struct SnapshotController {
     manager: Arc<VolumeManager>,
     /// The volumes pinned to this node at the start of the pass.
     owned: BTreeSet<String>,
+    /// The end of each volume's [`SLEEP_INTERVAL`], while that lasts.
+    throttled: BTreeMap<String, Mono>,
 }
 
 #[derive(Default)]
@@ -46,10 +54,19 @@ pub(crate) struct VolumeState {
     policy: Option<SnapshotPolicy>,
     next_release: Mono,
     next_measure: Mono,
-    /// The start of the sleep during which the last snapshot began.
-    captured_sleep: Option<Wall>,
+    /// When the project last fell asleep. A delayed snapshot stays due if it wakes.
+    slept: Option<Wall>,
     /// A snapshot that is slow and continues in the background.
     running: Option<AbortOnDropHandle<Result<(), SnapshotError>>>,
+}
+
+/// Why a snapshot is due.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// The first release, or one with a migration, has ended.
+    Release,
+    Sleep,
+    Schedule,
 }
 
 impl SnapshotController {
@@ -57,58 +74,56 @@ impl SnapshotController {
         Self {
             manager: Arc::clone(manager),
             owned: BTreeSet::new(),
+            throttled: BTreeMap::new(),
         }
     }
 
-    fn is_due(&self, volume: &str, every: Duration, is_reconfigured: bool) -> bool {
+    fn cause(
+        &self,
+        volume: &String,
+        every: Duration,
+        slept: Option<Wall>,
+        is_reconfigured: bool,
+    ) -> Option<Cause> {
         let context = &self.manager.context;
-        let (history, is_moving, was_moved) = {
-            let definitions = context.catalog.read();
-            let last_move = definitions.volume_moves.get(volume);
-            (
-                definitions
-                    .snapshots
-                    .get(volume)
-                    .cloned()
-                    .unwrap_or_default(),
-                last_move.is_some_and(|last| last.is_in_progress()),
-                last_move.is_some_and(|last| last.has_moved_to(context.me.node)),
-            )
-        };
-        if is_moving {
-            return false;
+        let now = Clock::wall();
+        let definitions = context.catalog.read();
+        let last_move = definitions.volume_moves.get(volume);
+        if last_move.is_some_and(|last| last.is_in_progress())
+            || super::is_suspended(&definitions, volume)
+        {
+            return None;
         }
-        let Some(status) = &history.status else {
-            return false;
-        };
-        if super::is_suspended(&context.catalog.read(), volume) {
-            return false;
+        let history = definitions.snapshots.get(volume)?;
+        let status = history.status.as_ref()?;
+        let current = history.current(status.epoch).cloned();
+        let project = definitions.project_using(volume);
+        if project.is_some_and(|project| !definitions.previews.0.contains_key(project)) {
+            // After a failure, the schedule retries with its backoff.
+            let saved = current.as_ref().and_then(|it| it.release);
+            if status.error.is_none() && definitions.has_migrated_since(volume, saved) {
+                return Some(Cause::Release);
+            }
+            if slept.is_some_and(|at| now.since(at) >= SETTLE_TIME && history.predates(at))
+                && !self.throttled.contains_key(volume)
+            {
+                return Some(Cause::Sleep);
+            }
         }
-        let lacks_replica = history
-            .current(status.epoch)
-            .is_some_and(|current| replicas::is_under_replicated(context, volume, current));
         // After a move, a replica on this node no longer protects the volume, and the operator is
         // about to delete the stale copy or shut down its node.
-        let is_first_attempt = status.attempted == status.since;
-        was_moved && is_first_attempt
-            || is_reconfigured && status.error.is_some()
-            || history.is_due(every, lacks_replica, Clock::wall())
+        let was_moved = last_move.is_some_and(|last| last.has_moved_to(context.me.node));
+        let is_urgent = was_moved && status.attempted == status.since
+            || is_reconfigured && status.error.is_some();
+        let history = history.clone();
+        drop(definitions);
+        let lacks_replica =
+            current.is_some_and(|it| replicas::is_under_replicated(context, volume, &it));
+        (is_urgent || history.is_due(every, lacks_replica, now)).then_some(Cause::Schedule)
     }
 
-    /// Whether a volume has a current snapshot, but one that is older than its interval.
-    fn is_outdated(&self, volume: &str, every: Duration) -> bool {
-        let definitions = self.manager.context.catalog.read();
-        definitions.snapshots.get(volume).is_some_and(|history| {
-            let current = history
-                .status
-                .as_ref()
-                .and_then(|it| history.current(it.epoch));
-            current.is_some() && history.recent(every, Clock::wall()).is_none()
-        })
-    }
-
-    /// The time since which all components that mount a volume have been asleep.
-    fn asleep_since(&self, volume: &str) -> Option<Wall> {
+    /// For each component that mounts a volume, the time since which it has been asleep.
+    fn sleep_times(&self, volume: &str) -> Vec<Option<Wall>> {
         let context = &self.manager.context;
         let users = context.catalog.read().users(volume);
         let times = users.iter().map(|name| {
@@ -121,7 +136,20 @@ impl SnapshotController {
             };
             (!component.overrides.is_stopped).then_some(since)
         });
-        times.collect::<Option<Vec<_>>>()?.into_iter().max()
+        times.collect()
+    }
+
+    /// Whether a volume's snapshot is older than its interval, but nothing has run since.
+    fn is_unchanged(&self, volume: &str, every: Duration) -> bool {
+        let times: Option<Vec<_>> = self.sleep_times(volume).into_iter().collect();
+        let asleep = times.into_iter().flatten().max();
+        let definitions = self.manager.context.catalog.read();
+        let history = definitions.snapshots.get(volume);
+        history.zip(asleep).is_some_and(|(history, since)| {
+            history.status.as_ref().is_some_and(|it| it.error.is_none())
+                && !history.predates(since)
+                && history.recent(every, Clock::wall()).is_none()
+        })
     }
 
     /// Records that the current snapshot still has the volume's content.
@@ -178,6 +206,8 @@ impl Controller for SnapshotController {
     fn keys(&mut self) -> BTreeSet<String> {
         let context = &self.manager.context;
         let me = self.manager.context.me.node;
+        self.throttled
+            .retain(|_, until| *until > context.clock.mono());
         let mut local = context
             .view
             .status()
@@ -237,33 +267,43 @@ impl Controller for SnapshotController {
             }
             return Ok(());
         };
-        if !self.is_due(volume, every, is_reconfigured) {
-            return Ok(());
-        }
-        // Copying a recent snapshot to another node does not read the volume.
-        let sleep = match self.asleep_since(volume) {
-            Some(since) if self.is_outdated(volume, every) => Some(since),
-            _ => None,
-        };
-        if sleep.is_some() && sleep == state.captured_sleep {
-            return self.confirm_unchanged(volume).await;
+        let asleep = self.sleep_times(volume).into_iter().flatten().max();
+        state.slept = asleep.or(state.slept);
+        match self.cause(volume, every, state.slept, is_reconfigured) {
+            None => return Ok(()),
+            Some(Cause::Schedule) if self.is_unchanged(volume, every) => {
+                return self.confirm_unchanged(volume).await;
+            }
+            Some(_) => {}
         }
         // Do not let a long operation on one volume delay the others.
         let required = BTreeSet::from([volume.clone()]);
         let volumes = with_project(context, required.clone());
         let lock = tokio::time::timeout(INTERVAL, manager.snapshots.lock(volumes)).await;
         if let Ok(lock) = lock
-            && self.is_due(volume, every, is_reconfigured)
+            && let Some(cause) = self.cause(volume, every, state.slept, is_reconfigured)
         {
+            if cause == Cause::Sleep {
+                let until = now.after(SLEEP_INTERVAL);
+                self.throttled
+                    .extend(lock.volumes.iter().map(|it| (it.clone(), until)));
+            }
             let manager = Arc::clone(&self.manager);
             let mut task = AbortOnDropHandle::new(telemetry::spawn("snapshot", async move {
-                capture::refresh(&manager, &lock, &required).await
+                if cause == Cause::Schedule {
+                    return capture::refresh(&manager, &lock, &required).await;
+                }
+                capture::create(
+                    &manager,
+                    &lock,
+                    &required,
+                    Trigger::Scheduled,
+                    &Progress::default(),
+                )
+                .await
             }));
             match tokio::time::timeout(COPY_WAIT, &mut task).await {
-                Ok(result) => {
-                    result??;
-                    state.captured_sleep = sleep.or(state.captured_sleep);
-                }
+                Ok(result) => result??,
                 Err(_) => state.running = Some(task),
             }
         }
