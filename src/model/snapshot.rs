@@ -23,6 +23,9 @@ pub const REPLICAS: usize = 2;
 /// A snapshot that freezes containers for longer causes a warning.
 pub const FREEZE_WARNING: Duration = Duration::from_secs(2);
 
+/// See [`Snapshot::is_small`].
+const SMALL_BYTES: u64 = 128 << 20;
+
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = HOUR.saturating_mul(24);
 
@@ -131,6 +134,12 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Whether reading or keeping all of the data costs less than opening its repository, for which
+    /// restic derives a key.
+    pub fn is_small(&self) -> bool {
+        self.apparent_bytes <= SMALL_BYTES
+    }
+
     /// The undamaged replica at a location.
     pub fn replica(&self, location: Location) -> Option<&Replica> {
         self.replicas

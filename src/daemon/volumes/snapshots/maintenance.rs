@@ -16,7 +16,7 @@ use maelstrom_base::time::{Backoff, Mono, Wall};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::disk::try_on_disk;
 use maelstrom_model::event_kind::EventKind;
-use maelstrom_model::snapshot::Location;
+use maelstrom_model::snapshot::{Location, Snapshot};
 use maelstrom_observe::events::Subject;
 use maelstrom_registry::rows::snapshots;
 use maelstrom_runtime::volume::disk_space;
@@ -38,6 +38,9 @@ const VERIFIED_STAMP: &str = "verified";
 /// How long the newest snapshot may remain unrecorded. Covers the upload of the other volumes of
 /// its group, and a partition that delays the record.
 const RECORD_GRACE: Duration = Duration::from_secs(24 * 3600);
+
+/// Number of expired snapshots of a small volume that are pruned together.
+const PRUNE_BATCH: usize = 8;
 
 /// A pass only reads in-memory state, unless work is due.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -81,6 +84,12 @@ fn recorded(context: &Context, volume: &str) -> BTreeSet<String> {
         .collect()
 }
 
+fn is_small(context: &Context, volume: &str) -> bool {
+    let definitions = context.catalog.read();
+    let history = definitions.snapshots.get(volume);
+    history.is_some_and(|history| history.snapshots.iter().all(Snapshot::is_small))
+}
+
 /// Maintains the repositories of one volume.
 ///
 /// # Errors
@@ -115,6 +124,12 @@ async fn run(
     let found = scan(&parent).await?;
     let stored = found.iter().flat_map(|local| local.snapshots.clone());
     let garbage = garbage(&stored.collect(), &expected, Clock::wall());
+    let is_short = spare <= manager.snapshots.store.wanted.load(Ordering::Relaxed);
+    let batch = if is_small(&manager.context, volume) && !is_short {
+        PRUNE_BATCH
+    } else {
+        1
+    };
     for local in found {
         let ids: Vec<String> = local
             .snapshots
@@ -124,7 +139,7 @@ async fn run(
             .collect();
         if ids.len() == local.snapshots.len() {
             try_on_disk(move || fs::remove_dir_all(local.dir)).await?;
-        } else if !local.is_quarantined() && (requested.prune || !ids.is_empty()) {
+        } else if !local.is_quarantined() && (requested.prune || ids.len() >= batch) {
             // Stays set if the prune is interrupted, since its snapshots are already forgotten.
             requested.prune = true;
             let pruned = prune(manager, local, ids, spare, &lock).await;

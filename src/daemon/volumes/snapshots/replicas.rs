@@ -95,8 +95,9 @@ pub(super) fn copy_source(context: &Context, snapshot: &Snapshot) -> Option<(Nod
     })
 }
 
-/// Stores a snapshot at one location. Only its first replica is read from the staging copy in `dir`.
-/// The others are copied from that replica, which reads just the data that has changed.
+/// Stores a snapshot at one location. The first replica is read from the staging copy in `dir`. The
+/// others of a large volume are copied from that replica, which reads just the data that has changed,
+/// but opens a repository three times.
 pub(super) async fn upload(
     manager: &VolumeManager,
     volume: &str,
@@ -109,7 +110,8 @@ pub(super) async fn upload(
     let restic = manager.snapshots.restic().await?;
     let phase = format!("uploading {volume} to {}", describe(context, location));
     let tags = format!("volume={volume},snapshot={}", snapshot.id);
-    let restic_id = if let Some((node, id)) = copy_source(context, snapshot) {
+    let reads_staging = dir.is_some() && snapshot.is_small();
+    let restic_id = if !reads_staging && let Some((node, id)) = copy_source(context, snapshot) {
         progress.phase(phase, None);
         let copy = async {
             let restic_id = id.clone();

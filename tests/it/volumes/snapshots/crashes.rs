@@ -81,6 +81,11 @@ fn repeat(fleet: &Fleet, line: &str) {
 #[ignore = "requires root, dockerd, restic and strace"]
 fn a_snapshot_and_a_restore_survive_a_kill_at_each_step() {
     let mut fleet = start("kill-restore");
+    // Only the replicas of a large volume are copied from each other.
+    let large = fleet.volume_dir(0, "data").join("large");
+    std::fs::File::create(&large)
+        .and_then(|file| file.set_len(129 << 20))
+        .expect("a file");
     for (subcommand, victim) in [("init", 0), ("backup", 0), ("copy", 0), ("copy", 1)] {
         fleet.write(0, "data", "saved");
         crash(
@@ -91,6 +96,7 @@ fn a_snapshot_and_a_restore_survive_a_kill_at_each_step() {
         );
         assert_eq!(fleet.read(2, "db"), "saved");
     }
+    std::fs::remove_file(large).expect("removed");
     fleet.snapshot(0, "data");
 
     let swapped = |host| Step::Swapped {
