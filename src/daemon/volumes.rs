@@ -61,6 +61,38 @@ pub(crate) fn is_stale(definitions: &Definitions, volume: &str, node: NodeId) ->
     last.is_some_and(|last| last.access(node) == VolumeAccess::Stale)
 }
 
+/// A node's copy of a volume may have writes that exist nowhere else, so nothing may replace it.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "node {node} has a diverged copy of volume {volume}, which may have writes that no snapshot has; copy what you need, then run `maelctl volume rm {volume} --on {node}`"
+)]
+pub(crate) struct DivergedCopy {
+    volume: String,
+    node: String,
+}
+
+/// Checks that the `existing` volumes of `node`, which is called `name`, may be replaced.
+fn check_not_diverged<'a>(
+    definitions: &Definitions,
+    existing: impl IntoIterator<Item = &'a String>,
+    node: NodeId,
+    name: &str,
+) -> Result<(), DivergedCopy> {
+    for volume in existing {
+        if definitions
+            .volume_moves
+            .get(volume)
+            .is_some_and(|last| last.diverged.contains(&node))
+        {
+            return Err(DivergedCopy {
+                volume: volume.clone(),
+                node: name.to_owned(),
+            });
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn conflict(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorCode::Conflict, message)
 }

@@ -89,6 +89,8 @@ pub(crate) enum MoveError {
     #[error(transparent)]
     Copy(#[from] CopyError),
     #[error(transparent)]
+    Diverged(#[from] super::DivergedCopy),
+    #[error(transparent)]
     Edit(#[from] EditError),
     #[error(transparent)]
     Mount(#[from] MountError),

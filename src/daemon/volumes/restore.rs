@@ -34,7 +34,7 @@ use super::moves::source::check_no_foreign_writer;
 use super::snapshots::operation::Progress;
 use super::snapshots::rpc::StartRestore;
 use super::snapshots::{self, SnapshotError, VolumeLock, capture};
-use super::{VolumeManager, note};
+use super::{VolumeManager, check_not_diverged, note};
 use crate::agent::task::Message;
 use crate::context::Context;
 use crate::deadline::{STEP_TIMEOUT, within};
@@ -68,6 +68,8 @@ enum RestoreError {
     UndoSnapshot(SnapshotError),
     #[error(transparent)]
     Copy(#[from] CopyError),
+    #[error(transparent)]
+    Diverged(#[from] super::DivergedCopy),
     #[error(transparent)]
     Fit(#[from] FitError),
     #[error(transparent)]
@@ -309,6 +311,7 @@ async fn execute(
         }
     }
 
+    check_not_diverged(&context.catalog.read(), &existing, me, &step.node)?;
     lock.volumes
         .retain(|volume| existing.contains(volume) && !options.no_snapshot);
     let names: Vec<_> = names.iter().cloned().collect();

@@ -12,6 +12,7 @@ use maelstrom_model::snapshot::{
     Location, REPLICAS, RETIRED_RETENTION, Replica, Snapshot, SnapshotPolicy,
 };
 use maelstrom_model::units::format_duration;
+use maelstrom_registry::rows::Definitions;
 
 use super::snapshots;
 use crate::context::Context;
@@ -27,6 +28,8 @@ pub(crate) struct VolumeStatus {
     pub(crate) bytes: Option<u64>,
     /// Whether automatic snapshots are turned on.
     pub(crate) is_enabled: bool,
+    /// Whether it has no snapshots by choice, but moves together with a volume that has.
+    is_cache: bool,
     /// When the volume last matched a snapshot that is reachable outside its node.
     pub(crate) backed_up_at: Option<Wall>,
     error: Option<String>,
@@ -93,6 +96,7 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
                 .and_then(|status| status.bytes)
                 .or_else(|| latest.map(|snapshot| snapshot.bytes)),
             is_enabled: every.is_some(),
+            is_cache: outage.is_some() && is_cache(&context.catalog.read(), &name),
             backed_up_at: backup.map(|snapshot| snapshot.verified),
             snapshot: latest.map(|snapshot| snapshot_view(context, &name, snapshot)),
             error,
@@ -104,6 +108,20 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
         }
     };
     owners.into_iter().map(status).collect()
+}
+
+/// A volume without a claim was never created, as for a job that has not run yet.
+fn is_cache(definitions: &Definitions, volume: &str) -> bool {
+    let is_saved = |volume: &str| {
+        definitions.wants_snapshots(volume)
+            && !definitions.volume_claims.claimants(volume).is_empty()
+    };
+    !is_saved(volume)
+        && definitions
+            .moving_group([volume.to_owned()])
+            .volumes
+            .iter()
+            .any(|it| is_saved(it))
 }
 
 /// Whether a node is down or removed.
@@ -247,12 +265,14 @@ pub(crate) fn recovery(
     let mut names = Vec::new();
     let mut ages = Vec::new();
     let mut without = Vec::new();
+    let mut caches = Vec::new();
     for volume in lost {
         if let Some(age) = volume.describe_age(now) {
             names.push(volume.name.as_str());
             ages.push(format!("{} {age}", volume.name));
         } else {
             without.push(volume.name.as_str());
+            caches.extend(volume.is_cache.then_some(volume.name.as_str()));
         }
     }
     let (action, flag) = restore_advice(needs_force);
@@ -262,8 +282,15 @@ pub(crate) fn recovery(
         lost.first().map(|first| {
             if without.is_empty() {
                 format!("maelctl volume restore --from {}{flag}", first.node_name)
-            } else {
+            } else if caches.is_empty() {
                 format!("maelctl volume restore {}{flag}", names.join(" "))
+            } else {
+                // With `--from`, the flag would also empty a database whose snapshots have failed.
+                format!(
+                    "maelctl volume restore {} {} --allow-empty{flag}",
+                    names.join(" "),
+                    caches.join(" ")
+                )
             }
         })
     };
@@ -311,6 +338,7 @@ mod tests {
             outage: None,
             bytes: None,
             is_enabled: true,
+            is_cache: false,
             backed_up_at: Some(Wall(60 * 60_000)),
             error: None,
             has_stopped: false,
@@ -390,6 +418,17 @@ mod tests {
         let (text, command) = recovery(&[&cache, &data], NOW, false);
         assert_eq!(command.as_deref(), Some("maelctl volume restore data"));
         assert!(text.ends_with("with no reachable snapshot: cache."));
+        let by_choice = VolumeStatus {
+            name: "tmp".to_owned(),
+            snapshot: None,
+            is_cache: true,
+            ..volume()
+        };
+        let (_, command) = recovery(&[&cache, &data, &by_choice], NOW, false);
+        assert_eq!(
+            command.as_deref(),
+            Some("maelctl volume restore data tmp --allow-empty")
+        );
         assert_eq!(recovery(&[&cache], NOW, false).1, None);
         assert_eq!(recovery(&[], NOW, false), (String::new(), None));
     }

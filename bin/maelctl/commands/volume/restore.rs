@@ -63,7 +63,7 @@ pub(crate) struct Args {
     /// Restore into a new volume with this name, and leave the original volume unchanged
     #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["project", "from", "all"])]
     clone_as: Option<String>,
-    /// Recreate lost volumes that have no snapshot as empty volumes
+    /// Recreate lost volumes that have no snapshot as empty volumes. If volumes are named, only those
     #[arg(long)]
     allow_empty: bool,
     /// Show the plan without restoring anything

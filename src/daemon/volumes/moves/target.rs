@@ -18,7 +18,7 @@ use crate::cluster::rpc::frames::{FrameReader, FrameStream};
 use crate::cluster::rpc::stream::VolumeOffer;
 use crate::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
 use crate::volumes::snapshots::operation::Progress;
-use crate::volumes::{VolumeManager, is_stale, snapshots};
+use crate::volumes::{VolumeManager, check_not_diverged, is_stale, snapshots};
 
 /// Timeout for the source's move row to replicate here. Usually milliseconds, or one anti-entropy
 /// round if the push was lost.
@@ -86,6 +86,12 @@ impl VolumeManager {
             }
         }
         self.check_absent(&names, &leftovers).await?;
+        check_not_diverged(
+            &self.context.catalog.read(),
+            &leftovers,
+            me,
+            self.context.name.as_str(),
+        )?;
         check_no_foreign_writer(&self.context, &leftovers).await?;
         let group = self.context.catalog.read().moving_group(names.clone());
         for component in group.components.values() {

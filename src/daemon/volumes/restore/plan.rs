@@ -161,18 +161,31 @@ impl Planner<'_> {
     fn add_selected(&mut self) -> Result<Vec<String>, ApiError> {
         let mut pending = self.select()?;
         let mut errors = Vec::new();
+        let mut optional = Vec::new();
         while let Some(first) = pending.first().cloned() {
             let group = self.definitions.moving_group([first]).volumes;
             let selected = &pending & &group;
             pending = &pending - &group;
             let warnings = self.warnings.len();
+            // Such as a member of a replicated database, which has a procedure of its own.
+            let is_optional = (self.selector.from.is_some() || self.selector.all)
+                && group
+                    .iter()
+                    .all(|it| !self.definitions.wants_snapshots(it) && self.history(it).is_empty());
             if let Err(error) = self.add_group(selected, group) {
                 self.warnings.truncate(warnings);
-                if !errors.contains(&error) {
+                if is_optional {
+                    optional.push(error);
+                } else if !errors.contains(&error) {
                     errors.push(error);
                 }
             }
         }
+        if self.steps.is_empty() {
+            errors.append(&mut optional);
+        }
+        self.warnings
+            .extend(optional.iter().map(ToString::to_string));
         let skipped: Vec<_> = errors.iter().map(ToString::to_string).collect();
         if let Some(first) = errors.first()
             && self.steps.is_empty()
@@ -300,7 +313,7 @@ impl Planner<'_> {
         let mut volumes = Vec::new();
         for (name, snapshot) in &chosen {
             let content = match snapshot {
-                None => self.without_snapshot(name, has_data)?,
+                None => self.without_snapshot(name)?,
                 Some(snapshot) => VolumeContent::Snapshot {
                     volume: self.source(name).to_owned(),
                     id: snapshot.id.clone(),
@@ -454,20 +467,15 @@ impl Planner<'_> {
             .map(|snapshot| snapshot.taken)
     }
 
-    /// Decides whether a volume may start empty. By default it may only if it never had a snapshot
-    /// and would otherwise block the recovery of the rest of its group.
-    fn without_snapshot(
-        &self,
-        name: &String,
-        group_has_data: bool,
-    ) -> Result<VolumeContent, ApiError> {
+    /// Decides whether a volume may start empty. If volumes are named, `allow_empty` covers no others.
+    fn without_snapshot(&self, name: &String) -> Result<VolumeContent, ApiError> {
         let source = self.source(name);
         let is_lost = self.lost.contains(name);
         let has_none = self.history(source).is_empty();
-        let is_implied = has_none && group_has_data && !self.selector.volumes.contains(name);
+        let named = &self.selector.volumes;
         // A mistyped --at must not empty a volume.
         let may_be_empty = is_lost && (has_none || self.selector.at.is_none());
-        if may_be_empty && (is_implied || self.selector.allow_empty) {
+        if may_be_empty && self.selector.allow_empty && (named.is_empty() || named.contains(name)) {
             return Ok(VolumeContent::Empty);
         }
         let mut message = format!("volume {source} has no snapshot");
@@ -480,8 +488,15 @@ impl Planner<'_> {
             message += &format!(" that {condition} reachable (see `maelctl volume show {source}`)");
         }
         if may_be_empty {
+            let mut empty = self.definitions.moving_group([name.clone()]).volumes;
+            empty.retain(|it| {
+                it == name
+                    || named.contains(it)
+                    || self.lost.contains(it) && self.history(it).is_empty()
+            });
+            let names = Vec::from_iter(empty).join(" ");
             message += &format!(
-                "; `maelctl volume restore {name} --allow-empty` recreates the volume with no data"
+                "; `maelctl volume restore {names} --allow-empty` goes on without that data"
             );
         }
         Err(ApiError::new(ErrorCode::NotFound, message))

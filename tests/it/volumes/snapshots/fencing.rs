@@ -82,11 +82,16 @@ fn former_owner_is_fenced_at_boot_and_keeps_its_diverged_copy() {
             .ok(0, "events")
             .contains("diverged copy of volume data")
     );
-    let text = fleet.ok(1, "volume restore data --on n0 --yes");
+    for command in [
+        "volume restore data --on n0 --yes",
+        "volume move data n0 --yes",
+    ] {
+        fleet.fails(1, command, "volume rm data --on n0");
+    }
+    assert!(is_diverged());
+    fleet.ok(1, "volume rm data --on n0 --yes");
+    fleet.ok(1, "volume restore data --on n0 --yes");
     assert_eq!(fleet.read(0, "db"), "saved");
-    let id = &text.split_once("was saved as snapshot ").expect(&text).1[..8];
-    fleet.ok(1, &format!("volume restore data --at {id} --yes"));
-    assert_eq!(fleet.read(0, "db"), "diverged");
     fleet.until("the problem is resolved", || !is_diverged());
 }
 

@@ -1,10 +1,12 @@
 use maelstrom_crdt::{Hlc, Registry};
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
+use maelstrom_model::snapshot::SnapshotPolicy;
 use maelstrom_node::ClusterView;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_registry::rows::components::ComponentRows;
 use maelstrom_registry::rows::node_bindings::NodeBindingRows;
+use maelstrom_registry::rows::snapshot_policies::SnapshotPolicyRows;
 use maelstrom_registry::rows::snapshots::SnapshotRows;
 use maelstrom_registry::rows::{Rows as _, json_row};
 use serde_json::json;
@@ -165,15 +167,34 @@ fn all_selects_lost_volumes_and_skips_those_without_a_snapshot() {
     let skipped = cluster.plan(&selector).0.unwrap().skipped;
     assert_eq!(skipped.len(), 1);
     assert!(skipped[0].starts_with("volume cache has no snapshot"));
+
+    let off = SnapshotPolicy {
+        every: None,
+        ..SnapshotPolicy::default()
+    };
+    SnapshotPolicyRows::set(&mut cluster.definitions, "cache".to_owned(), Some(off));
+    let plan = cluster.plan(&selector).0.unwrap();
+    assert!(plan.skipped.is_empty());
+    assert!(
+        plan.warnings
+            .concat()
+            .contains("volume cache has no snapshot")
+    );
 }
 
 #[test]
-fn volume_starts_empty_only_if_allowed_or_if_it_would_block_its_group() {
+fn volume_starts_empty_only_if_allowed_for_it() {
     let mut cluster = TestCluster::new(&[2, 3]);
     cluster.bind(&["cache", "data"], 1);
     cluster.snapshot("data", 1, 2);
     let expected = ["cache from nothing on n2", "data from s1 on n2"];
-    assert_eq!(cluster.restored(&select("data")), expected);
+    for allow_empty in [false, true] {
+        let selector = RestoreSelector {
+            allow_empty,
+            ..select("data")
+        };
+        cluster.rejects(&selector, "volume cache has no snapshot");
+    }
     let mut selector = select("cache");
     cluster.rejects(&selector, "--allow-empty");
     selector.allow_empty = true;
