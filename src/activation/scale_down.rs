@@ -100,6 +100,14 @@ impl Activation {
             self.drain_where(now, &StopReason::Rescheduled, out, |_| true);
             return 0;
         }
+        if self.component.locality().is_colocated()
+            && count == 0
+            && placed > 0
+            && self.queue.is_empty()
+        {
+            // The project has moved. A start that has waited here would be a second copy.
+            self.drain_where(now, &StopReason::Rescheduled, out, |it| it.starting);
+        }
         let ready = self.count(|instance| instance.state == State::Ready);
         let serving = self.serving().saturating_add(serving_elsewhere);
         let spare = ready

@@ -87,6 +87,13 @@ impl Agent {
         self.send(Message::Input(id.component(), input)).await;
     }
 
+    /// Whether a component was bound to this node when its start was decided, and has moved since.
+    fn has_left(&self, component: &Component) -> bool {
+        let is_here = |it: &Component| Some(it.home.as_ref()?.node == self.context.me.node);
+        let current = self.event_sender.component(&component.name);
+        is_here(component) == Some(true) && current.and_then(|it| is_here(&it)) == Some(false)
+    }
+
     /// Whether the volumes of a component may be mounted now. A move may have begun since the node task
     /// decided to start an instance.
     fn may_mount(&self, component: &Component) -> bool {
@@ -290,9 +297,9 @@ impl InstanceTask {
             // Nothing was started, so the stop that follows must report the end.
             return self.is_end_reported.store(false, Ordering::Relaxed);
         };
-        if !self.agent.may_mount(&component) {
+        if !self.agent.may_mount(&component) || self.agent.has_left(&component) {
             // Report the instance as stopped without starting it. The node task reconciles once it
-            // observes the volume move.
+            // observes the move.
             return self
                 .report(ActivationInput::Stopped(self.id.clone(), Ok(())))
                 .await;
