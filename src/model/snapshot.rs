@@ -111,6 +111,9 @@ pub struct Snapshot {
     pub verified: Wall,
     /// The node that had the volume.
     pub node: NodeId,
+    /// The CPU architecture of that node. Empty if unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub architecture: String,
     pub trigger: Trigger,
     /// The components that mounted the volume.
     pub components: BTreeSet<ComponentName>,

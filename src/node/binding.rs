@@ -10,10 +10,12 @@ use maelstrom_model::component::NodeBinding;
 
 use super::status::{NodeInfo, StatusView};
 
+mod choice;
 mod direct;
 mod project;
 mod shared;
 
+pub use choice::{Host, Hosts, NoNode, NodeChoice};
 pub use direct::relocate;
 pub use project::{DataLocations, ProjectPlacement, combined_needs};
 pub use shared::{SharedVolumeUsers, VolumeNodeConflict};
@@ -367,6 +369,7 @@ mod tests {
             &data,
             preferred.map(NodeId),
             None,
+            &Hosts::new(),
             &placement,
         )?;
         Ok(placed

@@ -142,6 +142,12 @@ impl PlacementSummary {
         )
     }
 
+    /// Whether `bytes` of a node's memory are neither planned nor in use.
+    pub fn has_room(&self, node: NodeId, bytes: u64) -> bool {
+        let planned = self.nodes.get(&node);
+        planned.is_some_and(|planned| planned.load.saturating_add(bytes) <= planned.node.capacity)
+    }
+
     /// Whether running instances can stay on a node, as they do on a cordoned one; `None` for an
     /// unknown node.
     pub fn keeps(&self, node: NodeId, needs: &NodeRequirements<'_>) -> Option<bool> {

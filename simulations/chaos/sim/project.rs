@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_deploy::release::{Release, Stage};
-use maelstrom_node::binding::relocate;
+use maelstrom_node::binding::{Hosts, NodeChoice, relocate};
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::rows::project_nodes;
 use maelstrom_registry::rows::projects::{BeginRelease, ReleaseOwner};
@@ -90,7 +90,18 @@ impl Simulation {
         let live: BTreeSet<_> = live.map(|member| member.peer.node).collect();
         let current = process.definitions.project_nodes.node(&project());
         let members: Vec<_> = members.iter().map(|component| &**component).collect();
-        let Some(to) = relocate(&members, current, &view.placement(), &live, &[]) else {
+        let chosen = relocate(
+            &NodeChoice {
+                members: &members,
+                data: 0,
+                hosts: &Hosts::new(),
+                status: &view.status(),
+                placement: &view.placement(),
+            },
+            current,
+            &live,
+        );
+        let Some(to) = chosen else {
             return;
         };
         self.note(host, || {

@@ -14,7 +14,6 @@ use maelstrom_registry::rows::{node_labels, nodes, project_nodes};
 use super::{ApiContext, ApiResult, ApiState, stopping};
 use crate::cluster::Members;
 use crate::monitor::nodes::DescribeNode;
-use crate::releases::host_checks::check_subnets;
 use crate::volumes::drain::{bound_components, project_move, propose_moves};
 use crate::volumes::fencing::Unfence;
 
@@ -256,14 +255,16 @@ async fn set_mode(
     if let Some(project) = move_project
         && mode == NodeMode::Draining
     {
-        let (project, group, to) = project_move(context, &project, of)?;
-        check_subnets(context, &group, to).await?;
+        let (project, to) = project_move(context, &project, of).await?;
         let name = context.node_bindings().name(to);
         let relocation = project_nodes::relocate(project, Some(of), to, name);
         context.edit(relocation).await?;
     }
     let (bound, proposed_moves) = match mode {
-        NodeMode::Draining => (bound_components(context, of), propose_moves(context, of)),
+        NodeMode::Draining => (
+            bound_components(context, of),
+            propose_moves(context, of).await,
+        ),
         NodeMode::Active | NodeMode::Cordoned => (Vec::new(), Vec::new()),
     };
     let name = context.view.status().node_name(of);

@@ -19,7 +19,7 @@ use super::{ApiContext, change};
 use crate::agent::route_probe::RouteProbe;
 use crate::context::event_log::AUTHOR;
 use crate::releases::controller::put_component;
-use crate::releases::host_checks::host_conflicts;
+use crate::releases::host_checks::{HostSurvey, host_conflicts};
 use crate::releases::locks::{check_unlocked, replaceable};
 use crate::releases::planner::{PlanOptions, Planned, ReleasePlanner};
 use crate::releases::seeds;
@@ -122,7 +122,12 @@ impl ApiContext {
         let placed = planner.components_to_place(&owner, &target);
         let search = locate_data(self, placed, &target.external_volumes).await;
         let confirmed = query.base.as_deref();
-        let default_node = planner.place(&owner, &mut target, &search, confirmed, origin)?;
+        let mut survey = HostSurvey::default();
+        if owner.scope() == Scope::Project && self.catalog.read().projects.of(&owner).is_none() {
+            survey = HostSurvey::gather(self, search.live.clone()).await;
+        }
+        let default_node =
+            planner.place(&owner, &mut target, &search, confirmed, origin, &survey)?;
         let events_of = |component: &ComponentName| self.events_of(component);
         let options = PlanOptions {
             is_undo: undo_to.is_some(),

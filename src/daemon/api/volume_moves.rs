@@ -8,7 +8,7 @@ use maelstrom_base::id::NodeId;
 
 use super::restore::resolve_node;
 use super::{ApiContext, ApiResult, ApiState};
-use crate::releases::host_checks::check_subnets;
+use crate::volumes::drain::check_destination;
 use crate::volumes::moves::rpc::{GetMove, StartMove, movable, move_view};
 
 /// Starts an asynchronous move of a volume to another node, along with the components that mount it
@@ -28,7 +28,7 @@ pub(super) async fn move_volume(
     let to = resolve_node(&context, &query.node).await?;
     let (group, from) = movable(&context, &name)?;
     if from != to {
-        check_subnets(&context, &group, to).await?;
+        check_destination(&context, &group, to).await?;
     }
     let volume = name.clone();
     let is_alive = context.cluster.live_nodes().contains(&from);

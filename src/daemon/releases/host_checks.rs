@@ -1,17 +1,18 @@
 //! Checks that a project fits beside the networks and containers that its hosts already have.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Locality, ProjectNetwork};
-use maelstrom_registry::rows::node_bindings::VolumeGroup;
+use maelstrom_node::binding::{Host, Hosts, combined_needs};
+use maelstrom_node::status::{NodeInfo, StatusView};
+use maelstrom_registry::rows::Definitions;
 use maelstrom_runtime::docker::{ExistingNetwork, Inventory};
 
 use super::rpc::GetInventory;
 use crate::context::Context;
-use crate::volumes::conflict;
 
 /// Something on a host that a service asks for.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,37 +137,98 @@ pub(crate) async fn host_conflicts(
     conflicts
 }
 
-/// Checks that the subnets of `group` are free on `node`, before it is stopped in order to move there.
-pub(crate) async fn check_subnets(
-    context: &Context,
-    group: &VolumeGroup,
-    node: NodeId,
-) -> Result<(), ApiError> {
-    let mut claims = BTreeSet::new();
-    for component in group.components.values() {
-        let networks = component.network_options.iter().map(|it| &it.network);
-        for network in networks.filter(|network| !network.subnets.is_empty()) {
-            if let Locality::Direct(project) = component.locality() {
-                claims.insert((project, Claim::Subnets(network.clone())));
-            }
+/// The hosts' inventories, less what the choices so far have taken.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HostSurvey {
+    /// Only `nodes` is copied, so that choosing does not block the node task.
+    pub(crate) status: Arc<StatusView>,
+    inventories: BTreeMap<NodeId, Arc<Inventory>>,
+    /// Bytes of memory and of disk space.
+    promised: BTreeMap<NodeId, (u64, u64)>,
+}
+
+impl HostSurvey {
+    /// A node that does not respond is judged by the cluster state alone.
+    pub(crate) async fn gather(context: &Context, mut nodes: BTreeSet<NodeId>) -> Self {
+        let mut status = StatusView::default();
+        status.nodes.clone_from(&context.view.status().nodes);
+        nodes.retain(|node| status.nodes.get(node).is_some_and(|it| !it.is_runtime_lost));
+        let responses = context.cluster.gather(nodes, &GetInventory).await.responses;
+        Self {
+            inventories: responses
+                .into_iter()
+                .map(|(node, it)| (node, Arc::new(it)))
+                .collect(),
+            status: Arc::new(status),
+            promised: BTreeMap::new(),
         }
     }
-    if claims.is_empty() {
-        return Ok(());
+
+    /// Empty if unknown.
+    pub(crate) fn architecture(&self, node: NodeId) -> &str {
+        self.inventories
+            .get(&node)
+            .map_or("", |it| &it.architecture)
     }
-    let name = context.cluster.name(node);
-    let host = context
-        .cluster
-        .call(node, &GetInventory)
-        .await
-        .map_err(|error| {
-            conflict(format!(
-                "cannot check the Docker networks of node {name}: {error}"
-            ))
-        })?;
-    let mut claims = claims.iter();
-    let obstacle = claims.find_map(|(project, claim)| claim.obstacle(project, &name, &host));
-    obstacle.map_or(Ok(()), |text| Err(conflict(text)))
+
+    /// Describes the nodes with regard to `members`, which have run on `architecture`.
+    pub(crate) fn hosts(
+        &self,
+        definitions: &Definitions,
+        members: &[&Component],
+        architecture: &str,
+    ) -> Hosts {
+        let conflicting = definitions.conflicting_nodes(members);
+        let mut hosts = Hosts::new();
+        for (node, NodeInfo { name, .. }) in &self.status.nodes {
+            let inventory = self.inventories.get(node);
+            let (memory, disk) = self.promised.get(node).copied().unwrap_or_default();
+            let own = self.architecture(*node);
+            let obstacle =
+                inventory.and_then(|host| members.iter().find_map(|it| obstacle(it, name, host)));
+            let taken = || {
+                format!("another component on node {name} has the same published port or subnet")
+            };
+            hosts.insert(
+                *node,
+                Host {
+                    obstacle: obstacle.or_else(|| conflicting.contains(node).then(taken)),
+                    spare_disk: inventory.and_then(|it| Some(it.spare_disk?.saturating_sub(disk))),
+                    promised_memory: memory,
+                    has_other_architecture: !own.is_empty()
+                        && !architecture.is_empty()
+                        && own != architecture,
+                },
+            );
+        }
+        hosts
+    }
+
+    /// Records that `members` go to `node` with `data` bytes, for the next choices of the same plan.
+    pub(crate) fn promise(&mut self, node: NodeId, members: &[&Component], data: u64) {
+        let mut awake = members.to_vec();
+        awake.retain(|member| !member.sleeps_with_project());
+        let (memory, disk) = self.promised.entry(node).or_default();
+        *memory = memory.saturating_add(combined_needs(&awake).reserve);
+        *disk = disk.saturating_add(data);
+    }
+}
+
+/// Describes what has a port or a subnet of a component on the host `node`.
+fn obstacle(component: &Component, node: &str, host: &Inventory) -> Option<String> {
+    let published = component.workload.published_ports();
+    if let Some(port) = host
+        .ports
+        .iter()
+        .find(|port| published.iter().any(|it| it.uses_tcp_port(**port)))
+    {
+        return Some(format!("port {port} is taken on node {node}"));
+    }
+    let Locality::Direct(project) = component.locality() else {
+        return None;
+    };
+    let mut networks = component.network_options.iter();
+    networks.find_map(|it| Claim::Subnets(it.network.clone()).obstacle(project, node, host))
 }
 
 #[cfg(test)]

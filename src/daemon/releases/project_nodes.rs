@@ -1,23 +1,34 @@
-//! Moves a project's direct services when their node is lost or drained, or their data has moved.
+//! Moves a project's direct services when their node is lost, is drained or cannot create their
+//! network, or when their data has moved.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use maelstrom_base::id::ProjectName;
+use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_base::time::Mono;
 use maelstrom_deploy::CHECK_INTERVAL;
-use maelstrom_node::binding::relocate;
+use maelstrom_model::Component;
+use maelstrom_model::failure::Phase;
+use maelstrom_node::binding::{Hosts, NodeChoice, relocate};
+use maelstrom_node::status::StatusView;
 use maelstrom_placement::controller::Scope;
 use maelstrom_placement::rendezvous::Key;
 use maelstrom_registry::edit::Edit;
 use maelstrom_registry::rows::project_nodes;
 
+use super::host_checks::HostSurvey;
 use crate::context::Context;
 use crate::context::controller::{BoxError, Controller};
+
+/// Interval at which the hosts are asked again while none fits.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct ProjectNodeController(pub(crate) Arc<Context>);
 
 impl ProjectNodeController {
-    fn relocation(&self, project: &ProjectName) -> Option<Edit> {
+    /// Without a `survey`, returns what might be due, so that the hosts are asked only then.
+    fn relocation(&self, project: &ProjectName, survey: Option<&HostSurvey>) -> Option<Edit> {
         let definitions = self.0.catalog.read();
         let current = definitions.project_nodes.node(project);
         // A release has chosen the node for definitions that are not all written yet.
@@ -31,26 +42,60 @@ impl ProjectNodeController {
         }
         let services = definitions.colocated_services(project);
         let members: Vec<_> = services.iter().map(|member| &**member).collect();
-        let avoid = definitions.conflicting_nodes(&members);
         drop(definitions);
-        let placement = self.0.view.placement();
+        let placement = &self.0.view.placement();
         let live = self.0.cluster.live_nodes();
         let kept = current.filter(|node| !self.0.catalog.removed.borrow().contains(node));
-        let to = relocate(&members, kept, &placement, &live, &avoid)
-            .filter(|node| Some(*node) != current)?;
+        let mut hosts = survey.map_or_else(Hosts::new, |survey| {
+            let architecture = current.map_or("", |node| survey.architecture(node));
+            survey.hosts(&self.0.catalog.read(), &members, architecture)
+        });
+        let status = self.0.view.status();
+        if let Some(node) = kept {
+            // What appears on a host later does not move a project that runs.
+            if !members
+                .iter()
+                .any(|member| may_lack_network(&status, member, node))
+            {
+                hosts.remove(&node);
+            } else if survey.is_none() {
+                hosts.entry(node).or_default().obstacle = Some("a start has failed".to_owned());
+            }
+        }
+        let choice = NodeChoice {
+            members: &members,
+            data: 0,
+            hosts: &hosts,
+            status: &status,
+            placement,
+        };
+        let to = relocate(&choice, kept, &live).filter(|node| Some(*node) != current)?;
+        drop(status);
         let name = self.0.node_bindings().name(to);
         Some(project_nodes::relocate(project.clone(), current, to, name))
     }
 }
 
+/// Whether a service that has a subnet of its own fails to start on `node`.
+fn may_lack_network(status: &StatusView, member: &Component, node: NodeId) -> bool {
+    member
+        .network_options
+        .iter()
+        .any(|it| !it.network.subnets.is_empty())
+        && status
+            .start_failures(&member.name)
+            .any(|it| it.node == node && it.phase == Phase::Start)
+}
+
 impl Controller for ProjectNodeController {
     const NAME: &str = "project-nodes";
     type Key = ProjectName;
-    type State = ();
+    /// When the hosts may be asked again.
+    type State = Mono;
 
     fn keys(&mut self) -> BTreeSet<ProjectName> {
         let mut projects: BTreeSet<_> = self.0.catalog.read().projects.keys().cloned().collect();
-        projects.retain(|project| self.relocation(project).is_some());
+        projects.retain(|project| self.relocation(project, None).is_some());
         projects
     }
 
@@ -58,8 +103,14 @@ impl Controller for ProjectNodeController {
         Scope::Leader(Key::controller(Self::NAME, project.as_str()))
     }
 
-    async fn reconcile(&mut self, project: &ProjectName, (): &mut ()) -> Result<(), BoxError> {
-        if let Some(edit) = self.relocation(project) {
+    async fn reconcile(&mut self, project: &ProjectName, next: &mut Mono) -> Result<(), BoxError> {
+        let now = self.0.clock.mono();
+        if now < *next {
+            return Ok(());
+        }
+        *next = now.after(SURVEY_INTERVAL);
+        let survey = HostSurvey::gather(&self.0, self.0.cluster.live_nodes()).await;
+        if let Some(edit) = self.relocation(project, Some(&survey)) {
             self.0.audited_edit(edit).await?;
         }
         Ok(())

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_catalog::Catalog;
+use maelstrom_io::disk::on_disk;
 use maelstrom_model::Component;
 use maelstrom_model::component::Workload;
 use maelstrom_runtime::docker::Inventory;
@@ -42,7 +43,7 @@ impl Rpc for GetLockHolder {
     }
 }
 
-/// Lists the networks and the foreign containers of the node's engine.
+/// Describes what a project would find on the node's host.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetInventory;
 
@@ -53,11 +54,34 @@ impl Rpc for GetInventory {
     type State = Context;
 
     async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
-        match context.runtime.networks() {
-            Some(networks) => networks.inventory().await.map_err(RpcError::remote),
-            None => Ok(Inventory::default()),
+        let runtime = &context.runtime;
+        let Some(networks) = runtime.networks() else {
+            return Ok(Inventory::default());
+        };
+        let mut inventory = networks.inventory().await.map_err(RpcError::remote)?;
+        inventory.architecture = runtime.architecture().to_owned();
+        // This also shows that the engine is on this host.
+        if let Some(copier) = runtime.copier()
+            && let Ok(spare) = copier.spare_space().await
+        {
+            inventory.spare_disk = Some(spare);
+            inventory.ports = on_disk(listening_ports).await.unwrap_or_default();
         }
+        Ok(inventory)
     }
+}
+
+fn listening_ports() -> BTreeSet<u16> {
+    let sockets = [procfs::net::tcp(), procfs::net::tcp6()]
+        .into_iter()
+        .flatten()
+        .flatten();
+    sockets
+        .filter(|it| {
+            it.state == procfs::net::TcpState::Listen && it.local_address.ip().is_unspecified()
+        })
+        .map(|it| it.local_address.port())
+        .collect()
 }
 
 /// Makes the image of a component's next definition available on the node.

@@ -2,27 +2,26 @@
 //! ports. The client starts the moves.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use maelstrom_admin::api::{ApiError, ProposedMove};
 use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_node::binding::combined_needs;
+use maelstrom_node::binding::{NoNode, NodeChoice};
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
 
+use super::{check_not_diverged, conflict, is_stale};
 use crate::context::Context;
+use crate::releases::host_checks::HostSurvey;
 
 #[derive(Debug, thiserror::Error)]
 enum NoDestination {
     #[error("a component is pinned to the node because it mounts host path {0}")]
     HostPath(String),
-    #[error(
-        "every eligible node already has a conflicting copy of one of the volumes to move; see `maelctl volume ls`"
-    )]
-    Copies,
-    #[error("no other schedulable node can run all of the components that must move together")]
-    NoFit,
+    #[error("no other schedulable node can run all of the components that must move together: {0}")]
+    NoFit(#[from] NoNode),
     #[error("component {0} has the constraint node={1}, so it stays")]
     Named(ComponentName, String),
 }
@@ -40,7 +39,8 @@ pub(crate) fn bound_components(context: &Context, node: NodeId) -> Vec<String> {
 }
 
 /// Proposes one move per project, and per volume group outside of projects.
-pub(crate) fn propose_moves(context: &Context, from: NodeId) -> Vec<ProposedMove> {
+pub(crate) async fn propose_moves(context: &Context, from: NodeId) -> Vec<ProposedMove> {
+    let survey = &mut HostSurvey::gather(context, context.cluster.live_nodes()).await;
     // Claims list the volumes that hold data. A binding may list some that were never created.
     let mut remaining: BTreeSet<_> = context
         .catalog
@@ -58,7 +58,7 @@ pub(crate) fn propose_moves(context: &Context, from: NodeId) -> Vec<ProposedMove
         if group.nodes().contains(&from) {
             moves.push(ProposedMove {
                 volumes,
-                ..proposal(context, &group, &related, from)
+                ..proposal(context, survey, &group, &related, from)
             });
         }
     }
@@ -67,7 +67,7 @@ pub(crate) fn propose_moves(context: &Context, from: NodeId) -> Vec<ProposedMove
         let group = pinned_by_ports(&context.catalog.read(), project, from)?;
         Some(ProposedMove {
             project: Some(project.to_string()),
-            ..proposal(context, &group, &BTreeSet::new(), from)
+            ..proposal(context, survey, &group, &BTreeSet::new(), from)
         })
     }));
     moves
@@ -75,11 +75,12 @@ pub(crate) fn propose_moves(context: &Context, from: NodeId) -> Vec<ProposedMove
 
 fn proposal(
     context: &Context,
+    survey: &mut HostSurvey,
     group: &VolumeGroup,
     related: &BTreeSet<NodeId>,
     from: NodeId,
 ) -> ProposedMove {
-    let to = destination(context, group, related, from);
+    let to = destination(context, survey, group, related, from);
     let publishers = group
         .components
         .values()
@@ -111,18 +112,19 @@ fn pinned_by_ports(
     is_pinned.then_some(group)
 }
 
-/// The proposed move of a project without volumes: its name, its services and their destination.
-pub(crate) fn project_move(
+/// The proposed move of a project without volumes: its name and its destination.
+pub(crate) async fn project_move(
     context: &Context,
     name: &str,
     from: NodeId,
-) -> Result<(ProjectName, VolumeGroup, NodeId), ApiError> {
+) -> Result<(ProjectName, NodeId), ApiError> {
     let unproposed = || ApiError::invalid(format!("no move of project {name:.80} is proposed"));
     let project = name.parse().ok().ok_or_else(unproposed)?;
     let group = pinned_by_ports(&context.catalog.read(), &project, from).ok_or_else(unproposed)?;
-    let to = destination(context, &group, &BTreeSet::new(), from)
+    let survey = &mut HostSurvey::gather(context, context.cluster.live_nodes()).await;
+    let to = destination(context, survey, &group, &BTreeSet::new(), from)
         .map_err(|error| ApiError::invalid(error.to_string()))?;
-    Ok((project, group, to))
+    Ok((project, to))
 }
 
 /// Extends a volume's group by the other volumes of its projects on `node`. Also returns all nodes
@@ -170,6 +172,7 @@ fn project_group(
 /// to be saved first.
 fn destination(
     context: &Context,
+    survey: &mut HostSurvey,
     group: &VolumeGroup,
     related: &BTreeSet<NodeId>,
     from: NodeId,
@@ -183,31 +186,78 @@ fn destination(
             return Err(NoDestination::Named(name.clone(), node.to_owned()));
         }
     }
-    let mut names = group.node_bindings.keys().chain(group.components.keys());
-    let key = names.next().ok_or(NoDestination::NoFit)?;
-    let components: Vec<_> = group.components.values().map(|it| &**it).collect();
-    let needs = combined_needs(&components);
-    let placement = context.view.placement();
-    let choose =
-        |avoid: &[NodeId]| placement.first(key, &needs, avoid, |node| related.contains(&node));
     // Read the modes from the cluster state, because node status lags behind a drain request.
-    let mut avoid: Vec<_> = context.cluster.live_nodes().into_iter().collect();
-    avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
-    avoid.extend(context.catalog.read().conflicting_nodes(&components));
-    choose(&avoid).ok_or(NoDestination::NoFit)?;
-    let mut with_copy = avoid.clone();
-    let status = context.view.status();
-    for (node, info) in &status.nodes {
-        for volume in info.volumes.intersection(&group.volumes) {
-            with_copy.push(*node);
-            let last = context.catalog.read().volume_moves.get(volume).cloned();
-            if !last.is_some_and(|last| last.stale.contains(node)) {
-                avoid.push(*node);
-            }
+    let mut candidates = context.cluster.live_nodes();
+    candidates.retain(|node| *node != from && context.catalog.node_mode(*node) == NodeMode::Active);
+    let placement = &context.view.placement();
+    let status = &Arc::clone(&survey.status);
+    let definitions = &context.catalog.read();
+    let members = &group.members();
+    let copies = |node| {
+        status
+            .nodes
+            .get(&node)
+            .into_iter()
+            .flat_map(|info| info.volumes.intersection(&group.volumes))
+    };
+    let mut hosts = survey.hosts(definitions, members, survey.architecture(from));
+    for (node, host) in &mut hosts {
+        let name = status.node_name(*node);
+        if let Err(error) = check_not_diverged(definitions, copies(*node), *node, &name) {
+            host.obstacle = Some(error.to_string());
+        } else if let Some(volume) = copies(*node).find(|it| !is_stale(definitions, it, *node)) {
+            host.obstacle = Some(format!(
+                "node {name} already has a conflicting copy of volume {volume}"
+            ));
         }
     }
-    let node = choose(&with_copy).or_else(|| choose(&avoid));
-    node.ok_or(NoDestination::Copies)
+    let sizes = group
+        .volumes
+        .iter()
+        .filter_map(|it| definitions.snapshots.get(it)?.status.as_ref()?.bytes);
+    let data = sizes.sum();
+    let choice = NodeChoice {
+        members,
+        data,
+        hosts: &hosts,
+        status,
+        placement,
+    };
+    let rank = |node| {
+        (
+            copies(node).next().is_some(),
+            !related.contains(&node),
+            !choice.has_images(node),
+        )
+    };
+    let node = choice.choose(None, candidates, rank)?;
+    survey.promise(node, members, data);
+    Ok(node)
+}
+
+/// Checks that `group` can run on a node that the operator has chosen, before it is stopped.
+pub(crate) async fn check_destination(
+    context: &Context,
+    group: &VolumeGroup,
+    node: NodeId,
+) -> Result<(), ApiError> {
+    let survey = HostSurvey::gather(context, [node].into()).await;
+    let placement = &context.view.placement();
+    let status = &survey.status;
+    let members = &group.members();
+    let hosts = &survey.hosts(&context.catalog.read(), members, "");
+    let choice = NodeChoice {
+        members,
+        data: 0,
+        hosts,
+        status,
+        placement,
+    };
+    choice.misfit(node).map_or(Ok(()), |reason| {
+        Err(conflict(format!(
+            "the components cannot run on the destination: {reason}"
+        )))
+    })
 }
 
 /// A node's name, or its ID if the name is ambiguous.

@@ -18,7 +18,7 @@ use maelstrom_activation::ActivationInput;
 use maelstrom_admin::api::{ApiError, OperationView, RestoredVolume, VolumeContent};
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_model::Component;
-use maelstrom_model::component::{VolumeKind, Workload};
+use maelstrom_model::component::Workload;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::snapshot::{Snapshot, SnapshotSupport, Trigger};
 use maelstrom_node::binding::NodeDirectory;
@@ -28,8 +28,8 @@ use maelstrom_registry::recovery::Recovery;
 use maelstrom_registry::rows::{Definitions, volume_restores};
 use maelstrom_runtime::docker::CopyError;
 
+use super::drain::check_destination;
 use super::moves::MoveError;
-use super::moves::rpc::{FitError, check_fit};
 use super::moves::source::check_no_foreign_writer;
 use super::snapshots::operation::Progress;
 use super::snapshots::rpc::StartRestore;
@@ -71,7 +71,7 @@ enum RestoreError {
     #[error(transparent)]
     Diverged(#[from] super::DivergedCopy),
     #[error(transparent)]
-    Fit(#[from] FitError),
+    Fit(#[from] ApiError),
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -212,14 +212,8 @@ fn components(
         .collect()
 }
 
-/// Checks that `node` can write `volumes` and run the components that would move there with them.
-fn check_target(
-    definitions: &Definitions,
-    nodes: &Nodes,
-    volumes: &BTreeSet<String>,
-    node: NodeId,
-    needs_restic: bool,
-) -> Result<(), RestoreError> {
+/// Checks that `node` can write volumes.
+fn check_support(nodes: &Nodes, node: NodeId, needs_restic: bool) -> Result<(), RestoreError> {
     let name = nodes.name(node);
     let support = nodes
         .status
@@ -228,27 +222,12 @@ fn check_target(
         .filter(|info| !info.is_runtime_lost)
         .map(|info| info.snapshots);
     match support {
-        None => return Err(RestoreError::Unavailable(name)),
+        None => Err(RestoreError::Unavailable(name)),
         // A node that has just started has not reported its support yet.
-        Some(SnapshotSupport::Available | SnapshotSupport::Unknown) => {}
-        Some(SnapshotSupport::NoRestic) if !needs_restic => {}
-        Some(support) => return Err(RestoreError::Unsupported(name, support)),
+        Some(SnapshotSupport::Available | SnapshotSupport::Unknown) => Ok(()),
+        Some(SnapshotSupport::NoRestic) if !needs_restic => Ok(()),
+        Some(support) => Err(RestoreError::Unsupported(name, support)),
     }
-    for component in components(definitions, volumes, node) {
-        if component
-            .home
-            .as_ref()
-            .is_none_or(|binding| binding.node != node)
-        {
-            // Host paths block a move, but must not block a recovery. The plan warns about them.
-            let mut component = Arc::unwrap_or_clone(component);
-            component
-                .volumes
-                .retain(|mount| mount.kind != VolumeKind::Bind);
-            check_fit(&nodes.placement, &component, node, &name)?;
-        }
-    }
-    Ok(())
 }
 
 async fn execute(
@@ -270,7 +249,11 @@ async fn execute(
         }
     }
     let nodes = Nodes::of(context);
-    check_target(&context.catalog.read(), &nodes, names, me, false)?;
+    check_support(&nodes, me, false)?;
+    let group = context.catalog.read().moving_group(names.clone());
+    if !group.nodes().contains(&me) {
+        check_destination(context, &group, me).await?;
+    }
     let mut snapshots = Vec::new();
     let mut recovery = Recovery::default();
     for volume in &step.volumes {

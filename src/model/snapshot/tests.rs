@@ -32,6 +32,7 @@ fn snapshot(hour: u32, locations: &[Location]) -> Snapshot {
         key: String::new(),
         replicas: locations.iter().map(replica).collect(),
         retired: None,
+        architecture: String::new(),
         release: None,
     }
 }

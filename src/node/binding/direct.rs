@@ -4,26 +4,28 @@
 use std::collections::BTreeSet;
 
 use maelstrom_base::id::NodeId;
-use maelstrom_model::Component;
-use maelstrom_placement::PlacementSummary;
 
-use super::combined_needs;
+use super::{NodeChoice, combined_needs};
 
-/// Returns the node to which the direct services `members` must move from `current`, or `None` if
-/// they stay. Their bindings must be resolved. `live` are the live members of the cluster, and
-/// `avoid` the nodes on which a port that they publish is taken.
+/// Returns the node to which a project's direct services must move from `current`, or `None` if they
+/// stay. Their bindings must be resolved. `live` are the live members of the cluster.
 ///
 /// A project that publishes a port stays even on a dead or draining node. `current` is `None` once
 /// an operator has given that node up.
 ///
 /// Each side of a partition may choose a node of its own. Afterwards the later choice wins.
 pub fn relocate(
-    members: &[&Component],
+    choice: &NodeChoice<'_>,
     current: Option<NodeId>,
-    placement: &PlacementSummary,
     live: &BTreeSet<NodeId>,
-    avoid: &[NodeId],
 ) -> Option<NodeId> {
+    let NodeChoice {
+        members,
+        placement,
+        hosts,
+        status,
+        ..
+    } = choice;
     if members.iter().any(|member| member.anchors_project()) {
         let anchored = members.iter().filter(|member| member.anchors_project());
         let nodes: Vec<_> = anchored
@@ -43,10 +45,15 @@ pub fn relocate(
             || placement
                 .keeps(node, &needs)
                 .unwrap_or_else(|| live.contains(&node))
+                && hosts.get(&node).is_none_or(|host| host.obstacle.is_none())
     };
     if current.is_some_and(stays) {
         return None;
     }
-    let chosen = placement.first(&members.first()?.name, &needs, avoid, |_| true);
-    chosen.filter(|node| Some(*node) != current)
+    let chosen = choice.choose(
+        Some(&members.first()?.name),
+        status.nodes.keys().copied(),
+        |_| (),
+    );
+    chosen.ok().filter(|node| Some(*node) != current)
 }

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_model::Component;
-use maelstrom_model::component::{NodeBinding, PullPolicy, Workload};
+use maelstrom_model::component::{NodeBinding, Workload};
 use maelstrom_placement::scheduler::needs;
 use maelstrom_placement::{Engine, NodeRequirements, PlacementSummary};
 
-use super::{NodeDirectory, VolumeNodeConflict, overlaps};
+use super::{Hosts, NodeChoice, NodeDirectory, VolumeNodeConflict, overlaps};
 
 /// Where data already is, by mount source: a volume name or an absolute host path.
 #[derive(Debug, Default)]
@@ -68,7 +68,8 @@ impl Group<'_> {
 
 impl NodeDirectory<'_> {
     /// Places the data of `components`, whose current bindings must be resolved. `preferred` is the
-    /// default node of an earlier plan, and `direct_node` is where the direct services are now.
+    /// default node of an earlier plan, and `direct_node` is where the direct services are now. If
+    /// `hosts` rules out every node, it is ignored, and later checks name the obstacle.
     ///
     /// # Errors
     /// Components that must share a node have existing data on different nodes.
@@ -78,6 +79,7 @@ impl NodeDirectory<'_> {
         data: &DataLocations,
         preferred: Option<NodeId>,
         direct_node: Option<NodeId>,
+        hosts: &Hosts,
         placement: &PlacementSummary,
     ) -> Result<ProjectPlacement, VolumeNodeConflict> {
         let mut groups = groups(components, data);
@@ -111,9 +113,20 @@ impl NodeDirectory<'_> {
             } else {
                 &group.anchors
             };
+            let choice = NodeChoice {
+                members: &group.components,
+                data: 0,
+                hosts: &Hosts::new(),
+                status: self.status,
+                placement,
+            };
             let fits = |node: &NodeId| {
                 let neighbors = assigned.get(node).map_or(&[][..], Vec::as_slice);
-                self.can_host(*node, &group.components, neighbors, placement)
+                let mut needs = combined_needs(&group.components);
+                needs.reserve = needs
+                    .reserve
+                    .saturating_add(combined_needs(neighbors).reserve);
+                placement.fits(*node, &needs) == Some(true) && choice.misfit(*node).is_none()
             };
             let eligible: BTreeSet<_> = allowed.iter().copied().filter(fits).collect();
             let mut used: Vec<_> = assigned.keys().copied().collect();
@@ -135,16 +148,18 @@ impl NodeDirectory<'_> {
                 .chain(used)
                 .chain(result.default_node)
                 .chain(preferred);
-            let best_for = |all: &[&Component]| {
-                let avoid: Vec<_> = everywhere.difference(&eligible).copied().collect();
-                let has_images = |node| {
-                    all.iter()
-                        .all(|component| self.status.has_image(component)(node))
-                };
+            let best_for = |members: &[&Component], hosts: &Hosts| {
                 let key = group
                     .data_key()
-                    .or_else(|| Some(all.first()?.name.clone()))?;
-                placement.first(&key, &combined_needs(all), &avoid, has_images)
+                    .or_else(|| Some(members.first()?.name.clone()))?;
+                let choice = NodeChoice {
+                    members,
+                    hosts,
+                    ..choice
+                };
+                choice
+                    .choose(Some(&key), eligible.iter().copied(), |_| ())
+                    .ok()
             };
             let remaining: Vec<_> = groups[index..]
                 .iter()
@@ -153,8 +168,9 @@ impl NodeDirectory<'_> {
                 .collect();
             let node = favorites
                 .find(|node| eligible.contains(node))
-                .or_else(|| best_for(&remaining))
-                .or_else(|| best_for(&group.components))
+                .or_else(|| best_for(&remaining, hosts))
+                .or_else(|| best_for(&group.components, hosts))
+                .or_else(|| best_for(&group.components, choice.hosts))
                 .or_else(|| group.anchors.first().copied());
             let Some(node) = node else { continue };
             if group.anchors.len() != 1 {
@@ -235,27 +251,6 @@ impl NodeDirectory<'_> {
             .filter_map(|component| self.running(component))
             .find(|node| anchors.contains(node));
         Ok(running.map_or(anchors, |node| [node].into()))
-    }
-
-    /// Whether `node` can run `components` in addition to `neighbors`.
-    fn can_host(
-        &self,
-        node: NodeId,
-        components: &[&Component],
-        neighbors: &[&Component],
-        placement: &PlacementSummary,
-    ) -> bool {
-        let mut needs = combined_needs(components);
-        needs.reserve = needs
-            .reserve
-            .saturating_add(combined_needs(neighbors).reserve);
-        let lacks_image = |component: &&Component| {
-            let has_image = self.status.has_image(component);
-            matches!(&component.workload, Workload::Image(image) if image.pull == PullPolicy::Never)
-                && !has_image(node)
-                && self.status.nodes.keys().copied().any(has_image)
-        };
-        placement.fits(node, &needs) == Some(true) && !components.iter().any(lacks_image)
     }
 
     fn planned_binding(

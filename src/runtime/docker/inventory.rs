@@ -19,6 +19,15 @@ pub struct Inventory {
     pub containers: Vec<ForeignContainer>,
     /// The destinations that the host routes, apart from Docker's networks.
     pub routes: Vec<IpNet>,
+    /// The TCP ports on which something listens on all addresses of the host.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub ports: BTreeSet<u16>,
+    /// Bytes that volumes may take.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spare_disk: Option<u64>,
+    /// See [`crate::Runtime::architecture`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub architecture: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

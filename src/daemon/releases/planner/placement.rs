@@ -14,6 +14,7 @@ use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectState;
 
 use super::{ReleasePlanner, is_affected, json_hash};
+use crate::releases::host_checks::HostSurvey;
 
 /// Separates the plan's hash from its default node in [`ProjectPlan::base`]. Carrying the node keeps
 /// a change in load from invalidating a plan while the user confirms it.
@@ -62,6 +63,7 @@ impl ReleasePlanner<'_> {
         }: &DataSearch,
         confirmed: Option<&str>,
         origin: Option<NodeId>,
+        survey: &HostSurvey,
     ) -> Result<Option<NodeId>, ApiError> {
         let preferred = confirmed.and_then(|base| base.split_once(BASE_SEPARATOR)?.1.parse().ok());
         let current = match owner {
@@ -69,8 +71,20 @@ impl ReleasePlanner<'_> {
             ReleaseOwner::Component(_) => None,
         };
         let placement = self.view.placement();
+        let colocated: Vec<_> = components
+            .iter()
+            .filter(|it| it.locality().is_colocated())
+            .collect();
+        let hosts = survey.hosts(&self.catalog.read(), &colocated, "");
         let attempt = self.node_bindings.with(|directory| {
-            directory.place_project(components, data, preferred.or(origin), current, &placement)
+            directory.place_project(
+                components,
+                data,
+                preferred.or(origin),
+                current,
+                &hosts,
+                &placement,
+            )
         });
         let placed = attempt.map_err(|VolumeNodeConflict(nodes)| {
             let names = nodes
@@ -83,12 +97,7 @@ impl ReleasePlanner<'_> {
             ))
             .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
         })?;
-        let colocated = components.iter().filter(|it| it.locality().is_colocated());
-        self.check_room(
-            owner.as_str(),
-            &colocated.collect::<Vec<_>>(),
-            placed.direct_node,
-        )?;
+        self.check_room(owner.as_str(), &colocated, placed.direct_node)?;
         target.bindings = placed.bindings;
         target.direct_node = placed
             .direct_node

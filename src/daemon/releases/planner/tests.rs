@@ -97,7 +97,14 @@ fn plan_with_data(
         live: [NodeId(1), NodeId(2)].into(),
         unreachable: Vec::new(),
     };
-    let default_node = planner.place(&owner, &mut target, &search, None, None)?;
+    let default_node = planner.place(
+        &owner,
+        &mut target,
+        &search,
+        None,
+        None,
+        &Default::default(),
+    )?;
     let Planned {
         mut plan,
         components,

@@ -5,11 +5,8 @@ use std::time::Duration;
 
 use maelstrom_admin::api::{ApiError, MoveState, VolumeMoveView};
 use maelstrom_base::id::{ComponentName, NodeId};
-use maelstrom_model::Component;
-use maelstrom_model::component::NodeBinding;
 use maelstrom_model::volume_move::Stage;
 use maelstrom_node::binding::overlaps;
-use maelstrom_placement::{PlacementSummary, scheduler};
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
 use serde::{Deserialize, Serialize};
 
@@ -87,9 +84,12 @@ async fn begin_move(
                 .cluster
                 .live_peer(to)
                 .ok_or_else(|| refused(format!("node {target} is unavailable")))?;
-            for component in group.components.values() {
-                check_fit(&context.view.placement(), component, to, &target)
-                    .map_err(|error| refused(error.to_string()))?;
+            for (name, component) in &group.components {
+                if component.named_node().is_some() && !component.kept_paths().is_empty() {
+                    return Err(refused(format!(
+                        "component {name} is pinned to its current node by a host path mount"
+                    )));
+                }
             }
             check_host_paths(context, &group, to)
                 .await
@@ -219,45 +219,4 @@ async fn check_host_paths(
     let (here, there) = tokio::try_join!(cluster.call(me, &request), cluster.call(to, &request))?;
     let missing = here.difference(&there).next().cloned();
     missing.map_or(Ok(()), |path| Err(HostPathError::Missing(path)))
-}
-
-/// The reason why a component cannot follow its volumes to another node.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum FitError {
-    #[error("component {0} is pinned to its current node by a host path mount")]
-    BindMount(ComponentName),
-    #[error("component {component} cannot run on the destination: node {node} {reason}")]
-    Ineligible {
-        component: ComponentName,
-        node: String,
-        reason: String,
-    },
-}
-
-/// Checks that a component could run on `node` if it were bound there.
-pub(crate) fn check_fit(
-    placement: &PlacementSummary,
-    component: &Component,
-    node: NodeId,
-    name: &str,
-) -> Result<(), FitError> {
-    if component.named_node().is_some() && !component.kept_paths().is_empty() {
-        return Err(FitError::BindMount(component.name.clone()));
-    }
-    let mut moved = component.clone();
-    moved.home = Some(Arc::new(NodeBinding {
-        node,
-        name: name.to_owned(),
-        named: None,
-        volumes: [].into(),
-        paths: [].into(),
-    }));
-    let reason = placement.ineligibility_reason(node, &scheduler::needs(&moved));
-    reason.map_or(Ok(()), |reason| {
-        Err(FitError::Ineligible {
-            component: component.name.clone(),
-            node: name.to_owned(),
-            reason,
-        })
-    })
 }

@@ -10,22 +10,21 @@ use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
 use maelstrom_model::component::Kind;
 use maelstrom_model::snapshot::{Location, Replica, Snapshot, Trigger};
+use maelstrom_node::binding::NodeChoice;
 use maelstrom_registry::rows::{Definitions, volume_restores};
 
 use super::Nodes;
 use super::takeover::{self, TakeoverError};
 use crate::cluster::rpc::RpcResult;
 use crate::context::Context;
+use crate::releases::host_checks::HostSurvey;
 use crate::volumes::fencing::FindForeignVolume;
 use crate::volumes::rpc::ListVolumes;
-use crate::volumes::{conflict, snapshots};
+use crate::volumes::{check_not_diverged, conflict, snapshots};
 
 mod consistency;
 #[cfg(test)]
 mod tests;
-
-/// Number of rejected nodes that an error message lists.
-const REJECTIONS_SHOWN: usize = 5;
 
 type Volumes = BTreeSet<String>;
 
@@ -41,6 +40,7 @@ struct Survey {
     volumes: BTreeMap<NodeId, Vec<VolumeView>>,
     /// The names of the other available nodes.
     unresponsive: Vec<String>,
+    hosts: HostSurvey,
     probes: BTreeMap<Probe, RpcResult<FindForeignVolume>>,
 }
 
@@ -60,6 +60,7 @@ pub(crate) async fn survey_and_plan(
     let listed = cluster.gather(available.clone(), &ListVolumes).await;
     let mut survey = Survey {
         unresponsive: cluster.names(&(&listed.missing & &available)),
+        hosts: HostSurvey::gather(context, &available - &listed.missing).await,
         available,
         volumes: listed.responses,
         probes: BTreeMap::new(),
@@ -120,6 +121,7 @@ fn plan(
         owners,
         lost,
         projects: projects.collect(),
+        hosts: survey.hosts.clone(),
         steps: BTreeMap::new(),
         warnings: warnings.collect(),
         assumed: Vec::new(),
@@ -149,6 +151,7 @@ struct Planner<'a> {
     /// The node of each volume, and the lost volumes, as they will be after `steps`.
     owners: BTreeMap<String, NodeId>,
     lost: Volumes,
+    hosts: HostSurvey,
     /// The volumes of each project.
     projects: BTreeMap<String, Volumes>,
     steps: BTreeMap<(StepKey, NodeId), RestoreStep>,
@@ -309,7 +312,6 @@ impl Planner<'_> {
         for name in &names {
             chosen.insert(name.clone(), self.choose_snapshot(name, &names));
         }
-        let has_data = chosen.values().any(Option::is_some);
         let mut volumes = Vec::new();
         for (name, snapshot) in &chosen {
             let content = match snapshot {
@@ -332,14 +334,15 @@ impl Planner<'_> {
             });
         }
         let chosen: Vec<_> = chosen.into_values().flatten().collect();
-        let candidates = match in_place.or(self.target) {
-            Some(node) => vec![node],
-            None => self.keep_named(&names, self.rank_nodes(&names, &chosen))?,
-        };
         if owner.is_none() {
             self.check_unused_names(&names)?;
         }
-        let node = self.first_eligible(candidates, &names, has_data)?;
+        let node = match in_place {
+            Some(node) => self
+                .obstacle(&names, node, &chosen)?
+                .map_or(Ok(node), |it| Err(conflict(it)))?,
+            None => self.choose_node(&names, &chosen)?,
+        };
         if let Some(owner) = owner.filter(|owner| *owner != node) {
             self.warn_about_failover(&names, owner, node);
         }
@@ -509,26 +512,77 @@ impl Planner<'_> {
         self.projects.get_key_value(project.as_str())
     }
 
-    /// Orders the available nodes by preference: with the project's other volumes, eligible for
-    /// its other lost volumes' components, without a stale copy, with a replica, and with the fewest volumes.
-    fn rank_nodes(&self, names: &Volumes, snapshots: &[Snapshot]) -> Vec<NodeId> {
-        let project = self.project_of(names).map_or(names, |(_, volumes)| volumes);
-        let lost = project & &self.lost;
-        let mut nodes: Vec<_> = self.survey.available.iter().copied().collect();
-        nodes.sort_by_cached_key(|node| {
-            (
-                project
-                    .iter()
-                    .all(|name| self.owners.get(name) != Some(node)),
-                super::check_target(self.definitions, self.nodes, &lost, *node, true).is_err(),
-                names.iter().any(|name| self.has_stale_copy(name, *node)),
-                snapshots
-                    .iter()
-                    .any(|snapshot| snapshot.replica(Location::Node(*node)).is_none()),
-                self.owners.values().filter(|owner| *owner == node).count(),
-            )
-        });
-        nodes
+    /// Chooses the new node of a group. Prefers one with the project's other volumes, then one that
+    /// fits those that are still lost, has the images, has no stale copy, has a replica, and has the
+    /// fewest volumes.
+    fn choose_node(&mut self, names: &Volumes, snapshots: &[Snapshot]) -> Result<NodeId, ApiError> {
+        let Nodes {
+            status, placement, ..
+        } = self.nodes;
+        let candidates = match self.target {
+            Some(node) => vec![node],
+            None => self.keep_named(names, self.survey.available.iter().copied().collect())?,
+        };
+        let group = self.definitions.moving_group(names.clone());
+        let members = &group.members();
+        let project = self
+            .project_of(names)
+            .map_or(names, |(_, volumes)| volumes)
+            .clone();
+        let lost = self.definitions.moving_group(&project & &self.lost);
+        let architecture = snapshots.first().map_or("", |it| &it.architecture);
+        let data = snapshots.iter().map(|snapshot| snapshot.bytes).sum();
+        let mut hosts = self.hosts.hosts(self.definitions, members, architecture);
+        // The remaining checks need a probe, so they are made only for the node that is chosen.
+        loop {
+            let choice = NodeChoice {
+                members,
+                data,
+                hosts: &hosts,
+                status,
+                placement,
+            };
+            let whole = NodeChoice {
+                members: &lost.members(),
+                ..choice
+            };
+            let rank = |node| {
+                (
+                    project
+                        .iter()
+                        .all(|name| self.owners.get(name) != Some(&node)),
+                    whole.misfit(node).is_some(),
+                    !choice.has_images(node),
+                    names.iter().any(|name| self.has_stale_copy(name, node)),
+                    snapshots
+                        .iter()
+                        .any(|it| it.replica(Location::Node(node)).is_none()),
+                    self.owners.values().filter(|owner| **owner == node).count(),
+                )
+            };
+            let node = choice
+                .choose(None, candidates.clone(), rank)
+                .map_err(|reasons| {
+                    conflict(format!(
+                        "no eligible node for volume {}: {reasons}",
+                        list(names)
+                    ))
+                })?;
+            let host = hosts.entry(node).or_default();
+            host.obstacle = self.obstacle(names, node, snapshots)?;
+            if host.obstacle.is_some() {
+                continue;
+            }
+            if host.has_other_architecture {
+                self.warnings.push(format!(
+                    "volume {} comes from an {architecture} host, which node {} is not; its images and files may not work there",
+                    list(names),
+                    self.nodes.name(node)
+                ));
+            }
+            self.hosts.promise(node, members, data);
+            return Ok(node);
+        }
     }
 
     /// Keeps those of `nodes` that the `node=NAME` constraints of the volumes' components allow.
@@ -584,31 +638,30 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn first_eligible(
+    /// Describes what keeps `node` from taking the volumes. Fails if that holds for every node.
+    fn obstacle(
         &mut self,
-        candidates: Vec<NodeId>,
         names: &Volumes,
-        needs_restic: bool,
-    ) -> Result<NodeId, ApiError> {
-        let mut rejections = Vec::new();
-        for node in candidates {
-            if let Err(error) =
-                super::check_target(self.definitions, self.nodes, names, node, needs_restic)
-            {
-                rejections.push(error.to_string());
-                continue;
-            }
-            match self.check_takeover(names, node, self.selector.force) {
-                Ok(()) => return Ok(node),
-                Err(error @ (TakeoverError::Exists { .. } | TakeoverError::Target(..))) => {
-                    rejections.push(error.to_string());
-                }
-                Err(error) => return Err(conflict(error.to_string())),
-            }
+        node: NodeId,
+        snapshots: &[Snapshot],
+    ) -> Result<Option<String>, ApiError> {
+        if let Err(error) = super::check_support(self.nodes, node, !snapshots.is_empty()) {
+            return Ok(Some(error.to_string()));
         }
-        rejections.truncate(REJECTIONS_SHOWN);
-        rejections.insert(0, format!("no eligible node for volume {}", list(names)));
-        Err(conflict(rejections.join("; ")))
+        let local = self.survey.volumes.get(&node).into_iter().flatten();
+        let copies = local.filter_map(|copy| names.get(&copy.name));
+        if let Err(error) =
+            check_not_diverged(self.definitions, copies, node, &self.nodes.name(node))
+        {
+            return Ok(Some(error.to_string()));
+        }
+        match self.check_takeover(names, node, self.selector.force) {
+            Ok(()) => Ok(None),
+            Err(error @ (TakeoverError::Exists { .. } | TakeoverError::Target(..))) => {
+                Ok(Some(error.to_string()))
+            }
+            Err(error) => Err(conflict(error.to_string())),
+        }
     }
 
     fn add_step(&mut self, node: NodeId, names: Volumes, volumes: Vec<RestoredVolume>) {

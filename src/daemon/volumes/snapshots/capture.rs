@@ -266,6 +266,7 @@ impl<'a> Attempt<'a> {
                 taken: set.instant,
                 verified: set.instant,
                 node: context.me.node,
+                architecture: context.runtime.architecture().to_owned(),
                 trigger: self.trigger,
                 components,
                 release,
@@ -355,7 +356,7 @@ async fn ensure_key(context: &Context) -> Result<String, SnapshotError> {
         catalog.cluster_key.encrypt(key, password.as_bytes())
     });
     context.registry_writer.edit(edit).await?;
-    let key = context.catalog.read().snapshot_keys.current().cloned();
+    let key = context.catalog.read().snapshot_keys.current();
     key.ok_or(SnapshotError::Key)
 }
 

@@ -22,6 +22,10 @@ pub struct VolumeGroup {
 }
 
 impl VolumeGroup {
+    pub fn members(&self) -> Vec<&Component> {
+        self.components.values().map(|member| &**member).collect()
+    }
+
     /// Returns the host paths that pin the components. Moves and snapshots do not copy them.
     pub fn host_paths(&self) -> BTreeSet<String> {
         let is_bound = |path| {

@@ -25,13 +25,16 @@ impl TestCluster {
     fn new(live: &[u64]) -> Self {
         let mut cluster = Self::default();
         cluster.nodes.members = (1..=3).map(NodeId).collect();
+        let info = |number| NodeInfo {
+            name: format!("n{number}"),
+            runtime: "docker".to_owned(),
+            memory: 1 << 30,
+            ..NodeInfo::default()
+        };
+        cluster.nodes.placement = ClusterView::of_idle_nodes((1..=3).map(info)).placement();
         for node in live.iter().copied().map(NodeId) {
-            let info = NodeInfo {
-                name: format!("n{}", node.0),
-                ..NodeInfo::default()
-            };
             cluster.nodes.live.insert(node);
-            cluster.nodes.status.nodes.insert(node, info);
+            cluster.nodes.status.nodes.insert(node, info(node.0));
             cluster.survey.available.insert(node);
             cluster.survey.volumes.insert(node, Vec::new());
         }
@@ -75,6 +78,7 @@ impl TestCluster {
                 is_damaged: false,
             }],
             retired: None,
+            architecture: String::new(),
             release: None,
         });
         SnapshotRows::set(&mut self.definitions, volume.to_owned(), Some(history));
@@ -259,8 +263,6 @@ fn a_node_constraint_is_only_ever_overridden_by_the_operator() {
         let is_namesake = |node: u64| namesakes >> (node - 1) & 1 == 1;
         let mut cluster = TestCluster::new(&[1, 2, 3]);
         for (node, info) in &mut cluster.nodes.status.nodes {
-            info.runtime = "docker".into();
-            info.memory = 1 << 30;
             if is_namesake(node.0) {
                 info.name = "n4".to_owned();
             }
