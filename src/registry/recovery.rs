@@ -3,9 +3,9 @@
 //! A snapshot records the release whose jobs its data has seen. A restore marks the later jobs in the
 //! edit that commits it, so no service starts on an older schema, whatever happens to the client.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::Write;
 use maelstrom_deploy::release::Stage;
@@ -13,8 +13,9 @@ use maelstrom_model::component::Kind;
 use maelstrom_model::snapshot::ReleaseRef;
 
 use crate::edit::EditError;
+use crate::rows::owners::{self, Owner, Resource};
 use crate::rows::releases::ReleaseSide;
-use crate::rows::{Definitions, overrides};
+use crate::rows::{Definitions, overrides, project_nodes};
 
 impl Definitions {
     /// The volumes that a project's components mount.
@@ -43,8 +44,11 @@ impl Definitions {
     /// The last release whose jobs have all run on the present data of a volume.
     pub fn release_of(&self, volume: &String) -> Option<ReleaseRef> {
         let project = self.projects.get(self.project_using(volume)?)?;
-        let mut members = project.members.components.iter();
-        if members.any(|name| self.overrides.of(name).rerun.is_some()) {
+        if self
+            .overrides
+            .reruns()
+            .any(|(job, _)| project.members.components.contains(job))
+        {
             return None;
         }
         let release = project.in_place()?;
@@ -65,7 +69,17 @@ impl Definitions {
         let Some(name) = self.project_using(volume) else {
             return jobs;
         };
-        let component = |name: &ComponentName| Some(&self.component(name)?.value);
+        // An empty cache is no reason to repeat what was done to the database.
+        let is_concerned = |name: &ComponentName| {
+            self.wants_snapshots(volume)
+                || self
+                    .users(volume)
+                    .iter()
+                    .any(|user| user == name || self.all_dependencies(name).contains(user))
+        };
+        let component = |name: &ComponentName| {
+            Some(&self.component(name)?.value).filter(|it| is_concerned(&it.name))
+        };
         let is_job = |name: &&ComponentName| component(name).is_some_and(|it| it.kind == Kind::Job);
         let is_completed =
             |name: &&ComponentName| component(name).is_some_and(|it| it.is_completed());
@@ -127,20 +141,43 @@ impl Definitions {
 pub struct Recovery {
     /// The volumes whose data must catch up with the deployed code, each with its release.
     pub releases: Vec<(String, Option<ReleaseRef>)>,
+    /// The project that gets clones, and the source of each.
+    pub clones: Option<(ProjectName, BTreeMap<String, String>)>,
 }
 
 impl Recovery {
+    /// The writes for a restore on `node`, which is called `name`.
     pub(crate) fn writes(
         &self,
         definitions: &Definitions,
+        node: NodeId,
+        name: &str,
         now: Wall,
     ) -> Result<Vec<Write>, EditError> {
         let mut jobs = BTreeSet::new();
         for (volume, release) in &self.releases {
             jobs.extend(definitions.jobs_since(volume, *release));
         }
-        jobs.iter()
+        let mut writes: Vec<_> = jobs
+            .iter()
             .map(|job| overrides::rerun(definitions, job, now))
-            .collect()
+            .collect();
+        if let Some((project, sources)) = &self.clones {
+            for (volume, source) in sources {
+                let owner = Owner {
+                    clone_of: Some(source.clone()),
+                    ..Owner::new(project.as_str())
+                };
+                writes.push(owners::write(
+                    &Resource::Volume(volume.clone()),
+                    Some(&owner),
+                ));
+            }
+            // The first release would not find the volumes that only an image declares.
+            if !definitions.projects.contains_key(project) {
+                writes.push(project_nodes::write(project, node, name));
+            }
+        }
+        writes.into_iter().collect()
     }
 }

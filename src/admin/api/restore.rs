@@ -1,7 +1,8 @@
 //! API types for restoring volumes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::ProjectName;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -23,7 +24,8 @@ pub struct RestoreSelector {
     pub at: Option<String>,
     /// The name or ID of the target node.
     pub node: Option<String>,
-    /// Restores the only selected volume under this new name.
+    /// Restores the only selected volume under this new name. With `project`, names the project that
+    /// gets clones of all its volumes, which requires the admin role.
     pub clone_as: Option<String>,
     /// Recreates lost volumes that have no snapshot as empty volumes.
     pub allow_empty: bool,
@@ -50,13 +52,28 @@ pub struct RestoreStep {
     /// The project that uses the volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
+    /// The project that owns the volumes from now on, if they are clones of another project's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cloned_as: Option<String>,
     /// The components that mount the volumes or move with them, whose instances are stopped.
     pub components: Vec<String>,
-    /// The subset of `components` that is ready once the project runs.
+    /// The services that must be ready afterwards, once their project is awake.
     pub restarted: Vec<String>,
     /// The jobs that the restored data has missed. They run again before their dependents start.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub jobs: BTreeSet<String>,
+}
+
+impl RestoreStep {
+    /// The project that gets clones of another's volumes, and the source of each.
+    pub fn project_clones(&self) -> Option<(ProjectName, BTreeMap<String, String>)> {
+        let project = self.cloned_as.as_ref()?.parse().ok()?;
+        let sources = self
+            .volumes
+            .iter()
+            .filter_map(|it| Some((it.name.clone(), it.source()?.clone())));
+        Some((project, sources.collect()))
+    }
 }
 
 /// One volume of a restore.

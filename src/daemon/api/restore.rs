@@ -22,6 +22,8 @@ use super::{ApiContext, ApiResult, ApiState};
 use crate::volumes::restore::plan::survey_and_plan;
 use crate::volumes::snapshots::rpc::{RestoreOptions, StartRestore};
 
+const CLONE_PROJECT: &str = "clone the data of a project";
+
 /// Plans a restore without changing anything.
 #[utoipa::path(
     post,
@@ -36,6 +38,9 @@ pub(super) async fn plan_restore(
 ) -> ApiResult<RestorePlan> {
     let selector: RestoreSelector = document.read()?;
     authorize_force(selector.force)?;
+    if selector.project.is_some() && selector.clone_as.is_some() {
+        Caller::current()?.require_admin(CLONE_PROJECT)?;
+    }
     for name in selector.volumes.iter().chain(&selector.clone_as) {
         validate_name(name)?;
         context.may_change_volume(name)?;
@@ -112,6 +117,9 @@ fn authorize_force(force: bool) -> Result<(), ApiError> {
 }
 
 fn authorize_step(context: &ApiContext, step: &RestoreStep) -> Result<(), ApiError> {
+    if step.cloned_as.is_some() {
+        Caller::current()?.require_admin(CLONE_PROJECT)?;
+    }
     for target in &step.volumes {
         validate_name(&target.name)?;
         context.may_change_volume(&target.name)?;

@@ -255,7 +255,10 @@ async fn execute(
         check_destination(context, &group, me).await?;
     }
     let mut snapshots = Vec::new();
-    let mut recovery = Recovery::default();
+    let mut recovery = Recovery {
+        releases: Vec::new(),
+        clones: step.project_clones(),
+    };
     for volume in &step.volumes {
         let found = find_snapshot(context, volume)?;
         if !volume.is_rewound_on(&step.node) {
@@ -274,7 +277,7 @@ async fn execute(
             match fetched.map_err(|cause| RestoreError::Image(component.name.clone(), cause)) {
                 // Only a restored project can be given another image.
                 Err(error) if !mounts_any(component, names) => progress.warn(error.to_string()),
-                result => _ = result?,
+                result => result?,
             }
         }
     }

@@ -103,11 +103,15 @@ pub fn forget(volume: String, node: NodeId) -> Edit {
             let others = all.of(name).iter().filter(|mount| mount.source != volume);
             writes.push(write(name, others)?);
         }
-        if definitions.snapshots.get(&volume).is_none()
-            && definitions.users(&volume).is_empty()
-            && definitions.owners.of_volume(&volume).is_some()
-        {
-            writes.push(owners::write(&Resource::Volume(volume), None)?);
+        if let Some(mut owner) = definitions.owners.of_volume(&volume).cloned() {
+            // The next volume of this name is no clone, and so must not be refreshed.
+            owner.clone_of = None;
+            let stays = definitions.snapshots.get(&volume).is_some()
+                || !definitions.users(&volume).is_empty();
+            writes.push(owners::write(
+                &Resource::Volume(volume),
+                stays.then_some(&owner),
+            )?);
         }
         Ok(EditOutcome::of(writes))
     })

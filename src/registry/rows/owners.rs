@@ -49,6 +49,9 @@ pub struct Owner {
     pub project: String,
     /// Whether a token without privileges, and no admin, asked for this volume.
     pub is_named_by_token: bool,
+    /// The volume of another project from which this one was cloned, and may be refreshed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clone_of: Option<String>,
 }
 
 impl Owner {
@@ -56,6 +59,7 @@ impl Owner {
         Self {
             project: project.to_owned(),
             is_named_by_token: false,
+            clone_of: None,
         }
     }
 }

@@ -135,7 +135,7 @@ impl Definitions {
 }
 
 /// Builds the write that puts a project's direct services on the node called `name`.
-pub(super) fn write(project: &ProjectName, node: NodeId, name: &str) -> Result<Write, EditError> {
+pub(crate) fn write(project: &ProjectName, node: NodeId, name: &str) -> Result<Write, EditError> {
     let binding = NodeBinding {
         node,
         name: name.to_owned(),

@@ -16,18 +16,19 @@ use crate::{interrupt, names};
 
 const EXAMPLES: &str = "\
 Examples:
-  maelctl volume restore pgdata                        # from the latest snapshot
-  maelctl volume restore pgdata --at 2h                # from at least two hours ago
-  maelctl volume restore pgdata --as staging_pgdata    # clone the volume
-  maelctl volume restore --project shop
-  maelctl volume restore --from node1                  # after losing node1
+  maelctl volume restore --project shop --at 2h         # go back at least two hours
+  maelctl volume restore --project shop --as staging    # create or refresh staging's data
+  maelctl volume restore --from node1                   # after losing node1
+  maelctl volume restore pgdata                         # one volume, from its latest snapshot
+  maelctl volume restore pgdata --as rescue             # clone one volume
 ";
 
 const AFTER_HELP: &str = "\
     The command shows a plan and asks for confirmation. If the volume's node is available, the \
     volume is restored in place, and a snapshot of the replaced data lets you undo the restore. \
-    Otherwise, the components that mount the volume move to another node, where all of their \
-    volumes are restored. A volume counts as lost if it is missing or its node is unavailable. You \
+    Otherwise, its project moves to another node with all of its volumes, and the jobs that the data \
+    has missed run again. The command succeeds once the services are ready, and a timeout keeps the \
+    restored data. A volume counts as lost if it is missing or its node is unavailable. You \
     can safely repeat an interrupted restore. If only some volumes are restored, maelctl exits with \
     code 9.";
 
@@ -60,8 +61,8 @@ pub(crate) struct Args {
     /// Snapshot ID, or a time such as 2h or "yesterday 14:05" to use the last snapshot up to then
     #[arg(long, value_name = "ID|TIME")]
     at: Option<String>,
-    /// Restore into a new volume with this name, and leave the original volume unchanged
-    #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["project", "from", "all"])]
+    /// Restore into a new volume with this name, or with --project into the volumes of this project
+    #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["from", "all"])]
     clone_as: Option<String>,
     /// Recreate lost volumes that have no snapshot as empty volumes. If volumes are named, only those
     #[arg(long)]
@@ -111,7 +112,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     if args.dry_run {
         return show_result(&plan, "would be restored", context);
     }
-    if args.clone_as.is_none() {
+    let mut volumes = plan.steps.iter().flat_map(|step| &step.volumes);
+    if args.clone_as.is_none() || volumes.any(|volume| volume.from.is_some()) {
         context.require_confirmation("Restore these volumes?", args.confirm.yes)?;
     }
 
@@ -184,6 +186,9 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
             };
             let effect = match &volume.from {
                 None => format!("to be created as a new volume on node {to}"),
+                Some(_) if args.clone_as.is_some() => {
+                    format!("replacing the earlier clone on node {to}, and all changes to it")
+                }
                 Some(from) if from == to => {
                     format!("replacing the data in place on node {to}; {loss}")
                 }

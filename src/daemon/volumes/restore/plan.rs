@@ -22,6 +22,7 @@ use crate::volumes::fencing::FindForeignVolume;
 use crate::volumes::rpc::ListVolumes;
 use crate::volumes::{check_not_diverged, conflict, snapshots};
 
+mod clones;
 mod consistency;
 #[cfg(test)]
 mod tests;
@@ -94,7 +95,7 @@ fn plan(
         format!("cannot check node {node} for missing volumes: the node did not respond")
     });
     let mut owners = snapshots::owners(definitions);
-    for volume in selector.volumes.iter().chain(&selector.clone_as) {
+    for volume in &selector.volumes {
         if let Some(node) = volume_restores::owners(definitions, volume).pop_first() {
             owners.entry(volume.clone()).or_insert(node);
         }
@@ -122,6 +123,7 @@ fn plan(
         lost,
         projects: projects.collect(),
         hosts: survey.hosts.clone(),
+        clones: BTreeMap::new(),
         steps: BTreeMap::new(),
         warnings: warnings.collect(),
         assumed: Vec::new(),
@@ -152,6 +154,8 @@ struct Planner<'a> {
     owners: BTreeMap<String, NodeId>,
     lost: Volumes,
     hosts: HostSurvey,
+    /// The source of each volume that is a clone.
+    clones: BTreeMap<String, String>,
     /// The volumes of each project.
     projects: BTreeMap<String, Volumes>,
     steps: BTreeMap<(StepKey, NodeId), RestoreStep>,
@@ -166,7 +170,9 @@ impl Planner<'_> {
         let mut errors = Vec::new();
         let mut optional = Vec::new();
         while let Some(first) = pending.first().cloned() {
-            let group = self.definitions.moving_group([first]).volumes;
+            // The clones of a project share a node, although no component joins them yet.
+            let together = self.clones.keys().cloned().chain([first]);
+            let group = self.definitions.moving_group(together).volumes;
             let selected = &pending & &group;
             pending = &pending - &group;
             let warnings = self.warnings.len();
@@ -221,11 +227,6 @@ impl Planner<'_> {
             clone_as,
             ..
         } = self.selector;
-        if clone_as.is_some() && volumes.len() != 1 {
-            return Err(ApiError::invalid(
-                "restoring under a new name (`--as`) requires exactly one volume",
-            ));
-        }
         let is_unknown =
             |name: &&String| !self.owners.contains_key(*name) && self.history(name).is_empty();
         if let Some(name) = volumes.iter().find(is_unknown) {
@@ -237,19 +238,20 @@ impl Planner<'_> {
             let others = known.filter(|known| *known != name.as_str());
             return Err(ApiError::not_found("volume", name, others));
         }
-        if let Some(name) = clone_as
-            .as_ref()
-            .filter(|name| self.owners.contains_key(*name))
-        {
-            return Err(
-                conflict(format!("volume {name} already exists")).hint("choose another name")
-            );
+        if let Some(name) = clone_as {
+            self.clones = match (&volumes[..], project) {
+                ([source], None) => self.clone_volume(source, name)?,
+                ([], Some(source)) => self.clone_project(source, name)?,
+                _ => {
+                    return Err(ApiError::invalid(
+                        "restoring under a new name (`--as`) requires exactly one volume, or a project",
+                    ));
+                }
+            };
+            return Ok(self.clones.keys().cloned().collect());
         }
         match (volumes.is_empty(), project, from, *all) {
-            (false, None, None, false) => Ok(volumes
-                .iter()
-                .map(|name| clone_as.as_ref().unwrap_or(name).clone())
-                .collect()),
+            (false, None, None, false) => Ok(volumes.iter().cloned().collect()),
             (true, Some(project), None, false) => self.select_project(project),
             (true, None, Some(from), false) => {
                 // Match by volume, because the membership no longer knows a removed node.
@@ -276,10 +278,14 @@ impl Planner<'_> {
         }
     }
 
-    fn select_project(&mut self, project: &str) -> Result<Volumes, ApiError> {
+    fn volumes_of(&self, project: &str) -> Result<Volumes, ApiError> {
         let unknown =
             || ApiError::not_found("project", project, self.projects.keys().map(String::as_str));
-        let all = self.projects.get(project).ok_or_else(unknown)?;
+        self.projects.get(project).cloned().ok_or_else(unknown)
+    }
+
+    fn select_project(&mut self, project: &str) -> Result<Volumes, ApiError> {
+        let all = &self.volumes_of(project)?;
         // Recovering from a loss must not roll back the volumes that survived it.
         let mut selected = all & &self.lost;
         if selected.is_empty() || self.selector.at.is_some() {
@@ -373,10 +379,7 @@ impl Planner<'_> {
 
     /// The volume whose snapshots are restored into volume `name`.
     fn source<'b>(&'b self, name: &'b str) -> &'b str {
-        match (&self.selector.clone_as, self.selector.volumes.first()) {
-            (Some(clone), Some(source)) if clone == name => source,
-            _ => name,
-        }
+        self.clones.get(name).map_or(name, String::as_str)
     }
 
     /// A volume's snapshots, newest first.
@@ -523,7 +526,11 @@ impl Planner<'_> {
             Some(node) => vec![node],
             None => self.keep_named(names, self.survey.available.iter().copied().collect())?,
         };
-        let group = self.definitions.moving_group(names.clone());
+        let mut group = self.definitions.moving_group(names.clone());
+        if self.cloned_as().is_some() && group.components.is_empty() {
+            // The new project will need what its source needs.
+            group = self.definitions.moving_group(self.clones.values().cloned());
+        }
         let members = &group.members();
         let project = self
             .project_of(names)
@@ -533,6 +540,10 @@ impl Planner<'_> {
         let architecture = snapshots.first().map_or("", |it| &it.architecture);
         let data = snapshots.iter().map(|snapshot| snapshot.bytes).sum();
         let mut hosts = self.hosts.hosts(self.definitions, members, architecture);
+        if self.cloned_as().is_some() {
+            // It will have other ports and subnets than its source, or another node.
+            hosts.values_mut().for_each(|host| host.obstacle = None);
+        }
         // The remaining checks need a probe, so they are made only for the node that is chosen.
         loop {
             let choice = NodeChoice {
@@ -673,6 +684,7 @@ impl Planner<'_> {
         let key = project
             .clone()
             .map_or(StepKey::Group(names), StepKey::Project);
+        let cloned_as = self.cloned_as().cloned();
         let step = self
             .steps
             .entry((key, node))
@@ -683,6 +695,7 @@ impl Planner<'_> {
                 components: Vec::new(),
                 restarted: Vec::new(),
                 jobs: BTreeSet::new(),
+                cloned_as,
                 project,
             });
         step.volumes.extend(volumes);
