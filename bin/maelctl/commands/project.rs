@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
-use maelstrom_admin::api::{ProjectStatus, ProjectView, ReleaseQuery, ReleaseView};
+use maelstrom_admin::api::{ProjectStatus, ProjectView, ReleaseQuery, ReleaseView, SnapshotView};
 
 use super::deploy::local_project;
 use super::release::{
@@ -19,6 +19,9 @@ use crate::wait::WaitOptions;
 
 /// Maximum width of the problem column without `-o wide`.
 const PROBLEM_MAX: usize = 60;
+
+/// `maelctl volume show` lists the older ones.
+const RECOVERY_POINTS_SHOWN: usize = 10;
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -159,6 +162,41 @@ fn history<'a>(releases: &'a [ReleaseView], context: &Context) -> Table<'a, Rele
         })
 }
 
+/// The snapshots of a project's latest recovery points, newest first. No group is empty.
+async fn recovery_points(view: &ProjectView, context: &Context) -> Vec<Vec<SnapshotView>> {
+    let mut points = BTreeMap::<_, Vec<_>>::new();
+    for volume in &view.volumes {
+        // The caller may not see a volume that belongs to another project.
+        let listed = context.client.snapshots(Some(volume)).await;
+        for snapshot in listed.into_iter().flat_map(|list| list.items) {
+            points
+                .entry(snapshot.id.clone())
+                .or_default()
+                .push(snapshot);
+        }
+    }
+    let mut points: Vec<_> = points.into_values().collect();
+    points.sort_by(|a, b| b[0].taken.cmp(&a[0].taken));
+    points.truncate(RECOVERY_POINTS_SHOWN);
+    points
+}
+
+fn recovery_table<'a>(
+    points: &'a [Vec<SnapshotView>],
+    context: &Context,
+) -> Table<'a, Vec<SnapshotView>> {
+    context
+        .table(points, |point| &point[0].id)
+        .column("RECOVERY POINT", |point| &point[0].id)
+        .column("AGE", |point| context.ago(&point[0].taken))
+        .column("RELEASE", |point| optional(point[0].release))
+        .column("TRIGGER", |point| point[0].trigger)
+        .column("VOLUMES", |point| {
+            let names: Vec<_> = point.iter().map(|it| it.volume.as_str()).collect();
+            names.join(",")
+        })
+}
+
 async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let releases = context.client.releases(&view.name).await?.items;
     let urls = url_lines(view, context)
@@ -215,7 +253,12 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         .field("sources", lines(&other_sources));
     let mut value = serde_json::json!(view);
     value["releases"] = serde_json::json!(releases);
-    let text = format!("{details}\n\n{}", history(&releases, context));
+    let mut text = format!("{details}\n\n{}", history(&releases, context));
+    let points = recovery_points(view, context).await;
+    if !points.is_empty() {
+        text = format!("{text}\n\n{}", recovery_table(&points, context));
+    }
+    value["recovery_points"] = serde_json::json!(points);
     context.show(&value, &view.name, text)
 }
 

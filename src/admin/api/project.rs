@@ -261,6 +261,9 @@ pub struct ProjectView {
     /// The jobs that have yet to run again after a restore, each with the number of its failed runs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pending_jobs: BTreeMap<String, u32>,
+    /// The volumes that the project mounts.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub volumes: BTreeSet<String>,
     /// A short status for each component.
     pub components: BTreeMap<String, String>,
     /// A description of each event source's trigger.

@@ -8,13 +8,16 @@ use utoipa::{IntoParams, ToSchema};
 /// A point-in-time copy of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotView {
-    /// Volumes that were captured together share the ID.
+    /// Shared by the volumes of a project's recovery point.
     pub id: String,
     pub volume: String,
     pub taken: String,
     /// When the volume was last seen to have exactly this content.
     pub verified: String,
     pub trigger: Trigger,
+    /// The number of the release that the data belongs to, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<u32>,
     /// Allocated size of the volume.
     pub bytes: u64,
     /// How long the volume's containers were frozen. Absent if no freeze was needed.

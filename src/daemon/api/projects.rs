@@ -412,12 +412,13 @@ impl ApiContext {
                 listens_to(source, &definitions, self.https_port),
             ))
         });
-        let (content, preview) = match owner {
+        let (content, preview, volumes) = match owner {
             ReleaseOwner::Project(name) => (
                 definitions.current_content(name),
                 definitions.previews.0.get(name),
+                definitions.project_volumes(name),
             ),
-            ReleaseOwner::Component(_) => (None, None),
+            ReleaseOwner::Component(_) => Default::default(),
         };
         let mut kept: BTreeMap<_, _> = release
             .kept
@@ -466,6 +467,7 @@ impl ApiContext {
                 .filter(|(job, _)| project.members.components.contains(job))
                 .map(|(job, rerun)| (job.to_string(), rerun.failures))
                 .collect(),
+            volumes,
             restore_commands: definitions.restore_commands(owner, project),
             components,
             sources: sources.collect(),

@@ -68,6 +68,7 @@ fn table<'a>(snapshots: &'a [SnapshotView], context: &Context) -> Table<'a, Snap
         .column("AGE", |snapshot| context.ago(&snapshot.taken))
         .wide("TAKEN", |snapshot| &snapshot.taken)
         .column("TRIGGER", |snapshot| snapshot.trigger)
+        .column("RELEASE", |snapshot| optional(snapshot.release))
         .column("SIZE", |snapshot| bytes(snapshot.bytes))
         .column("FREEZE", |snapshot| {
             optional(snapshot.freeze_ms.map(snapshot::duration))
