@@ -10,7 +10,7 @@
 //!   those requests in parallel, as with streams and long polls.
 //!
 //! That evidence takes several service times, in which a load spike could fill the server's queue.
-//! An instance's first spike is therefore admitted in two steps (slow start).
+//! An instance's first spike is therefore admitted in steps (slow start).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -56,6 +56,9 @@ enum SlowStart {
     #[default]
     NotNeeded,
     Active,
+    /// The latency has grown to this value at the first limit, which has therefore only doubled. A
+    /// server with ten workers needs that to reveal its queue.
+    Doubled(Duration),
     Done,
 }
 
@@ -188,10 +191,36 @@ impl Limiter {
             self.detect_queue(bucket, sample, in_flight);
         }
         self.last_progress = sample.ended();
-        if self.slow_start == SlowStart::Done {
-            return;
+        match self.slow_start {
+            SlowStart::Doubled(before) if sample.concurrency >= 2 * SLOW_START_LIMIT => {
+                self.slow_start = SlowStart::Done;
+                if self.throttle.is_none()
+                    && (before * 13 / 10..before * 4).contains(&sample.latency)
+                {
+                    self.throttle =
+                        Some(self.throttle_for(self.unloaded_latency(), sample, in_flight));
+                }
+            }
+            SlowStart::Doubled(_) | SlowStart::Done => {}
+            SlowStart::NotNeeded | SlowStart::Active => self.advance_slow_start(bucket, sample),
         }
+    }
+
+    /// The highest recent latency at a concurrency that is too low for a queue. Zero if unknown.
+    fn unloaded_latency(&self) -> Duration {
+        let samples = self.latencies[..FIRST_BUCKET].as_flattened().iter();
+        samples.copied().max().unwrap_or_default()
+    }
+
+    fn advance_slow_start(&mut self, bucket: usize, sample: &Sample) {
         if sample.concurrency >= SLOW_START_LIMIT - 2 {
+            if self.slow_start == SlowStart::Active && sample.latency >= LATENCY_MIN {
+                let unloaded = self.unloaded_latency();
+                if (unloaded * 13 / 10..unloaded * 4).contains(&sample.latency) {
+                    self.slow_start = SlowStart::Doubled(sample.latency);
+                    return;
+                }
+            }
             // Fast responses, such as static files, say nothing about slower requests.
             let is_conclusive = sample.latency >= SLOW_START_LATENCY.start * 2;
             self.slow_start = if is_conclusive {
@@ -243,12 +272,7 @@ impl Limiter {
         if !is_queueing {
             return;
         }
-        let per_request = sample.latency / sample.concurrency;
-        let unloaded = Some(self.latencies[0][0]).filter(|latency| !latency.is_zero());
-        let target = (unloaded.unwrap_or(low) * 2)
-            .clamp(low, low * 2)
-            .max(TARGET_MIN);
-        let limit = (target.div_duration_f32(per_request).round() as u32).max(self.floor());
+        let throttle = self.throttle_for(low, sample, in_flight);
         let current = self
             .throttle
             .as_ref()
@@ -256,24 +280,38 @@ impl Limiter {
                 Phase::Steady { .. } => throttle.limit,
                 Phase::Probe { .. } => throttle.learned,
             });
-        if limit < current - current / 4 {
-            self.throttle = Some(Throttle {
-                learned: limit,
-                target: per_request * limit,
-                limit,
-                round_start: sample.ended().after(per_request * in_flight),
-                phase: Phase::Steady { rounds: 0 },
-                round_samples: 0,
-                round_latency: Duration::ZERO,
-                abandoned: 0,
-            });
+        if throttle.limit < current - current / 4 {
+            self.throttle = Some(throttle);
+        }
+    }
+
+    /// The throttle for a server that queues, and has the latency `low` at a low concurrency.
+    fn throttle_for(&self, low: Duration, sample: &Sample, in_flight: u32) -> Throttle {
+        let per_request = sample.latency / sample.concurrency;
+        let unloaded = Some(self.latencies[0][0]).filter(|latency| !latency.is_zero());
+        let target = (unloaded.unwrap_or(low) * 2)
+            .clamp(low, low * 2)
+            .max(TARGET_MIN);
+        let limit = (target.div_duration_f32(per_request).round() as u32).max(self.floor());
+        Throttle {
+            learned: limit,
+            target: per_request * limit,
+            limit,
+            round_start: sample.ended().after(per_request * in_flight),
+            phase: Phase::Steady { rounds: 0 },
+            round_samples: 0,
+            round_latency: Duration::ZERO,
+            abandoned: 0,
         }
     }
 
     /// The current limit, or `None` if the instance is not limited.
     pub fn limit(&self) -> Option<u32> {
-        let slow_start =
-            (self.slow_start == SlowStart::Active).then(|| SLOW_START_LIMIT.max(self.floor()));
+        let slow_start = match self.slow_start {
+            SlowStart::Active => Some(SLOW_START_LIMIT.max(self.floor())),
+            SlowStart::Doubled(_) => Some((2 * SLOW_START_LIMIT).max(self.floor())),
+            SlowStart::NotNeeded | SlowStart::Done => None,
+        };
         self.throttle
             .as_ref()
             .map(|throttle| throttle.limit)

@@ -274,6 +274,15 @@ fn goodput_stays_near_capacity_and_latency_recovers() {
 }
 
 #[test]
+fn a_sudden_spike_does_not_fill_the_queue_of_a_server_with_ten_workers() {
+    let mut load = Load::new(None, 10, |_| 1000);
+    load.run(3, 5);
+    load.run(100, 10);
+    let served = load.run(100, 10).served.len();
+    assert!(served >= 90, "{served}");
+}
+
+#[test]
 fn a_sudden_spike_does_not_fill_the_queue_of_a_small_server() {
     // Both have a capacity of 5 requests a second.
     for mut load in [Load::new(None, 1, |_| 200), Load::new(None, 2, |_| 400)] {
