@@ -58,8 +58,9 @@ fn the_schedule_replicates_changes_and_prunes_expired_snapshots() {
     let first_packs = peers.map(|host| packs(&fleet, host)).concat();
     assert!(!first_packs.is_empty());
 
+    // The snapshots of a small volume are pruned once eight have expired.
     let mut latest = first.clone();
-    for round in 0..3 {
+    for round in 0..10 {
         fleet.write(owner, "data", &round.to_string());
         latest = await_snapshot(&fleet, owner, |next| next["id"] != latest["id"]);
     }
@@ -78,7 +79,7 @@ fn the_schedule_replicates_changes_and_prunes_expired_snapshots() {
         owner,
         &format!("volume restore data --at {id} --no-snapshot --yes"),
     );
-    assert_eq!(fleet.read(owner, "db"), "2");
+    assert_eq!(fleet.read(owner, "db"), "9");
 }
 
 #[test]
@@ -235,6 +236,11 @@ fn a_moved_volume_is_snapshotted_and_a_replica_on_a_down_node_is_marked() {
 fn a_volume_is_read_once_and_a_failed_upload_is_retried_without_a_new_snapshot() {
     let fleet = Fleet::start("retry", 3);
     let owner = fleet.deploy("db", "data");
+    // Only a large volume is worth that.
+    let large = std::fs::File::create(fleet.volume_dir(owner, "data").join("large"));
+    large
+        .and_then(|file| file.set_len(129 << 20))
+        .expect("a file");
     let fault = fleet.restic_file(owner, "fail-copy");
     std::fs::write(&fault, "").expect("a file");
     fleet.write(owner, "data", "first");

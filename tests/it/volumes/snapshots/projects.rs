@@ -1,0 +1,178 @@
+//! A project is saved, restored and cloned as a whole.
+
+use serde_json::{Value, json};
+
+use super::Fleet;
+use crate::support::engine::IMAGE;
+use crate::support::workstation::assert_has;
+
+/// `web` and `db` have a volume each.
+fn file(project: &str) -> Value {
+    let service = |name: &str, volume: &str| {
+        json!({
+            "image": IMAGE, "volumes": [format!("{volume}:/data")], "environment": {"BIND": "0.0.0.0"},
+            "expose": [8080], "stop_grace_period": "1s",
+            "x-maelstrom": {"pull": "never", "http": {"host": format!("{project}-{name}")}},
+        })
+    };
+    json!({
+        "name": project,
+        "services": {"db": service("db", "rows"), "web": service("web", "files")},
+        "volumes": {"rows": {}, "files": {}},
+    })
+}
+
+fn deploy(fleet: &Fleet, file: &Value, flags: &str) {
+    let path = fleet.dir.path().join("compose.yaml");
+    std::fs::write(&path, file.to_string()).expect("a file");
+    fleet.ok(
+        0,
+        &format!("deploy --yes --allow network -f {} {flags}", path.display()),
+    );
+}
+
+/// Waits until all nodes know of a recovery point with both volumes, other than `old`.
+fn next_point(fleet: &Fleet, old: &Value) -> Value {
+    let mut id = Value::Null;
+    fleet.until("there is a new recovery point", || {
+        let mut latest = (0..3).flat_map(|host| {
+            ["shop_rows", "shop_files"].map(|volume| {
+                fleet
+                    .snapshots(host, volume)
+                    .into_iter()
+                    .next()
+                    .unwrap_or_default()
+            })
+        });
+        id = latest.next().expect("a volume")["id"].clone();
+        id != *old && latest.all(|other| other["id"] == id)
+    });
+    id
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_failing_volume_costs_no_other_its_snapshot_and_never_starts_empty_unasked() {
+    let mut fleet = Fleet::start("partial", 3);
+    let mut shop = file("shop");
+    shop["volumes"]["rows"] = json!({"x-maelstrom": {"every": "off"}});
+    deploy(&fleet, &shop, "");
+    let home = fleet.await_ready("shop-db");
+    let other = (home + 1) % 3;
+    fleet.write(home, "shop_files", "photo");
+    let sparse = std::fs::File::create(fleet.volume_dir(home, "shop_rows").join("sparse"));
+    sparse
+        .and_then(|file| file.set_len(8 << 40))
+        .expect("a file");
+    fleet.ok(home, "volume set shop_rows --every 1h");
+    assert_has(
+        &fleet.ok(home, "volume snapshot shop_files"),
+        &["lacks volume shop_rows"],
+    );
+    fleet.fails(home, "volume snapshot shop_rows", "too large");
+
+    fleet.power_off(home);
+    fleet.await_membership();
+    let accept = "volume restore shop_rows --allow-empty";
+    fleet.fails(
+        other,
+        &format!("volume restore --from n{home} --yes"),
+        accept,
+    );
+    fleet.ok(other, &format!("{accept} --yes"));
+    assert_eq!(fleet.read(other, "shop-web"), "photo");
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_sleeping_project_is_saved_and_restored_on_a_node_that_has_its_subnet_free() {
+    let mut fleet = Fleet::start("asleep", 3);
+    let mut shop = file("shop");
+    shop["networks"] = json!({"default": {"ipam": {"config": [{"subnet": "10.99.7.0/24"}]}}});
+    deploy(&fleet, &shop, "");
+    let home = fleet.await_ready("shop-db");
+    let first = next_point(&fleet, &Value::Null);
+    fleet.write(home, "shop_rows", "order");
+    deploy(&fleet, &shop, "--idle 2s");
+    next_point(&fleet, &first);
+
+    fleet.power_off(home);
+    fleet.await_membership();
+    let via = (home + 1) % 3;
+    let plan = fleet.ok(via, "volume restore --project shop --dry-run");
+    let taken = (0..3)
+        .find(|host| plan.contains(&format!("to node n{host}")))
+        .expect(&plan);
+    take_subnet(&fleet, taken);
+    let text = fleet.ok(via, "volume restore --project shop --yes");
+    assert_has(
+        &text,
+        &[
+            "release 2",
+            &format!("restored on node n{}", 3 - home - taken),
+        ],
+    );
+    assert_eq!(fleet.read(via, "shop-db"), "order");
+}
+
+fn take_subnet(fleet: &Fleet, host: usize) {
+    let network = json!({"Name": "foreign", "IPAM": {"Config": [{"Subnet": "10.99.7.0/24"}]}});
+    fleet.machines.engines[host].call("POST", "/networks/create", Some(&network));
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_project_without_data_leaves_a_node_that_cannot_create_its_network() {
+    let fleet = Fleet::start("subnet", 3);
+    let mut shop = file("shop");
+    shop["networks"] = json!({"default": {"ipam": {"config": [{"subnet": "10.99.7.0/24"}]}}});
+    for service in ["db", "web"] {
+        shop["services"][service]["volumes"] = json!([]);
+    }
+    take_subnet(&fleet, 0);
+    deploy(&fleet, &shop, "");
+    let home = fleet.await_ready("shop-web");
+    fleet.ok(0, "stop shop");
+    for kind in ["containers", "networks"] {
+        fleet.machines.engines[home].call("POST", &format!("/{kind}/prune"), None);
+    }
+    take_subnet(&fleet, home);
+    fleet.run(0, "start shop");
+    assert_eq!(fleet.await_ready("shop-web"), 3 - home);
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn staging_is_cloned_and_refreshed_but_never_replaces_production() {
+    let fleet = Fleet::start("staging", 3);
+    deploy(&fleet, &file("shop"), "");
+    let home = fleet.await_ready("shop-db");
+    let clone = |text: &str| {
+        fleet.write(home, "shop_rows", text);
+        fleet.write(home, "shop_files", text);
+        fleet.snapshot(home, "shop_rows");
+        fleet.ok(0, "volume restore --project shop --as staging --yes")
+    };
+    let staged = || ["staging-db", "staging-web"].map(|service| fleet.read(0, service));
+    assert_has(&clone("monday"), &["keeps the passwords"]);
+    deploy(&fleet, &file("staging"), "");
+    assert_eq!(staged(), ["monday"; 2]);
+    assert_eq!(
+        fleet.await_ready("staging-db"),
+        fleet.await_ready("staging-web")
+    );
+    clone("tuesday");
+    assert_eq!(staged(), ["tuesday"; 2]);
+
+    for source in ["staging", "shop"] {
+        fleet.fails(
+            0,
+            &format!("volume restore --project {source} --as shop --yes"),
+            "is not a clone",
+        );
+    }
+    assert_has(
+        &fleet.ok(0, "project show shop"),
+        &["RECOVERY POINT", "shop_files,shop_rows"],
+    );
+}
