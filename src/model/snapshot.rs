@@ -402,6 +402,13 @@ impl SnapshotHistory {
         })
     }
 
+    /// Whether a retry has failed too, or is not expected to succeed.
+    pub fn keeps_failing(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| {
+            status.error.is_some() && (status.failures > 1 || status.exceeded_freeze.is_some())
+        })
+    }
+
     /// Whether the next scheduled attempt is due.
     pub fn is_due(&self, every: Duration, is_under_replicated: bool, now: Wall) -> bool {
         let Some(status) = &self.status else {

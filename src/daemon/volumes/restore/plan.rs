@@ -9,7 +9,7 @@ use maelstrom_admin::api::{
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
 use maelstrom_model::component::Kind;
-use maelstrom_model::snapshot::{Location, Replica, Snapshot, Trigger};
+use maelstrom_model::snapshot::{Location, Replica, Snapshot, SnapshotHistory, Trigger};
 use maelstrom_node::binding::NodeChoice;
 use maelstrom_registry::rows::{Definitions, volume_restores};
 
@@ -126,6 +126,7 @@ fn plan(
         clones: BTreeMap::new(),
         steps: BTreeMap::new(),
         warnings: warnings.collect(),
+        errors: Vec::new(),
         assumed: Vec::new(),
     };
     let result = planner.add_selected().map(|skipped| RestorePlan {
@@ -160,6 +161,8 @@ struct Planner<'a> {
     projects: BTreeMap<String, Volumes>,
     steps: BTreeMap<(StepKey, NodeId), RestoreStep>,
     warnings: Vec<String>,
+    /// Why some of the selected volumes are left out.
+    errors: Vec<ApiError>,
     assumed: Vec<Probe>,
 }
 
@@ -167,7 +170,7 @@ impl Planner<'_> {
     /// Plans the restore of each selected group. Returns the reasons for skipping some of them.
     fn add_selected(&mut self) -> Result<Vec<String>, ApiError> {
         let mut pending = self.select()?;
-        let mut errors = Vec::new();
+        let mut errors = std::mem::take(&mut self.errors);
         let mut optional = Vec::new();
         while let Some(first) = pending.first().cloned() {
             // The clones of a project share a node, although no component joins them yet.
@@ -417,16 +420,14 @@ impl Planner<'_> {
             Location::Node(node) => live.contains(&node),
             Location::Offsite => true,
         };
-        let is_readable = |snapshot: &Snapshot, volumes: &Volumes| {
-            let histories = volumes
-                .iter()
-                .filter_map(|it| self.definitions.snapshots.get(it));
-            let mut parts = histories.filter_map(|history| history.find(&snapshot.id));
-            parts.all(|part| {
+        // `None` if the volume is not part of that recovery point.
+        let is_readable = |volume: &String, id: &str| {
+            let part = self.definitions.snapshots.get(volume)?.find(id)?;
+            Some(
                 part.replicas
                     .iter()
-                    .any(|it| is_reachable(it) && !it.is_damaged)
-            })
+                    .any(|it| is_reachable(it) && !it.is_damaged),
+            )
         };
         let mut together: Volumes = group.iter().map(|it| self.source(it).to_owned()).collect();
         let sharing = &self.definitions.group([source.clone()]).volumes & &together;
@@ -435,13 +436,35 @@ impl Planner<'_> {
         {
             together.extend(project.iter().cloned());
         }
-        // An interrupted upload is worth one step back. A volume that keeps failing must not cost the
-        // others their newer snapshots, unless they share a container.
-        let readable = history
+        let home = |volume| volume_restores::owners(self.definitions, volume);
+        let expected: Vec<_> = together
             .iter()
+            .filter(|it| {
+                home(it) == home(&source)
+                    && self.definitions.wants_snapshots(it)
+                    && !self
+                        .definitions
+                        .snapshots
+                        .get(it)
+                        .is_some_and(SnapshotHistory::keeps_failing)
+            })
+            .collect();
+        let mut usable = history.iter().filter(|it| {
+            sharing
+                .iter()
+                .all(|volume| is_readable(volume, &it.id) != Some(false))
+        });
+        // A point that was interrupted is worth one step back. A volume that keeps failing
+        // must not cost the others their newer snapshots.
+        let readable = usable
+            .clone()
             .take(2)
-            .find(|it| is_readable(it, &together))
-            .or_else(|| history.iter().find(|it| is_readable(it, &sharing)));
+            .find(|it| {
+                expected
+                    .iter()
+                    .all(|volume| is_readable(volume, &it.id) == Some(true))
+            })
+            .or_else(|| usable.next());
         // A damaged repository may still hold everything that one snapshot needs.
         let chosen = readable.or_else(|| {
             history
@@ -450,7 +473,7 @@ impl Planner<'_> {
         })?;
         if let Some(newest) = history.first().filter(|newest| newest.id != chosen.id) {
             self.warnings.push(format!(
-                "snapshot {} of volume {source} is corrupt or unreachable; using an older snapshot",
+                "snapshot {} of volume {source} is corrupt or unreachable, or lacks another volume; using an older snapshot",
                 newest.id
             ));
         }
@@ -481,7 +504,10 @@ impl Planner<'_> {
         let named = &self.selector.volumes;
         // A mistyped --at must not empty a volume.
         let may_be_empty = is_lost && (has_none || self.selector.at.is_none());
-        if may_be_empty && self.selector.allow_empty && (named.is_empty() || named.contains(name)) {
+        // The command that `status` prints names a database beside its cache. Replicas that are out of
+        // reach by then must not empty it.
+        let is_meant = named.contains(name) && (has_none || named.len() == 1);
+        if may_be_empty && self.selector.allow_empty && (named.is_empty() || is_meant) {
             return Ok(VolumeContent::Empty);
         }
         let mut message = format!("volume {source} has no snapshot");
@@ -500,7 +526,11 @@ impl Planner<'_> {
                     || named.contains(it)
                     || self.lost.contains(it) && self.history(it).is_empty()
             });
-            let names = Vec::from_iter(empty).join(" ");
+            let names = match self.project_of(&empty) {
+                _ if has_none || empty.len() == 1 => Vec::from_iter(empty).join(" "),
+                Some((project, _)) => format!("--project {project}"),
+                None => "--all".to_owned(),
+            };
             message += &format!(
                 "; `maelctl volume restore {names} --allow-empty` goes on without that data"
             );
@@ -527,7 +557,8 @@ impl Planner<'_> {
             None => self.keep_named(names, self.survey.available.iter().copied().collect())?,
         };
         let mut group = self.definitions.moving_group(names.clone());
-        if self.cloned_as().is_some() && group.components.is_empty() {
+        let is_new_project = self.cloned_as().is_some() && group.components.is_empty();
+        if is_new_project {
             // The new project will need what its source needs.
             group = self.definitions.moving_group(self.clones.values().cloned());
         }
@@ -540,9 +571,15 @@ impl Planner<'_> {
         let architecture = snapshots.first().map_or("", |it| &it.architecture);
         let data = snapshots.iter().map(|snapshot| snapshot.bytes).sum();
         let mut hosts = self.hosts.hosts(self.definitions, members, architecture);
-        if self.cloned_as().is_some() {
-            // It will have other ports and subnets than its source, or another node.
-            hosts.values_mut().for_each(|host| host.obstacle = None);
+        let mut contested = BTreeSet::new();
+        if is_new_project {
+            // It may get other ports and subnets than its source, so they rule out no node.
+            contested = group.nodes();
+            contested.extend(
+                hosts
+                    .iter_mut()
+                    .filter_map(|(node, host)| host.obstacle.take().and(Some(*node))),
+            );
         }
         // The remaining checks need a probe, so they are made only for the node that is chosen.
         loop {
@@ -562,7 +599,7 @@ impl Planner<'_> {
                     project
                         .iter()
                         .all(|name| self.owners.get(name) != Some(&node)),
-                    whole.misfit(node).is_some(),
+                    whole.misfit(node).is_some() || contested.contains(&node),
                     !choice.has_images(node),
                     names.iter().any(|name| self.has_stale_copy(name, node)),
                     snapshots
@@ -681,6 +718,7 @@ impl Planner<'_> {
         self.lost = &self.lost - &names;
         self.owners
             .extend(names.iter().map(|name| (name.clone(), node)));
+        let group = self.definitions.moving_group(names.clone());
         let key = project
             .clone()
             .map_or(StepKey::Group(names), StepKey::Project);
@@ -699,8 +737,9 @@ impl Planner<'_> {
                 project,
             });
         step.volumes.extend(volumes);
-        for component in components {
-            step.components.push(component.name.to_string());
+        step.components
+            .extend(components.iter().map(|it| it.name.to_string()));
+        for component in group.components.values() {
             if component.kind != Kind::Job
                 && component.min_instances > 0
                 && !component.overrides.is_stopped

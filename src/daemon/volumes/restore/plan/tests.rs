@@ -1,7 +1,7 @@
 use maelstrom_crdt::{Hlc, Registry};
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
-use maelstrom_model::snapshot::SnapshotPolicy;
+use maelstrom_model::snapshot::{ScheduleStatus, SnapshotPolicy};
 use maelstrom_node::ClusterView;
 use maelstrom_node::status::NodeInfo;
 use maelstrom_registry::rows::components::ComponentRows;
@@ -144,6 +144,36 @@ fn lost_group_is_restored_to_one_instant_on_the_node_with_the_replicas() {
     let warnings = cluster.plan(&select("data")).0.unwrap().warnings.join("; ");
     assert!(warnings.contains("snapshot s2 of volume data is corrupt or unreachable"));
     assert!(warnings.contains("if node n1 is unreachable but still running"));
+}
+
+#[test]
+fn incomplete_recovery_point_is_used_only_if_the_missing_volume_keeps_failing() {
+    let mut cluster = TestCluster::new(&[2, 3]);
+    cluster.bind(&["data", "files"], 1);
+    cluster.snapshot("data", 1, 3);
+    cluster.snapshot("files", 1, 3);
+    cluster.snapshot("data", 2, 3);
+    assert_eq!(
+        cluster.restored(&select("data")),
+        ["data from s1 on n3", "files from s1 on n3"]
+    );
+
+    let mut history = cluster.definitions.snapshots.get("files").cloned().unwrap();
+    history.status = Some(ScheduleStatus {
+        error: Some("too large".to_owned()),
+        failures: 2,
+        ..ScheduleStatus::new(NodeId(1), 0, Wall(0))
+    });
+    SnapshotRows::set(&mut cluster.definitions, "files".to_owned(), Some(history));
+    assert_eq!(
+        cluster.restored(&select("data")),
+        ["data from s2 on n3", "files from s1 on n3"]
+    );
+    let warnings = cluster.plan(&select("data")).0.unwrap().warnings.concat();
+    assert!(
+        warnings.contains("different points in time; `--at s1`"),
+        "{warnings}"
+    );
 }
 
 #[test]
