@@ -223,7 +223,18 @@ impl Activation {
                 (held == 0 && endpoint.is_closed())
                     || (!endpoint.is_closed() && endpoint.close_if_idle())
             });
-            if is_free || now >= instance.drain_end(until) {
+            let is_due = now >= instance.drain_end(until);
+            // Nothing waits for a surplus instance, so an upload that still progresses may finish.
+            let may_stay = instance.stop_reason == Some(StopReason::LowDemand)
+                && instance.in_flight() > 0
+                && instance.fingerprint == self.fingerprint
+                && !self.target.draining;
+            if is_due
+                && may_stay
+                && let State::Draining { until, .. } = &mut instance.state
+            {
+                *until = now.after(MIN_DRAIN_TIMEOUT);
+            } else if is_free || is_due {
                 if let Some(endpoint) = endpoint {
                     endpoint.close();
                 }

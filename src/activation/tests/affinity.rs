@@ -75,3 +75,20 @@ fn surplus_instance_retires_until_last_connection_closes() {
     harness.handle_input(ActivationInput::PermitReleased);
     assert_eq!(harness.stops(), [retiring[0].instance.clone()]);
 }
+
+#[test]
+fn surplus_instance_finishes_a_long_upload_unless_a_release_waits() {
+    let (mut harness, ids) = harness_with_instances(2, |_| {});
+    let endpoints = Arc::clone(harness.activation.endpoints());
+    for id in &ids {
+        assert!(endpoints.find(id).expect("it is ready").try_acquire());
+    }
+    harness.target(1, 1);
+    harness.pass(Duration::from_secs(3600));
+    assert_eq!(harness.stops(), []);
+
+    let component = Arc::clone(harness.activation.component());
+    harness.handle_input(ActivationInput::Define(component, "next".to_owned()));
+    harness.pass(Duration::from_secs(600));
+    assert_eq!(harness.stops().len(), 1);
+}
