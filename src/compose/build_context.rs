@@ -20,19 +20,24 @@ pub(super) fn check(service: &Service<'_>, files: &ComposeFiles, filter: &Filter
         return;
     }
     let context = build.text().or_else(|| build.get_text("context"));
-    let dockerfile = build.get_text("dockerfile").unwrap_or("Dockerfile");
+    let context = context.unwrap_or(".");
     let contexts = build.pairs_at("additional_contexts");
-    let additional = contexts
-        .iter()
-        .filter_map(|(_, node)| Some((node.text()?, "")));
-    for (context, dockerfile) in additional.chain([(context.unwrap_or("."), dockerfile)]) {
+    let additional = contexts.iter().filter_map(|(_, node)| node.text());
+    let mut ignore_files: Vec<_> = additional
+        .chain([context])
+        .map(|context| (context, ".dockerignore"))
+        .collect();
+    // BuildKit reads this file instead, and the legacy builder does not, so both must list a secret.
+    let dockerfile = build.get_text("dockerfile").unwrap_or("Dockerfile");
+    let own = format!("{dockerfile}.dockerignore");
+    if files.local_path(context).join(&own).exists() {
+        ignore_files.push((context, &own));
+    }
+    for (context, ignore_file) in ignore_files {
         let Ok(dir) = files.local_path(context).canonicalize() else {
             continue;
         };
-        let mut ignore_file = dir.join(format!("{dockerfile}.dockerignore"));
-        if !ignore_file.exists() {
-            ignore_file = dir.join(".dockerignore");
-        }
+        let ignore_file = dir.join(ignore_file);
         let rules = DockerIgnore::parse(&read_text(&ignore_file).unwrap_or_default());
         let ignore_file = ignore_file.strip_prefix(&files.dir).unwrap_or(&ignore_file);
         for path in rules.secrets(&dir, filter) {
@@ -69,6 +74,8 @@ impl DockerIgnore {
             if pattern.is_empty() {
                 return None;
             }
+            // Docker has no alternatives in braces.
+            let pattern = pattern.replace('{', "[{]").replace('}', "[}]");
             let mut builder = GitignoreBuilder::new("");
             builder.add_line(None, &format!("/{pattern}")).ok()?;
             Some((builder.build().ok()?, exception.is_some()))

@@ -136,6 +136,7 @@ fn a_secret_in_a_build_context_fails_a_preview_and_warns_otherwise() {
         ("example.com.env", "", "", true),
         (".env.production", "", ".env", true),
         (".env.production", "", "# secrets\n\n.env*", false),
+        (".env.production", "", ".env.{production,staging}", true),
         ("app/.env", "", ".env", true),
         ("app/.env", "", "app/", false),
         ("app/.env", "", "**/.env\n!app", true),
@@ -154,15 +155,18 @@ fn a_secret_in_a_build_context_fails_a_preview_and_warns_otherwise() {
         (".npmrc", "//r.test/:_authToken=abc", "", true),
         (".npmrc", "registry=https://a:b@r.test", "", true),
     ] {
-        for (preview, ignore_file) in [
-            (None, ".dockerignore"),
-            (Some("pr"), ".dockerignore"),
-            (Some("pr"), "Dockerfile.dockerignore"),
+        // Which of the two files applies depends on the builder.
+        for (preview, ignore_file, other) in [
+            (None, ".dockerignore", "unused"),
+            (Some("pr"), ".dockerignore", "unused"),
+            (Some("pr"), ".dockerignore", "Dockerfile.dockerignore"),
+            (Some("pr"), "Dockerfile.dockerignore", ".dockerignore"),
         ] {
             let files = [
                 ("compose.yaml", "services: {web: {build: .}}"),
                 ("Dockerfile", "FROM scratch"),
                 (ignore_file, ignored),
+                (other, "*"),
                 (name, content),
             ];
             let options = Options {
