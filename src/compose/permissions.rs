@@ -111,7 +111,7 @@ impl Permission {
         };
         let mut all: Vec<_> = component.privileges().into_iter().map(convert).collect();
         for port in public_database_ports(component, sources) {
-            all.push(new(PermissionKind::DatabasePorts, port.to_string()));
+            all.push(new(PermissionKind::DatabasePorts, port));
         }
         all
     }

@@ -87,17 +87,25 @@ fn is_datastore_port(port: u16, is_store: bool) -> bool {
     DATASTORE_PORTS.contains(&port) || (is_store && port != 15672)
 }
 
-/// The database ports of a component that it or one of `sources` opens to other machines.
-pub(super) fn public_database_ports(component: &Component, sources: &[Source]) -> Vec<PortMapping> {
+/// The database ports of a component that it or one of `sources` opens to other machines, such as
+/// `5432:5432`, or `5432:5432@10.0.0.0/8` for each network of an allowlist.
+pub(super) fn public_database_ports(component: &Component, sources: &[Source]) -> Vec<String> {
     let is_store = matches!(&component.workload, Workload::Image(image) if is_datastore_image(image_name(&image.reference)));
-    let mut ports = component.workload.published_ports().to_vec();
+    let is_public = |mapping: &PortMapping| {
+        is_datastore_port(mapping.container_port.get(), is_store)
+            && mapping.address.is_none_or(|address| !address.is_loopback())
+    };
+    let published = component.workload.published_ports().iter();
+    let mut ports: Vec<_> = published
+        .filter(|mapping| is_public(mapping))
+        .map(ToString::to_string)
+        .collect();
     for source in sources {
         if source.component == component.name
             && let Trigger::Tcp(tcp) = &source.trigger
             && let Some(listen) = tcp.listen
-            && (tcp.allow.is_empty() || tcp.allow.iter().any(|net| !net.network().is_loopback()))
         {
-            ports.push(PortMapping {
+            let mapping = PortMapping {
                 host_port: listen,
                 container_port: tcp
                     .port
@@ -105,13 +113,14 @@ pub(super) fn public_database_ports(component: &Component, sources: &[Source]) -
                     .unwrap_or(listen),
                 is_udp: false,
                 address: None,
-            });
+            };
+            if is_public(&mapping) {
+                let remote = tcp.allow.iter().filter(|net| !net.network().is_loopback());
+                ports.extend(remote.map(|net| format!("{mapping}@{net}")));
+                ports.extend(tcp.allow.is_empty().then(|| mapping.to_string()));
+            }
         }
     }
-    ports.retain(|mapping| {
-        is_datastore_port(mapping.container_port.get(), is_store)
-            && mapping.address.is_none_or(|address| !address.is_loopback())
-    });
     ports
 }
 

@@ -583,19 +583,18 @@ fn a_host_takes_the_only_candidate_port_and_a_routed_port_is_not_published() {
 
 #[test]
 fn a_tcp_source_for_a_database_needs_consent_unless_it_is_local() {
-    for (image, tcp, count) in [
-        ("own", "listen: 1, port: 5432", 1),
-        ("redis", "listen: 1", 1),
-        ("redis", "listen: 1, allow: [10.0.0.0/8]", 1),
-        ("redis", "listen: 1, allow: [127.0.0.1]", 0),
-        ("own", "listen: 1, port: 22", 0),
+    for (image, tcp, expected) in [
+        ("own", "listen: 1, port: 5432", "1:5432"),
+        ("redis", "listen: 1", "1:1"),
+        // Consent to an allowlist does not cover its removal.
+        ("redis", "listen: 1, allow: [10.0.0.0/8]", "1:1@10.0.0.0/8"),
+        ("redis", "listen: 1, allow: [127.0.0.1]", ""),
+        ("own", "listen: 1, port: 22", ""),
     ] {
         let file = format!("services: {{db: {{image: {image}, x-maelstrom: {{tcp: {{{tcp}}}}}}}}}");
-        assert_eq!(
-            good(&[("compose.yaml", &file)]).permissions.len(),
-            count,
-            "{file}"
-        );
+        let permissions = good(&[("compose.yaml", &file)]).permissions;
+        let values: String = permissions.into_iter().map(|it| it.value).collect();
+        assert_eq!(values, expected, "{file}");
     }
 }
 
