@@ -85,7 +85,7 @@ impl IdentityHeaders {
 }
 
 /// Maximum headers per message. hyper's default of 100 is too few for some applications' cookies.
-/// Unused slots cost no instructions; see `profile.release.package.hyper` in Cargo.toml.
+/// Unused slots cost no instructions; see `codegen-units` in Cargo.toml.
 pub(crate) const FIELDS_MAX: usize = 512;
 
 /// Maximum headers added to a request, for preallocation.
