@@ -87,10 +87,12 @@ impl SnapshotController {
     ) -> Option<Cause> {
         let context = &self.manager.context;
         let now = Clock::wall();
+        let is_asleep = self.sleep_times(volume).iter().any(Option::is_some);
         let definitions = context.catalog.read();
         let last_move = definitions.volume_moves.get(volume);
+        // A sleeping project needs no freeze.
         if last_move.is_some_and(|last| last.is_in_progress())
-            || super::is_suspended(&definitions, volume)
+            || super::is_suspended(&definitions, volume) && !is_asleep
         {
             return None;
         }
