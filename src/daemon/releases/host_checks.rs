@@ -1,6 +1,7 @@
 //! Checks that a project fits beside the networks and containers that its hosts already have.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use maelstrom_base::id::{NodeId, ProjectName};
@@ -217,12 +218,15 @@ impl HostSurvey {
 /// Describes what has a port or a subnet of a component on the host `node`.
 fn obstacle(component: &Component, node: &str, host: &Inventory) -> Option<String> {
     let published = component.workload.published_ports();
-    if let Some(port) = host
-        .ports
-        .iter()
-        .find(|port| published.iter().any(|it| it.uses_tcp_port(**port)))
-    {
-        return Some(format!("port {port} is taken on node {node}"));
+    let is_in_the_way = |listener: &&SocketAddr| {
+        let overlaps = |address: IpAddr| {
+            address == listener.ip() || address.is_unspecified() || listener.ip().is_unspecified()
+        };
+        let mut mappings = published.iter();
+        mappings.any(|it| it.uses_tcp_port(listener.port()) && it.address.is_none_or(overlaps))
+    };
+    if let Some(listener) = host.listeners.iter().find(is_in_the_way) {
+        return Some(format!("port {} is taken on node {node}", listener.port()));
     }
     let Locality::Direct(project) = component.locality() else {
         return None;
@@ -267,6 +271,27 @@ mod tests {
         claims
             .filter_map(|it| it.obstacle(&project, "n1", &host))
             .collect()
+    }
+
+    #[test]
+    fn a_listener_takes_a_port_if_their_addresses_overlap() {
+        for (listener, mapping, is_taken) in [
+            ("0.0.0.0:5432", "127.0.0.1:5432:1", true),
+            ("127.0.0.1:5432", "5432:1", true),
+            ("127.0.0.1:5432", "127.0.0.1:5432:1", true),
+            ("127.0.0.53:53", "10.0.0.1:53:1", false),
+            ("0.0.0.0:53", "53:1/udp", false),
+            ("0.0.0.0:53", "54:53", false),
+        ] {
+            let host = Inventory {
+                listeners: [listener.parse().expect("an address")].into(),
+                ..Inventory::default()
+            };
+            let doc = json!({"image": "db", "min": 1, "max": 1, "publish": [mapping]});
+            let db = Component::parse(&"db".parse().expect("a name"), &doc).expect("valid");
+            let found = obstacle(&db, "n1", &host);
+            assert_eq!(found.is_some(), is_taken, "{listener} and {mapping}");
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! RPCs of the release controller.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,22 +66,20 @@ impl Rpc for GetInventory {
             && let Ok(spare) = copier.spare_space().await
         {
             inventory.spare_disk = Some(spare);
-            inventory.ports = on_disk(listening_ports).await.unwrap_or_default();
+            inventory.listeners = on_disk(listeners).await.unwrap_or_default();
         }
         Ok(inventory)
     }
 }
 
-fn listening_ports() -> BTreeSet<u16> {
+fn listeners() -> BTreeSet<SocketAddr> {
     let sockets = [procfs::net::tcp(), procfs::net::tcp6()]
         .into_iter()
         .flatten()
         .flatten();
     sockets
-        .filter(|it| {
-            it.state == procfs::net::TcpState::Listen && it.local_address.ip().is_unspecified()
-        })
-        .map(|it| it.local_address.port())
+        .filter(|it| it.state == procfs::net::TcpState::Listen)
+        .map(|it| it.local_address)
         .collect()
 }
 

@@ -1,6 +1,7 @@
 //! What an engine already has, and a new project must fit beside.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use ipnet::{IpNet, Ipv4Net};
 use maelstrom_base::id::ProjectName;
@@ -19,9 +20,9 @@ pub struct Inventory {
     pub containers: Vec<ForeignContainer>,
     /// The destinations that the host routes, apart from Docker's networks.
     pub routes: Vec<IpNet>,
-    /// The TCP ports on which something listens on all addresses of the host.
+    /// The TCP addresses on which something listens.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub ports: BTreeSet<u16>,
+    pub listeners: BTreeSet<SocketAddr>,
     /// Bytes that volumes may take.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spare_disk: Option<u64>,
