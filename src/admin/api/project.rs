@@ -33,6 +33,9 @@ pub struct ProjectSpec {
     /// fields of the components are what takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
+    /// The CPU architecture of the uploaded images, such as `amd64`. The project prefers such a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub architecture: Option<String>,
     /// The variables, env files and flags that `maelctl deploy` requires for the next release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,

@@ -156,6 +156,7 @@ pub(super) async fn get_spec(
         sources: sources.map(|(name, doc)| (name.to_string(), doc)).collect(),
         host: now.host,
         idle: now.idle,
+        architecture: now.architecture,
         notes: now.notes,
         ..ProjectSpec::default()
     }))

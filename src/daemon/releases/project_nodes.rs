@@ -42,12 +42,15 @@ impl ProjectNodeController {
         }
         let services = definitions.colocated_services(project);
         let members: Vec<_> = services.iter().map(|member| &**member).collect();
+        let content = definitions.current_content(project).cloned();
         drop(definitions);
         let placement = &self.0.view.placement();
         let live = self.0.cluster.live_nodes();
         let kept = current.filter(|node| !self.0.catalog.removed.borrow().contains(node));
         let mut hosts = survey.map_or_else(Hosts::new, |survey| {
-            let architecture = current.map_or("", |node| survey.architecture(node));
+            let uploaded = content.as_ref().and_then(|it| it.architecture.as_deref());
+            let architecture =
+                uploaded.unwrap_or_else(|| current.map_or("", |node| survey.architecture(node)));
             survey.hosts(&self.0.catalog.read(), &members, architecture)
         });
         let status = self.0.view.status();

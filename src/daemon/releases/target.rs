@@ -92,6 +92,7 @@ pub(crate) async fn check_spec(
         .collect();
     content.host = spec.host;
     content.idle = spec.idle;
+    content.architecture = spec.architecture;
     content.inputs = spec.inputs;
     content.notes = spec.notes;
     content.policies = spec.snapshot_policies;

@@ -79,6 +79,9 @@ pub struct ProjectState {
     /// See `ProjectSpec::idle` of the admin API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
+    /// See `ProjectSpec::architecture` of the admin API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub architecture: Option<String>,
     /// Set in the targets of a preview. Its row is written when the release begins.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preview: Option<Preview>,
@@ -170,6 +173,7 @@ impl ProjectState {
         before.seeds = self.seeds;
         before.host = self.host;
         before.idle = self.idle;
+        before.architecture = self.architecture;
         before.inputs = self.inputs;
         before.notes = self.notes;
         before.policies = self.policies;
@@ -340,6 +344,7 @@ impl Definitions {
             sources: members.sources.iter().filter_map(source).collect(),
             host: known.first().and_then(|content| content.host.clone()),
             idle: known.first().and_then(|content| content.idle.clone()),
+            architecture: known.first().and_then(|it| it.architecture.clone()),
             inputs: known
                 .first()
                 .map(|content| content.inputs.clone())

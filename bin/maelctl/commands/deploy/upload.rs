@@ -204,6 +204,7 @@ impl LocalArtifacts {
                 "warning: {problem}; exclude incompatible nodes with `x-maelstrom: {{constraints: [...]}}`"
             ));
         }
+        self.spec.architecture = Some(architecture.clone());
         let manifest = match self.docker.remembered(image) {
             // The image was already saved under another name.
             Some((manifest, _)) if self.blobs.contains_key(&manifest) => manifest,

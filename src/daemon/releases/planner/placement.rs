@@ -75,7 +75,8 @@ impl ReleasePlanner<'_> {
             .iter()
             .filter(|it| it.locality().is_colocated())
             .collect();
-        let hosts = survey.hosts(&self.catalog.read(), &colocated, "");
+        let architecture = target.architecture.as_deref().unwrap_or_default();
+        let hosts = survey.hosts(&self.catalog.read(), &colocated, architecture);
         let attempt = self.node_bindings.with(|directory| {
             directory.place_project(
                 components,
