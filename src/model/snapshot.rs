@@ -239,6 +239,19 @@ pub struct SnapshotHistory {
     pub snapshots: Vec<Snapshot>,
     /// `None` until a node has the volume, and after the volume was deleted.
     pub status: Option<ScheduleStatus>,
+    /// The last restore in place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewind: Option<Rewind>,
+}
+
+/// A restore in place runs no job, so its data keeps its release until the next one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rewind {
+    pub epoch: u64,
+    /// The release that was in place.
+    pub deployed: Option<ReleaseRef>,
+    /// The release of the restored data.
+    pub data: Option<ReleaseRef>,
 }
 
 impl SnapshotHistory {
@@ -251,6 +264,8 @@ impl SnapshotHistory {
             }
             let statuses = merged.status.take().into_iter().chain(newer.status);
             merged.status = statuses.max_by_key(|status| (status.epoch, status.attempted));
+            let rewinds = merged.rewind.into_iter().chain(newer.rewind);
+            merged.rewind = rewinds.max_by_key(|rewind| rewind.epoch);
             merged
         })
     }

@@ -10,12 +10,12 @@ use maelstrom_base::time::Wall;
 use maelstrom_crdt::Write;
 use maelstrom_deploy::release::Stage;
 use maelstrom_model::component::Kind;
-use maelstrom_model::snapshot::ReleaseRef;
+use maelstrom_model::snapshot::{ReleaseRef, Rewind};
 
 use crate::edit::EditError;
 use crate::rows::owners::{self, Owner, Resource};
 use crate::rows::releases::ReleaseSide;
-use crate::rows::{Definitions, overrides, project_nodes};
+use crate::rows::{Definitions, overrides, project_nodes, snapshots};
 
 impl Definitions {
     /// The volumes that a project's components mount.
@@ -43,6 +43,18 @@ impl Definitions {
 
     /// The last release whose jobs have all run on the present data of a volume.
     pub fn release_of(&self, volume: &String) -> Option<ReleaseRef> {
+        let deployed = self.deployed_release(volume);
+        let epoch = self.volume_moves.get(volume).map(|last| last.epoch);
+        match self.snapshots.get(volume).and_then(|it| it.rewind) {
+            Some(rewind) if (Some(rewind.epoch), rewind.deployed) == (epoch, deployed) => {
+                rewind.data
+            }
+            _ => deployed,
+        }
+    }
+
+    /// The release in place of a volume's project, unless a job has yet to run again.
+    fn deployed_release(&self, volume: &String) -> Option<ReleaseRef> {
         let project = self.projects.get(self.project_using(volume)?)?;
         if self
             .overrides
@@ -141,15 +153,18 @@ impl Definitions {
 pub struct Recovery {
     /// The volumes whose data must catch up with the deployed code, each with its release.
     pub releases: Vec<(String, Option<ReleaseRef>)>,
+    /// The volumes that go back to their own past instead, each with its release.
+    pub rewound: Vec<(String, Option<ReleaseRef>)>,
     /// The project that gets clones, and the source of each.
     pub clones: Option<(ProjectName, BTreeMap<String, String>)>,
 }
 
 impl Recovery {
-    /// The writes for a restore on `node`, which is called `name`.
+    /// The writes for the restore with this `epoch` on `node`, which is called `name`.
     pub(crate) fn writes(
         &self,
         definitions: &Definitions,
+        epoch: u64,
         node: NodeId,
         name: &str,
         now: Wall,
@@ -162,6 +177,15 @@ impl Recovery {
             .iter()
             .map(|job| overrides::rerun(definitions, job, now))
             .collect();
+        for (volume, data) in &self.rewound {
+            let rewind = Some(Rewind {
+                epoch,
+                deployed: definitions.deployed_release(volume),
+                data: *data,
+            });
+            let edit = snapshots::update([volume.clone()], move |_, it, _| it.rewind = rewind);
+            writes.extend(edit.check(definitions, now)?.writes.into_iter().map(Ok));
+        }
         if let Some((project, sources)) = &self.clones {
             for (volume, source) in sources {
                 let owner = Owner {

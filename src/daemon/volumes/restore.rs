@@ -256,13 +256,15 @@ async fn execute(
     }
     let mut snapshots = Vec::new();
     let mut recovery = Recovery {
-        releases: Vec::new(),
         clones: step.project_clones(),
+        ..Recovery::default()
     };
     for volume in &step.volumes {
         let found = find_snapshot(context, volume)?;
-        if !volume.is_rewound_on(&step.node) {
-            let release = found.as_ref().and_then(|(_, snapshot)| snapshot.release);
+        let release = found.as_ref().and_then(|(_, snapshot)| snapshot.release);
+        if volume.is_rewound_on(&step.node) {
+            recovery.rewound.push((volume.name.clone(), release));
+        } else {
             recovery.releases.push((volume.name.clone(), release));
         }
         snapshots.push(found);

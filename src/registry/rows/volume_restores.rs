@@ -118,7 +118,7 @@ pub fn commit(restore: &VolumeRestore, me: NodeId, name: String, recovery: Recov
                 writes.push(node_bindings::unattached(volume, me, &name)?);
             }
         }
-        writes.extend(recovery.writes(definitions, me, &name, now)?);
+        writes.extend(recovery.writes(definitions, restore.epoch(), me, &name, now)?);
         Ok(EditOutcome::of(writes))
     })
 }
