@@ -58,7 +58,7 @@ pub struct RestoreStep {
     /// The components that mount the volumes or move with them, whose instances are stopped.
     pub components: Vec<String>,
     /// The services that must be ready afterwards, once their project is awake.
-    pub restarted: Vec<String>,
+    pub restarted: BTreeSet<String>,
     /// The jobs that the restored data has missed. They run again before their dependents start.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub jobs: BTreeSet<String>,

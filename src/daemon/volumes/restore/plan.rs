@@ -317,6 +317,13 @@ impl Planner<'_> {
             self.survey.available.contains(node) && self.target.is_none_or(|target| target == *node)
         });
         let names = if owner == in_place { selected } else { group };
+        if let Some(project) = self.cloned_as()
+            && let Some(other) = names.iter().find(|it| !self.clones.contains_key(*it))
+        {
+            return Err(conflict(format!(
+                "volume {other} is no clone, but would have to move with the clones; move or restore project {project} first"
+            )));
+        }
         let mut chosen = BTreeMap::new();
         for name in &names {
             chosen.insert(name.clone(), self.choose_snapshot(name, &names));
@@ -431,8 +438,10 @@ impl Planner<'_> {
         };
         let mut together: Volumes = group.iter().map(|it| self.source(it).to_owned()).collect();
         let sharing = &self.definitions.group([source.clone()]).volumes & &together;
+        // A lost node takes all of the project's volumes with it, also those of other groups.
         if let Some((_, project)) = self.project_of(group)
-            && self.lost.contains(name)
+            && let Some(node) = self.owners.get(name)
+            && !self.survey.available.contains(node)
         {
             together.extend(project.iter().cloned());
         }
@@ -731,7 +740,7 @@ impl Planner<'_> {
                 node_id: node.to_string(),
                 volumes: Vec::new(),
                 components: Vec::new(),
-                restarted: Vec::new(),
+                restarted: BTreeSet::new(),
                 jobs: BTreeSet::new(),
                 cloned_as,
                 project,
@@ -744,7 +753,7 @@ impl Planner<'_> {
                 && component.min_instances > 0
                 && !component.overrides.is_stopped
             {
-                step.restarted.push(component.name.to_string());
+                step.restarted.insert(component.name.to_string());
             }
         }
     }

@@ -115,6 +115,47 @@ fn a_sleeping_project_is_saved_and_restored_on_a_node_that_has_its_subnet_free()
     assert_eq!(fleet.read(via, "shop-db"), "order");
 }
 
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_volume_that_needs_too_long_a_freeze_is_saved_once_it_sleeps() {
+    let fleet = Fleet::start("suspended", 3);
+    let mut shop = file("shop");
+    shop["services"]["db"]["environment"]["WITNESS"] = json!("/data/lines");
+    deploy(&fleet, &shop, "");
+    let home = fleet.await_ready("shop-db");
+    let first = next_point(&fleet, &Value::Null);
+    // A large file that keeps changing cannot be copied within that time.
+    let lines = fleet.volume_dir(home, "shop_rows").join("lines");
+    std::fs::write(lines, vec![1; 64 << 20]).expect("a file");
+    fleet.ok(home, "volume set shop_rows --max-freeze 1ms");
+    fleet.fails(home, "volume snapshot shop_rows", "--max-freeze");
+    deploy(&fleet, &shop, "--idle 2s --no-snapshot");
+    next_point(&fleet, &first);
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn rewound_data_keeps_its_release_until_the_next_one() {
+    let fleet = Fleet::start("rewound", 1);
+    let mut shop = file("shop");
+    deploy(&fleet, &shop, "");
+    fleet.ok(0, "volume snapshot shop_rows");
+    let saved_release = || {
+        fleet.ok(0, "volume snapshot shop_rows");
+        fleet.snapshots(0, "shop_rows")[0]["release"].clone()
+    };
+    let first = fleet.snapshots(0, "shop_rows")[0]["id"].clone();
+    shop["services"]["web"]["environment"]["VERSION"] = json!("2");
+    deploy(&fleet, &shop, "");
+    assert_eq!(saved_release(), 2);
+    let id = first.as_str().expect("an ID");
+    fleet.ok(0, &format!("volume restore --project shop --at {id} --yes"));
+    assert_eq!(saved_release(), 1);
+    shop["services"]["web"]["environment"]["VERSION"] = json!("3");
+    deploy(&fleet, &shop, "");
+    assert_eq!(saved_release(), 3);
+}
+
 fn take_subnet(fleet: &Fleet, host: usize) {
     let network = json!({"Name": "foreign", "IPAM": {"Config": [{"Subnet": "10.99.7.0/24"}]}});
     fleet.machines.engines[host].call("POST", "/networks/create", Some(&network));
@@ -164,6 +205,16 @@ fn staging_is_cloned_and_refreshed_but_never_replaces_production() {
     clone("tuesday");
     assert_eq!(staged(), ["tuesday"; 2]);
 
+    let mut staging = file("staging");
+    staging["volumes"]["own"] = json!({});
+    staging["services"]["db"]["volumes"] = json!(["rows:/data", "own:/own"]);
+    deploy(&fleet, &staging, "");
+    let elsewhere = (fleet.await_ready("staging-db") + 1) % 3;
+    fleet.fails(
+        0,
+        &format!("volume restore --project shop --as staging --on n{elsewhere} --yes"),
+        "staging_own is no clone",
+    );
     for source in ["staging", "shop"] {
         fleet.fails(
             0,

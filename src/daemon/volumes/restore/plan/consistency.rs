@@ -49,6 +49,14 @@ pub(super) fn match_release(definitions: &Definitions, step: &mut RestoreStep) -
             numbers.extend(release.map(|it| it.number));
         } else {
             step.jobs.extend(names);
+            // A service that runs to completion is awaited like other services.
+            let services = jobs.iter().filter(|name| {
+                let is_completed = definitions
+                    .component(name)
+                    .map(|it| it.value.is_completed());
+                is_completed == Some(true) && !definitions.overrides.of(name).is_stopped
+            });
+            step.restarted.extend(services.map(ToString::to_string));
         }
     }
     let project = step.project.as_ref()?;
