@@ -432,6 +432,11 @@ impl ApiContext {
             let causes = release.irreversible(&content.plan);
             kept.extend(causes.map(|(name, reason)| (name.to_string(), reason.to_string())));
         }
+        // The retry of a first release that was rolled back must not publish the port of its route.
+        let flags = content.or_else(|| {
+            let releases = &definitions.releases;
+            releases.get(owner, release.id, ReleaseSide::Target)
+        });
         ProjectView {
             name: owner.as_str().to_owned(),
             status,
@@ -446,8 +451,8 @@ impl ApiContext {
             problem: problem.map(|problem| problem.text.clone()),
             failed,
             halted,
-            host: content.and_then(|content| content.host.clone()),
-            idle: content.and_then(|content| content.idle.clone()),
+            host: flags.and_then(|content| content.host.clone()),
+            idle: flags.and_then(|content| content.idle.clone()),
             asleep: components.values().any(|state| state == ASLEEP),
             inputs: content
                 .map(|content| content.inputs.clone())

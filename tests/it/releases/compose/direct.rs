@@ -435,3 +435,22 @@ networks:
     docker("kill database");
     node.until("it runs again under its name", || id() == before);
 }
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn the_retry_of_a_first_release_keeps_its_hostname_and_publishes_no_port() {
+    let machines = DockerHosts::start("retry", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let mistyped = SHOP.replace("sample-web:1", "127.0.0.1:1/sample-web:1");
+    laptop.write("compose.yaml", &mistyped);
+    assert_has(
+        &laptop.expect(1, node, "deploy --host shop.test"),
+        &["rolled back"],
+    );
+    laptop.write("compose.yaml", SHOP);
+    let text = laptop.expect(0, node, "deploy");
+    assert!(!text.contains("publishes"), "{text}");
+    assert_eq!(node.ask("shop.test", "/hostname").0, 200);
+}
