@@ -11,7 +11,7 @@ use maelstrom_model::units::parse_duration;
 
 use crate::exit::Failure;
 
-const FORMAT_HINT: &str = "use a duration such as 10m, a local time such as 14:05, \"yesterday \
+pub(crate) const FORMAT_HINT: &str = "use a duration such as 10m, a local time such as 14:05, \"yesterday \
                      14:05\" or \"2026-01-31 14:05\", or an RFC 3339 timestamp such as \
                      2026-01-31T14:05:00Z";
 

@@ -87,8 +87,11 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let time = args.at.as_deref().and_then(parse_time);
+    let time = args.at.as_deref().map_or(Ok(None), parse_time)?;
     let (_, time) = time_spec::range(None, time, context.now)?;
+    if let Some(time) = time.filter(|time| *time > context.now) {
+        return Err(Failure::usage(format!("--at: {time} is in the future")));
+    }
     let selector = RestoreSelector {
         volumes: args.volumes.clone(),
         project: args.project.clone(),
@@ -147,12 +150,20 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Parses `--at` as a time. Snapshot IDs such as `1234567d` or `20260131` would also parse as one.
-fn parse_time(text: &str) -> Option<TimeSpec> {
+fn parse_time(text: &str) -> Result<Option<TimeSpec>, Failure> {
     let is_id = text.len() >= 6 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_id {
-        return None;
+        return Ok(None);
     }
-    text.parse().ok()
+    // A bare number would count as seconds, and so select the latest snapshot.
+    let time = text.parse().ok();
+    if time.is_none() || text.parse::<f64>().is_ok() {
+        return Err(Failure::usage(format!(
+            "--at: `{text}` is neither a snapshot ID nor a time; {}",
+            time_spec::FORMAT_HINT
+        )));
+    }
+    Ok(time)
 }
 
 fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
@@ -352,7 +363,9 @@ mod tests {
 
     #[test]
     fn snapshot_ids_are_not_parsed_as_times() {
-        assert!(parse_time("2d").is_some() && parse_time("2026-01-31").is_some());
-        assert!(parse_time("0000012d").is_none() && parse_time("20260131").is_none());
+        let is_time = |text| parse_time(text).ok().map(|time| time.is_some());
+        assert_eq!(["2d", "2026-01-31"].map(is_time), [Some(true); 2]);
+        assert_eq!(["0000012d", "20260131"].map(is_time), [Some(false); 2]);
+        assert_eq!(["2", "2hh"].map(is_time), [None; 2]);
     }
 }

@@ -36,6 +36,10 @@ fn in_place_restore_can_be_undone(fleet: &Fleet, owner: usize, via: usize) {
     fleet.write(owner, "data", "second");
     fleet.fails(via, "volume restore data", "--yes");
     fleet.fails(via, "volume restore data --at 1d --yes", "no snapshot");
+    for typo in ["2", "2hh", "2090-01-01T00:00:00Z"] {
+        let line = format!("volume restore data --at {typo} --yes");
+        fleet.fails(via, &line, "--at: ");
+    }
     let plan = fleet.ok(via, "volume restore data --dry-run");
     assert!(
         plan.contains(&format!("in place on node n{owner}")),
