@@ -303,8 +303,9 @@ impl Monitor {
             let text = format!(
                 "This node's diverged copy of volume {} may contain writes missing from the volume \
                  restored on another node. On this node, `docker volume inspect {first}` shows its \
-                 directory. Copy what you need, then delete it with `maelctl volume rm {first} --on {node}`.",
-                diverged.join(", ")
+                 directory. Copy what you need, then delete it with `maelctl volume rm {} --on {node}`.",
+                diverged.join(", "),
+                diverged.join(" ")
             );
             problems.push(own(ProblemKind::DivergedVolume, text));
         }
