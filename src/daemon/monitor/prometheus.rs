@@ -317,8 +317,8 @@ impl Monitor {
             "Start time of the daemon as a Unix timestamp.",
         )
         .sample("", self.started.0 / 1000);
-        let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-        let used = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
+        let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+        let used = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
         text.metric("process_cpu_seconds_total", "CPU time used by the daemon.")
             .sample("", used);
         let status = procfs::process::Process::myself().and_then(|own| own.status());
