@@ -4,6 +4,7 @@ mod admission;
 pub(crate) mod deliveries;
 pub mod fencing;
 pub(crate) mod gc;
+pub(crate) mod host_checks;
 mod host_ports;
 mod instance_worker;
 pub(crate) mod labels;

@@ -2,7 +2,6 @@
 
 pub(crate) mod controller;
 pub(crate) mod held_tags;
-pub(crate) mod host_checks;
 pub(crate) mod locks;
 pub(crate) mod planner;
 pub(crate) mod previews;

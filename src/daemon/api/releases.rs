@@ -16,10 +16,10 @@ use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_registry::rows::{components, previews};
 
 use super::{ApiContext, change};
+use crate::agent::host_checks::{HostSurvey, host_conflicts};
 use crate::agent::route_probe::RouteProbe;
 use crate::context::event_log::AUTHOR;
 use crate::releases::controller::put_component;
-use crate::releases::host_checks::{HostSurvey, host_conflicts};
 use crate::releases::locks::{check_unlocked, replaceable};
 use crate::releases::planner::{PlanOptions, Planned, ReleasePlanner};
 use crate::releases::seeds;

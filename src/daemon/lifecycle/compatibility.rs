@@ -80,7 +80,7 @@ fn released_rpcs_are_compatible() {
     check::<volumes::rpc::FindData>();
     check::<volumes::rpc::ListVolumes>();
     check::<volumes::rpc::RemoveVolume>();
-    check::<releases::rpc::GetInventory>();
+    check::<agent::host_checks::GetInventory>();
     check::<releases::rpc::GetLockHolder>();
     check::<releases::rpc::HasStopped>();
     check::<releases::rpc::PullImage>();

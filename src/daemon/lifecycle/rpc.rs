@@ -50,7 +50,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<volumes::rpc::FindData>(context)
         .route::<volumes::rpc::ListVolumes>(agent)
         .route::<volumes::rpc::RemoveVolume>(context)
-        .route::<releases::rpc::GetInventory>(context)
+        .route::<agent::host_checks::GetInventory>(context)
         .route::<releases::rpc::GetLockHolder>(&context.catalog)
         .route::<agent::route_probe::RouteProbe>(context)
         .route::<releases::rpc::HasStopped>(agent)

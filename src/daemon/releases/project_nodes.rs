@@ -17,7 +17,7 @@ use maelstrom_placement::rendezvous::Key;
 use maelstrom_registry::edit::Edit;
 use maelstrom_registry::rows::project_nodes;
 
-use super::host_checks::HostSurvey;
+use crate::agent::host_checks::HostSurvey;
 use crate::context::Context;
 use crate::context::controller::{BoxError, Controller};
 

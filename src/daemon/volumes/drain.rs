@@ -13,8 +13,8 @@ use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
 
 use super::{check_not_diverged, conflict, is_stale};
+use crate::agent::host_checks::HostSurvey;
 use crate::context::Context;
-use crate::releases::host_checks::HostSurvey;
 
 #[derive(Debug, thiserror::Error)]
 enum NoDestination {

@@ -14,7 +14,7 @@ use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectState;
 
 use super::{ReleasePlanner, is_affected, json_hash};
-use crate::releases::host_checks::HostSurvey;
+use crate::agent::host_checks::HostSurvey;
 
 /// Separates the plan's hash from its default node in [`ProjectPlan::base`]. Carrying the node keeps
 /// a change in load from invalidating a plan while the user confirms it.

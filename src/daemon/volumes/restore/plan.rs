@@ -15,9 +15,9 @@ use maelstrom_registry::rows::{Definitions, volume_restores};
 
 use super::Nodes;
 use super::takeover::{self, TakeoverError};
+use crate::agent::host_checks::HostSurvey;
 use crate::cluster::rpc::RpcResult;
 use crate::context::Context;
-use crate::releases::host_checks::HostSurvey;
 use crate::volumes::fencing::FindForeignVolume;
 use crate::volumes::rpc::ListVolumes;
 use crate::volumes::{check_not_diverged, conflict, snapshots};

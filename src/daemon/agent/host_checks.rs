@@ -3,17 +3,59 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_io::disk::on_disk;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Locality, ProjectNetwork};
 use maelstrom_node::binding::{Host, Hosts, combined_needs};
 use maelstrom_node::status::{NodeInfo, StatusView};
 use maelstrom_registry::rows::Definitions;
 use maelstrom_runtime::docker::{ExistingNetwork, Inventory};
+use serde::{Deserialize, Serialize};
 
-use super::rpc::GetInventory;
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
 use crate::context::Context;
+
+/// Describes what a project would find on the node's host.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetInventory;
+
+impl Rpc for GetInventory {
+    const METHOD: &'static str = "get_inventory";
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    type Response = Inventory;
+    type State = Context;
+
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        let runtime = &context.runtime;
+        let Some(networks) = runtime.networks() else {
+            return Ok(Inventory::default());
+        };
+        let mut inventory = networks.inventory().await.map_err(RpcError::remote)?;
+        inventory.architecture = runtime.architecture().to_owned();
+        // This also shows that the engine is on this host.
+        if let Some(copier) = runtime.copier()
+            && let Ok(spare) = copier.spare_space().await
+        {
+            inventory.spare_disk = Some(spare);
+            inventory.listeners = on_disk(listeners).await.unwrap_or_default();
+        }
+        Ok(inventory)
+    }
+}
+
+fn listeners() -> BTreeSet<SocketAddr> {
+    let sockets = [procfs::net::tcp(), procfs::net::tcp6()]
+        .into_iter()
+        .flatten()
+        .flatten();
+    sockets
+        .filter(|it| it.state == procfs::net::TcpState::Listen)
+        .map(|it| it.local_address)
+        .collect()
+}
 
 /// Something on a host that a service asks for.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
