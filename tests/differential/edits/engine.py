@@ -4,6 +4,7 @@ import http.client
 import json
 import socket
 import struct
+import time
 from urllib.parse import quote
 
 
@@ -39,7 +40,15 @@ class Engine:
         return map(json.loads, self.open("GET", f"/events?filters={quote(json.dumps(filters))}", timeout=None))
 
     def shell(self, container, script):
-        """Returns the standard output of a script in a container."""
+        """Returns the standard output of a script in a container, once no snapshot freezes that."""
+        for _ in range(100):
+            output = self.exec(container, script)
+            if "cannot exec in a paused container" not in output:
+                break
+            time.sleep(0.1)
+        return output
+
+    def exec(self, container, script):
         request = {"Cmd": ["sh", "-c", script], "AttachStdout": True}
         session = self.call("POST", f"/containers/{container}/exec", request)["Id"]
         output = b""

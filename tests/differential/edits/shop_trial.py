@@ -38,9 +38,11 @@ class ShopTrial(Trial):
             # The listing also fails if another sequence deletes an image meanwhile.
             with contextlib.suppress(EngineError):
                 for image in engine.list("/images/json"):
-                    if f"{self.name}-" in f"{image['RepoTags']} {image['RepoDigests']}":
-                        with contextlib.suppress(EngineError):
-                            engine.call("DELETE", f"/images/{image['Id']}?force=1")
+                    # By name, because the databases of all sequences have one image ID.
+                    for name in image["RepoTags"] + image["RepoDigests"]:
+                        if f"{self.name}-" in name:
+                            with contextlib.suppress(EngineError):
+                                engine.call("DELETE", f"/images/{name}")
         return report
 
     def take(self, step):
