@@ -262,6 +262,8 @@ fn run(seed: u32) {
     assert!(!drill.orders.is_empty());
     drill.check_site((lost + 1) % 3, recovery_point);
 
+    // The engine outlives this power cut, and may have completed a start that was under way.
+    drill.fleet.machines.engines[lost].clear();
     drill.fleet.boot(lost);
     for _ in 0..50 {
         let running = drill.fleet.machines.engines[lost]
