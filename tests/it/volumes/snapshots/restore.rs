@@ -21,6 +21,8 @@ fn volumes_are_restored_and_cloned_through_any_node() {
     let owner = fleet.deploy("db", "data");
     let via = 1 - owner;
     fleet.fails(via, "volume restore nothing --yes", "does not exist");
+    // A minute after a restore, the schedule would replace the latest snapshot.
+    fleet.ok(owner, "volume set data --every off");
     fleet.write(owner, "data", "first");
     fleet.snapshot(owner, "data");
 
