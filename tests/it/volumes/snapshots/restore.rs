@@ -243,13 +243,17 @@ fn concurrent_or_interrupted_restores_keep_the_last_good_copy() {
     fleet.await_membership();
     expect_failure(moving, "is down");
 
-    // Of two restores on different nodes, the later one wins. Volumes without a snapshot block neither.
-    let earlier = fleet.hold(1, "volume restore data --on n1 --yes", 1, "restore");
-    let (code, output) = fleet.run(2, "volume restore --from n0 --on n2 --yes");
-    assert_eq!(code, 9, "{output}");
+    // No volume starts empty unless the operator says so.
+    for part in ["scratch has no snapshot", "cache has no snapshot"] {
+        fleet.fails(2, "volume restore --from n0 --on n2 --yes", part);
+    }
+
+    // Of two restores on different nodes, the later one wins.
+    let restore = "volume restore data scratch --allow-empty --yes";
+    let earlier = fleet.hold(1, &format!("{restore} --on n1"), 1, "restore");
+    let output = fleet.ok(2, &format!("{restore} --on n2"));
     for part in [
         "scratch: no snapshot available, will be recreated empty",
-        "cache has no snapshot",
         "any new writes there will be lost",
     ] {
         assert!(output.contains(part), "{output}");
