@@ -302,7 +302,10 @@ async fn an_upload_outlasts_the_request_timeout_unless_it_trickles() {
 async fn simultaneous_uploads_of_one_client_are_read_in_small_pieces_instead_of_being_reset() {
     let (instance, _) = well_behaved().await;
     let options = Options {
-        request_slots: 200,
+        // Reads shrink once half of the slots are taken. The other half must hold one slot for each
+        // upload, and the read that each of the two threads has under way: up to 49 slots each.
+        // Unrestrained, the uploads would take over 1,000.
+        request_slots: 400,
         trusted_proxies: "none".parse().expect("a list"),
         ..Options::default()
     };
