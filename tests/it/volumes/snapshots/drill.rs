@@ -17,6 +17,7 @@ use maelstrom_base::rng::Rng;
 use maelstrom_base::time::Wall;
 use maelstrom_io::clock::Clock;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::Fleet;
 use super::databases::parameter;
@@ -169,11 +170,19 @@ impl Drill {
             return Clock::wall();
         };
         let snapshots = self.fleet.snapshots(via, "shop_postgres");
+        for it in &snapshots {
+            println!("{} {} on {}", it["id"], it["trigger"], it["stored_on"]);
+        }
         let plan = self.fleet.ok(via, &command);
         println!("{plan}");
-        let points = snapshots.iter().filter(|it| it["trigger"] != "restore");
-        // The power cut may have interrupted the newest one.
-        let used = points.take(2).find(|it| {
+        // The power cut may have come before the newest ones had reached another host.
+        let lost = format!("n{lost}");
+        let has_survived = |it: &&Value| {
+            let mut places = it["stored_on"].as_array().expect("a list").iter();
+            it["trigger"] != "restore" && places.any(|place| *place != lost)
+        };
+        // It may also have come between the two volumes of a recovery point.
+        let used = snapshots.iter().filter(has_survived).take(2).find(|it| {
             plan.contains(&format!(
                 ": snapshot {} (",
                 it["id"].as_str().expect("an ID")
