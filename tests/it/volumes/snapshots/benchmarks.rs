@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::Fleet;
 use super::databases::parameter;
+use crate::support::daemon::Daemon;
 use crate::support::maelctl;
 use crate::support::workstation::outcome;
 
@@ -31,6 +32,14 @@ fn start(kind: &str, gigabytes: u32) -> Fleet {
     fleet
 }
 
+/// The CPU time of a daemon and of the programs that it has run.
+fn cpu_seconds(daemon: &Daemon) -> f64 {
+    let process = procfs::process::Process::new(daemon.pid().cast_signed());
+    let stat = process.and_then(|it| it.stat()).expect("a process");
+    let ticks = stat.utime + stat.stime + (stat.cutime + stat.cstime).unsigned_abs();
+    ticks as f64 / procfs::ticks_per_second() as f64
+}
+
 /// Runs a command, and reports its duration, the CPU time of the daemon and restic, and the peak
 /// of the space that the volumes' file system uses beyond the volume's files.
 fn measure(fleet: &Fleet, label: &str, line: &str) {
@@ -39,12 +48,7 @@ fn measure(fleet: &Fleet, label: &str, line: &str) {
         let disk = rustix::fs::statvfs(&live).expect("a file system");
         (disk.f_blocks - disk.f_bfree) * disk.f_frsize
     };
-    let cpu = || {
-        let daemon = procfs::process::Process::new(fleet.node(0).pid().cast_signed());
-        let stat = daemon.and_then(|daemon| daemon.stat()).expect("a process");
-        let ticks = stat.utime + stat.stime + (stat.cutime + stat.cstime).unsigned_abs();
-        ticks / procfs::ticks_per_second()
-    };
+    let cpu = || cpu_seconds(fleet.node(0));
     let start = Instant::now();
     let cpu_before = cpu();
     let mut peak = 0;
@@ -60,7 +64,7 @@ fn measure(fleet: &Fleet, label: &str, line: &str) {
     let snapshot = fleet.snapshots(0, "data").remove(0);
     let size = snapshot["bytes"].as_u64().expect("a size");
     println!(
-        "{label}: {time:.0?}, CPU {cpu} s, volume {} MB, extra disk {} MB, last freeze {} ms",
+        "{label}: {time:.0?}, CPU {cpu:.0} s, volume {} MB, extra disk {} MB, last freeze {} ms",
         size / 1_000_000,
         peak.saturating_sub(size) / 1_000_000,
         snapshot["freeze_ms"],
@@ -151,4 +155,26 @@ fn benchmark_many_files() {
             assert_eq!(content.expect("a file"), file.to_string());
         }
     }
+}
+
+/// The steady cost of a project with failover, most of which is restic's key derivation.
+#[test]
+#[ignore = "a benchmark; requires root, dockerd and restic"]
+fn benchmark_small_project() {
+    const ROUNDS: u32 = 8;
+    let fleet = Fleet::start("small", 3);
+    let volumes = ["rows", "files", "cache"];
+    let mounts = volumes.map(|name| format!("{name}:/{name}"));
+    let home = fleet.deploy_with("app", &json!({"volumes": mounts}));
+    let cpu = || -> f64 { fleet.running().map(cpu_seconds).sum() };
+    fleet.snapshot(home, "rows");
+    let before = cpu();
+    for round in 0..ROUNDS {
+        for volume in volumes {
+            fleet.write(home, volume, &round.to_string());
+        }
+        fleet.ok(home, "volume snapshot rows");
+    }
+    let each = (cpu() - before) / f64::from(ROUNDS);
+    println!("three small volumes: {each:.1} CPU-seconds per snapshot, on all three nodes");
 }
