@@ -96,6 +96,15 @@ enum Command {
         #[arg(long, default_value = "world.json")]
         out: PathBuf,
     },
+    /// Plays the failover of a project with volumes, one world per seed.
+    Failover {
+        /// Number of worlds.
+        #[arg(long, default_value_t = 1_000)]
+        seeds: u64,
+        /// The first seed. With `--seeds 1`, prints what happens in it.
+        #[arg(long, default_value_t = 0)]
+        from: u64,
+    },
     /// Checks that each mutant's scenario passes unmutated and violates its property when
     /// mutated. Needs `--features mutants`.
     Mutants {
@@ -207,6 +216,11 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
             }
             Ok(ExitCode::SUCCESS)
         }
+        Command::Failover { seeds, from } => Ok(if crate::failover::search(from, seeds) {
+            ExitCode::SUCCESS
+        } else {
+            code::VIOLATION.into()
+        }),
         Command::Minimize { world, nodes, out } => {
             Ok(ExitCode::from(minimize::run(&read(&world, nodes)?, &out)?))
         }

@@ -7,6 +7,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a command")]
 
 mod chaos;
+mod failover;
 #[cfg_attr(not(test), allow(dead_code, reason = "the tests use the rest"))]
 mod membership;
 #[cfg_attr(not(test), allow(dead_code, reason = "the tests use the rest"))]

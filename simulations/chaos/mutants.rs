@@ -1,5 +1,6 @@
 //! Mutation testing of the simulator's oracles. Each mutant has a directed scenario in `mutants/`,
-//! which must pass unmutated and violate a named property when mutated.
+//! which must pass unmutated and violate a named property when mutated. Those of failover are
+//! searched for in its own simulation, whose seeds are cheap.
 
 use std::path::Path;
 
@@ -11,6 +12,7 @@ use strum::VariantArray as _;
 use crate::chaos::code;
 use crate::chaos::seed_search::{NO_PANIC_PROPERTY, run_once};
 use crate::chaos::sim::script::Script;
+use crate::failover;
 
 #[derive(Deserialize)]
 struct MutantScenario {
@@ -67,6 +69,13 @@ pub fn run(only: &[Mutant]) -> u8 {
 
 /// Returns the property that caught the mutant.
 fn check(mutant: Mutant) -> anyhow::Result<&'static str> {
+    if let Some(property) = failover::property_of(mutant) {
+        mutants::activate(Some(mutant));
+        let is_caught = failover::finds_violation_of(property);
+        mutants::activate(None);
+        ensure!(is_caught, "survived");
+        return Ok(property);
+    }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("chaos/mutants/{mutant}.json"));
     let scenario = MutantScenario::load(&path)
         .with_context(|| format!("cannot load the scenario {}", path.display()))?;

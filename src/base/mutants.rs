@@ -73,6 +73,34 @@ pub enum Mutant {
     /// A project's services stop without waiting for their dependents.
     SleepsOutOfOrder,
 
+    // Mutants that violate the failover of projects.
+    /// A looser offer frees the home as soon as it is published.
+    RenewsWithoutMajority,
+    /// A majority of the nodes that are up acknowledges an offer.
+    LiveNodesVote,
+    /// A node acknowledges an offer although it has seen a later claim.
+    ClaimsIgnored,
+    /// A sealed offer does not keep the project from waking.
+    SealedButFree,
+    /// A recovery point is sealed although the project has run since.
+    SealedAfterWake,
+    /// The lease counts from the end of the upload.
+    LeaseFromUpload,
+    /// A standby waits for only half of the lease.
+    WaitTooShort,
+    /// A standby does not wait again for a newer offer.
+    WaitNotRestarted,
+    /// A standby restores a recovery point whose offer was replaced.
+    NewerOfferIgnored,
+    /// A new home starts the project as soon as it has committed the restore locally.
+    StartsAtCommit,
+    /// The home does not outbid an abandoned claim.
+    NeverOutbids,
+    /// The home keeps its offer when its snapshots fall behind.
+    NeverWithdraws,
+    /// The home keeps its offer when the other live nodes are no majority.
+    OffersWithoutStandbys,
+
     // Mutants that violate recovery.
     /// New nodes wait to be admitted by a voter even after all voters were removed.
     NewcomersWait,

@@ -15,6 +15,7 @@ pub mod cfg;
 pub mod component;
 pub mod constraint;
 pub mod event_kind;
+pub mod failover;
 pub mod failure;
 mod fields;
 pub mod image;

@@ -71,6 +71,8 @@ pub enum ProtocolError {
     OwnerChanged,
     #[error("this restore was superseded by another restore of volume {0}")]
     Superseded(String),
+    #[error("the project's node is back, or has withdrawn its recovery point")]
+    OfferReplaced,
 }
 
 /// What the target node does next. A *round* calls [`VolumeRestore::handle_poll`] until it succeeds.
@@ -101,6 +103,8 @@ pub struct VolumeRestore {
     acks: BTreeSet<NodeId>,
     /// The nodes that responded to the last poll.
     reachable: BTreeSet<NodeId>,
+    /// Whether no operator has agreed to give up the owner's copy, which is therefore always kept.
+    is_unattended: bool,
 }
 
 impl VolumeRestore {
@@ -126,6 +130,14 @@ impl VolumeRestore {
             is_committed: false,
             acks: BTreeSet::new(),
             reachable: BTreeSet::new(),
+            is_unattended: false,
+        }
+    }
+
+    pub(crate) fn unattended(self) -> Self {
+        Self {
+            is_unattended: true,
+            ..self
         }
     }
 
@@ -258,7 +270,7 @@ impl VolumeRestore {
         if last.is_some_and(|last| last.epoch > base) {
             return Err(ProtocolError::Superseded(volume.to_owned()));
         }
-        let is_reachable = self.reachable.contains(&from);
+        let is_reachable = self.reachable.contains(&from) && !self.is_unattended;
         Ok(VolumeMove::restored(
             last,
             self.epoch,

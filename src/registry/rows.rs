@@ -24,6 +24,7 @@ pub mod certificates;
 pub mod components;
 #[cfg(test)]
 mod convergence;
+pub mod failovers;
 pub mod image_volumes;
 pub mod keyring;
 pub mod node_bindings;
@@ -199,6 +200,7 @@ kinds! {
     volume_claims: VolumeClaimRows,
     volume_moves: VolumeMoveRows,
     volume_restores: RestoreProposalRows,
+    failovers: FailoverRows,
     snapshots: SnapshotRows,
     snapshot_keys: SnapshotKeyRows,
     snapshot_policies: SnapshotPolicyRows,

@@ -210,7 +210,9 @@ impl Simulation {
         }
         match result {
             Ok(_) | Err(ProtocolError::OwnerChanged) => {}
-            Err(ProtocolError::Superseded(_)) => self.coverage.note("restore superseded"),
+            Err(ProtocolError::Superseded(_) | ProtocolError::OfferReplaced) => {
+                self.coverage.note("restore superseded")
+            }
             Err(ProtocolError::NoQuorum(_) | ProtocolError::Unacknowledged) => {
                 self.coverage.note("restore without a quorum");
             }

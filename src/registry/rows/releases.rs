@@ -79,6 +79,12 @@ pub struct ProjectState {
     /// See `ProjectSpec::idle` of the admin API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
+    /// See `ProjectSpec::failover` of the admin API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<String>,
+    /// The duration of the project's lease, if it fails over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover_lease: Option<std::time::Duration>,
     /// See `ProjectSpec::architecture` of the admin API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub architecture: Option<String>,
@@ -173,6 +179,8 @@ impl ProjectState {
         before.seeds = self.seeds;
         before.host = self.host;
         before.idle = self.idle;
+        before.failover = self.failover;
+        before.failover_lease = self.failover_lease;
         before.architecture = self.architecture;
         before.inputs = self.inputs;
         before.notes = self.notes;
@@ -344,6 +352,8 @@ impl Definitions {
             sources: members.sources.iter().filter_map(source).collect(),
             host: known.first().and_then(|content| content.host.clone()),
             idle: known.first().and_then(|content| content.idle.clone()),
+            failover: known.first().and_then(|content| content.failover.clone()),
+            failover_lease: known.first().and_then(|content| content.failover_lease),
             architecture: known.first().and_then(|it| it.architecture.clone()),
             inputs: known
                 .first()

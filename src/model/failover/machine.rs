@@ -1,0 +1,464 @@
+//! The failover of one project on one node, which is either its home or a standby.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::{Mono, Now, Wall};
+
+use super::{Claim, FailoverState, Lease, NODES_MIN, Offer, OfferId, Terms, Vote};
+use crate::volume_restore::is_majority;
+
+// These times are multiples of the lease, so five minutes give 2 min, 1 min, 1 min, 1 h and 5.5 min.
+/// Between two snapshots. If one takes as long again, the lease is still renewed in time.
+const SNAPSHOT_INTERVAL: f64 = 0.4;
+/// After a failed snapshot, and between the snapshots of a project that often falls asleep.
+const RETRY_INTERVAL: f64 = 0.2;
+/// What remains of a lease that the home withdraws for lack of a newer recovery point.
+const WITHDRAWAL_MARGIN: f64 = 0.2;
+/// Between two checks that a sealed recovery point could still be restored.
+const SEALED_INTERVAL: f64 = 12.0;
+/// A standby's wait, which allows for a clock that runs faster than the home's.
+const STANDBY_WAIT: f64 = 1.1;
+
+/// What a node knows about a project and the cluster.
+#[derive(Debug, Clone, Default)]
+pub struct Facts {
+    /// The project's setting. `None` if failover is off.
+    pub lease: Option<Duration>,
+    pub state: FailoverState,
+    /// The project's volumes, and the components that move with them.
+    pub volumes: BTreeSet<String>,
+    pub components: BTreeSet<ComponentName>,
+    /// The restore epochs of those volumes, and of the ones that the lease names.
+    pub epochs: BTreeMap<String, u64>,
+    /// The volumes in `epochs` whose current data is on this node.
+    pub held: BTreeSet<String>,
+    pub members: BTreeSet<NodeId>,
+    pub removed: BTreeSet<NodeId>,
+    /// The nodes that are up and can write to their disk, including this one.
+    pub live: BTreeSet<NodeId>,
+    /// Any further reason why the project must not fail over now, such as a release.
+    pub obstacle: Option<String>,
+    /// Whether live peers still store [`Failover::point`].
+    pub is_point_stored: bool,
+    /// Identifies the project's present sleep, during which nothing runs or asks to.
+    pub sleep: Option<Wall>,
+}
+
+impl Facts {
+    fn epochs_of(&self, volumes: &BTreeSet<String>) -> BTreeMap<String, u64> {
+        let mut epochs = self.epochs.clone();
+        epochs.retain(|volume, _| volumes.contains(volume));
+        epochs
+    }
+}
+
+/// A snapshot of all of a project's volumes that another node could restore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecoveryPoint {
+    pub id: String,
+    /// No later than the instant of its content.
+    pub taken: Mono,
+    /// The volumes' restore epochs and [`Facts::sleep`] at that time.
+    pub epochs: BTreeMap<String, u64>,
+    pub sleep: Option<Wall>,
+}
+
+/// What the driver does next. After a failure, it polls again with new facts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Make this lease durable and effective, and call [`Failover::handle_enforced`].
+    Enforce(Option<Lease>),
+    /// Write this offer to the cluster state.
+    Publish(Offer),
+    /// Collect votes on these volumes for [`Failover::handle_votes`].
+    Poll(BTreeSet<String>),
+    /// Run the claim's rounds on this node, and change no data.
+    Outbid(Claim),
+    /// Have a node restore the offered point, after [`Failover::takeover_lease`] is enforced there.
+    TakeOver(Claim),
+}
+
+/// This process's latest offer.
+#[derive(Debug)]
+struct Published {
+    offer: Offer,
+    /// When the lease expires under a timed offer.
+    expires: Option<Mono>,
+    is_acknowledged: bool,
+}
+
+/// The state machine. Only its lease must survive a restart, after which it first withdraws.
+#[derive(Debug)]
+pub struct Failover {
+    me: NodeId,
+    lease: Option<Lease>,
+    published: Option<Published>,
+    /// The latest recovery point, or why there is none.
+    point: Result<RecoveryPoint, String>,
+    last_snapshot: Option<Mono>,
+    /// Since when this standby has seen an offer without its home.
+    waiting: Option<(OfferId, Mono)>,
+}
+
+const NO_POINT: &str = "it is waiting for a snapshot";
+
+impl Failover {
+    /// `lease` is the one that was last enforced on this node.
+    pub fn new(me: NodeId, lease: Option<Lease>) -> Self {
+        Self {
+            me,
+            lease,
+            published: None,
+            point: Err(NO_POINT.to_owned()),
+            last_snapshot: None,
+            waiting: None,
+        }
+    }
+
+    pub fn lease(&self) -> Option<&Lease> {
+        self.lease.as_ref()
+    }
+
+    pub fn point(&self) -> Option<&RecoveryPoint> {
+        self.point.as_ref().ok()
+    }
+
+    /// Returns the next action, or `None` until the facts change or time passes.
+    pub fn poll(&mut self, facts: &Facts, now: Now) -> Option<Action> {
+        if facts.held.is_empty() {
+            self.poll_standby(facts, now.mono)
+        } else {
+            self.waiting = None;
+            self.poll_home(facts, now)
+        }
+    }
+
+    pub fn handle_enforced(&mut self, lease: Option<Lease>) {
+        self.lease = lease;
+    }
+
+    /// Handles the votes of the nodes that responded to [`Action::Poll`], including this one.
+    pub fn handle_votes(&mut self, votes: &BTreeMap<NodeId, Vote>, facts: &Facts) {
+        let Some(Published {
+            offer,
+            is_acknowledged,
+            ..
+        }) = &mut self.published
+        else {
+            return;
+        };
+        let agrees = |vote: &Vote| {
+            vote.offer == Some(offer.id)
+                && vote.has_epochs(&offer.epochs)
+                && !is_contested(offer, vote.claim)
+        };
+        let agreeing = votes.iter().filter(|(_, vote)| agrees(vote));
+        let agreeing = agreeing.map(|(node, _)| *node).collect();
+        let mut voters = &offer.voters - &facts.removed;
+        if mutants::is(Mutant::LiveNodesVote) {
+            voters.clone_from(&facts.live);
+        }
+        *is_acknowledged |= is_majority(&agreeing, &voters);
+    }
+
+    /// Whether the driver should take a snapshot now, and pass the result to [`Self::handle_snapshot`].
+    pub fn poll_snapshot(&mut self, facts: &Facts, now: Mono) -> bool {
+        let Ok(lease) = self.check_conditions(facts) else {
+            return false;
+        };
+        let interval = match self.usable_point(facts) {
+            Ok(point) if point.is_unchanged(facts) => SEALED_INTERVAL,
+            Ok(_) if facts.sleep.is_none() => SNAPSHOT_INTERVAL,
+            Ok(_) | Err(_) => RETRY_INTERVAL,
+        };
+        // The time of a wake stands in for that of a sealed point, however old its snapshot is.
+        let last = self.last_snapshot.max(self.point().map(|it| it.taken));
+        let is_due = last.is_none_or(|last| now.since(last) >= lease.mul_f64(interval));
+        if is_due {
+            self.last_snapshot = Some(now);
+        }
+        is_due
+    }
+
+    /// Takes a new recovery point, or the reason why none could be stored or restored.
+    pub fn handle_snapshot(&mut self, mut result: Result<RecoveryPoint, String>, now: Mono) {
+        if mutants::is(Mutant::LeaseFromUpload)
+            && let Ok(point) = &mut result
+        {
+            point.taken = now;
+        }
+        self.point = result;
+    }
+
+    /// The lease that a node must enforce before it commits a restore from another node (rule 4).
+    /// `None` if the restore is an operator's, and nothing else can take the volumes meanwhile.
+    pub fn takeover_lease(facts: &Facts, claim: Option<&Claim>) -> Option<Lease> {
+        if mutants::is(Mutant::StartsAtCommit) {
+            return None;
+        }
+        // A claim may have passed its last round before failover was turned off.
+        let voters = match claim {
+            Some(claim) => &claim.voters,
+            None => {
+                let offer = facts.state.offer.as_ref()?;
+                let has_rivals = facts.lease.is_some()
+                    || offer.terms.offered().is_some()
+                    || is_contested(offer, facts.state.claim);
+                // A cluster that has lost most of the voters for good could never acknowledge an offer.
+                (has_rivals && is_majority(&facts.members, &offer.voters))
+                    .then_some(&offer.voters)?
+            }
+        };
+        Some(Lease {
+            expires: Mono(0),
+            is_sealed: true,
+            voters: voters.clone(),
+            volumes: facts.volumes.clone(),
+            components: facts.components.clone(),
+        })
+    }
+
+    fn poll_standby(&mut self, facts: &Facts, now: Mono) -> Option<Action> {
+        self.published = None;
+        self.point = Err(NO_POINT.to_owned());
+        self.last_snapshot = None;
+        if self.lease.is_some() {
+            return Some(Action::Enforce(None));
+        }
+        let waiting = self.waiting.take();
+        let offer = facts.state.offer.as_ref()?;
+        let (_, lease) = offer.terms.offered()?;
+        let is_current = facts.epochs_of(&facts.volumes) == offer.epochs;
+        if facts.lease.is_none() || !is_current || facts.live.contains(&offer.id.home) {
+            return None;
+        }
+        let mut since = match waiting {
+            Some((id, since)) if id == offer.id => since,
+            _ => now,
+        };
+        if mutants::is(Mutant::WaitNotRestarted) {
+            since = waiting.map_or(now, |(_, since)| since);
+        }
+        self.waiting = Some((offer.id, since));
+        let mut wait = lease.mul_f64(STANDBY_WAIT);
+        if mutants::is(Mutant::WaitTooShort) {
+            wait = lease / 2;
+        }
+        let is_due = now.since(since) >= wait && is_majority(&facts.live, &offer.voters);
+        is_due.then(|| {
+            Action::TakeOver(Claim {
+                offer: Some(offer.clone()),
+                epochs: offer.epochs.clone(),
+                voters: offer.voters.clone(),
+            })
+        })
+    }
+
+    fn poll_home(&mut self, facts: &Facts, now: Now) -> Option<Action> {
+        // Two nodes with a part of the data would replace each other's offers without end.
+        if self.lease.is_none() && !facts.volumes.is_subset(&facts.held) {
+            return None;
+        }
+        self.handle_wake(facts, now.mono);
+        let (terms, expires) = self.terms(facts, now.mono);
+        let stricter = self.stricter_lease(&terms, expires, facts);
+        if stricter != self.lease {
+            return Some(Action::Enforce(stricter));
+        }
+        let offer = self.offer(terms, facts, now.wall);
+        let is_published = self.published.as_ref().is_some_and(|last| {
+            facts.state.offer.as_ref() == Some(&last.offer)
+                && (&last.offer.terms, last.expires) == (&offer.terms, expires)
+                && (&last.offer.epochs, &last.offer.voters) == (&offer.epochs, &offer.voters)
+        });
+        if !is_published {
+            self.published = Some(Published {
+                offer: offer.clone(),
+                expires,
+                is_acknowledged: false,
+            });
+            return Some(Action::Publish(offer));
+        }
+        // Without a lease, a majority matters only as the condition for the next offer.
+        if self.lease.is_none() && self.check_conditions(facts).is_err() {
+            return None;
+        }
+        let volumes: BTreeSet<_> = offer.epochs.keys().cloned().collect();
+        let is_acknowledged = self.is_acknowledged();
+        if is_contested(&offer, facts.state.claim) && !is_acknowledged {
+            if mutants::is(Mutant::NeverOutbids) {
+                return None;
+            }
+            // Otherwise the other claim has won, and the rest of its rows is on the way.
+            return volumes.is_subset(&facts.held).then(|| {
+                Action::Outbid(Claim {
+                    offer: None,
+                    epochs: offer.epochs,
+                    voters: &offer.voters - &facts.removed,
+                })
+            });
+        }
+        if !is_acknowledged {
+            return Some(Action::Poll(volumes));
+        }
+        let granted = self.granted_lease(&offer.terms, expires);
+        (granted != self.lease).then_some(Action::Enforce(granted))
+    }
+
+    fn is_acknowledged(&self) -> bool {
+        if mutants::is(Mutant::RenewsWithoutMajority) {
+            return true;
+        }
+        self.published.as_ref().is_some_and(|it| it.is_acknowledged)
+    }
+
+    /// Nothing has run since a sealed point, so the loss counts from the wake.
+    fn handle_wake(&mut self, facts: &Facts, now: Mono) {
+        let offered = self.published.as_ref().map(|last| &last.offer.terms);
+        if let Some(Terms::Sealed { point: sealed, .. }) = offered
+            && let Ok(point) = &mut self.point
+            && point.id == *sealed
+            && point.sleep.is_some()
+            && !point.is_unchanged(facts)
+        {
+            point.taken = now;
+            point.sleep = None;
+        }
+    }
+
+    /// Returns the duration of the lease, or why no recovery point could be offered (rule 6).
+    fn check_conditions(&self, facts: &Facts) -> Result<Duration, String> {
+        let lease = facts.lease.ok_or("it is turned off")?;
+        if let Some(obstacle) = &facts.obstacle {
+            return Err(obstacle.clone());
+        }
+        if facts.volumes.is_empty() || !facts.volumes.is_subset(&facts.held) {
+            return Err("its data is not on one node".to_owned());
+        }
+        if facts.members.len() < NODES_MIN {
+            return Err("the cluster has fewer than three nodes".to_owned());
+        }
+        if mutants::is(Mutant::OffersWithoutStandbys) {
+            return Ok(lease);
+        }
+        let mut others = facts.live.clone();
+        others.remove(&self.me);
+        if !is_majority(&others, &facts.members) {
+            return Err("the other nodes that are up are no majority".to_owned());
+        }
+        Ok(lease)
+    }
+
+    fn usable_point(&self, facts: &Facts) -> Result<&RecoveryPoint, String> {
+        let point = self.point.as_ref().map_err(Clone::clone)?;
+        if facts.is_point_stored && point.epochs == facts.epochs_of(&facts.volumes) {
+            Ok(point)
+        } else {
+            Err(NO_POINT.to_owned())
+        }
+    }
+
+    /// What to offer now, and when the lease expires if the offer is timed.
+    fn terms(&self, facts: &Facts, now: Mono) -> (Terms, Option<Mono>) {
+        self.try_terms(facts, now)
+            .unwrap_or_else(|reason| (Terms::Withdrawn(reason), None))
+    }
+
+    fn try_terms(&self, facts: &Facts, now: Mono) -> Result<(Terms, Option<Mono>), String> {
+        let lease = self.check_conditions(facts)?;
+        let usable = self.usable_point(facts)?;
+        let may_offer = match &self.lease {
+            Some(held) => (&held.voters, &held.volumes) == (&facts.members, &facts.volumes),
+            // A home that cannot get a majority now could not withdraw either.
+            None => self.is_acknowledged(),
+        };
+        if !may_offer {
+            return Err("it is waiting for a majority of the nodes".to_owned());
+        }
+        let point = usable.id.clone();
+        if usable.is_unchanged(facts) {
+            return Ok((Terms::Sealed { point, lease }, None));
+        }
+        let expires = usable.taken.after(lease);
+        if mutants::is(Mutant::NeverWithdraws) {
+            return Ok((Terms::Timed { point, lease }, Some(expires)));
+        }
+        if expires.since(now) < lease.mul_f64(WITHDRAWAL_MARGIN) {
+            return Err("its snapshots take too long".to_owned());
+        }
+        Ok((Terms::Timed { point, lease }, Some(expires)))
+    }
+
+    /// The lease that must be in force before `terms` are published.
+    fn stricter_lease(&self, terms: &Terms, expires: Option<Mono>, facts: &Facts) -> Option<Lease> {
+        let new = terms.offered().map(|_| Lease {
+            expires: expires.unwrap_or_default(),
+            is_sealed: false,
+            voters: facts.members.clone(),
+            volumes: facts.volumes.clone(),
+            components: BTreeSet::new(),
+        });
+        let mut lease = self.lease.clone().or(new)?;
+        lease.components.extend(facts.components.iter().cloned());
+        if mutants::is(Mutant::SealedButFree) {
+            return Some(lease);
+        }
+        lease.is_sealed |= matches!(terms, Terms::Sealed { .. });
+        lease.expires = lease.expires.min(expires.unwrap_or(lease.expires));
+        Some(lease)
+    }
+
+    /// The lease once a majority has acknowledged `terms`.
+    fn granted_lease(&self, terms: &Terms, expires: Option<Mono>) -> Option<Lease> {
+        terms.offered()?;
+        let mut lease = self.lease.clone()?;
+        if let Some(expires) = expires {
+            lease.expires = expires;
+            lease.is_sealed = false;
+        }
+        Some(lease)
+    }
+
+    fn offer(&self, terms: Terms, facts: &Facts, now: Wall) -> Offer {
+        let last = facts.state.offer.as_ref();
+        let since = match last {
+            Some(last) if last.terms.offered().is_some() == terms.offered().is_some() => last.since,
+            _ => now,
+        };
+        let (voters, volumes) = match &self.lease {
+            Some(lease) => (&lease.voters, &lease.volumes),
+            None => (&facts.members, &facts.volumes),
+        };
+        Offer {
+            id: OfferId {
+                number: last.map_or(0, |last| last.id.number).saturating_add(1),
+                home: self.me,
+            },
+            terms,
+            epochs: facts.epochs_of(volumes),
+            voters: voters.clone(),
+            since,
+        }
+    }
+}
+
+impl RecoveryPoint {
+    /// Whether the project has slept ever since.
+    fn is_unchanged(&self, facts: &Facts) -> bool {
+        if mutants::is(Mutant::SealedAfterWake) {
+            return facts.sleep.is_some();
+        }
+        self.sleep.is_some() && self.sleep == facts.sleep
+    }
+}
+
+/// Whether the claim with this epoch could still take a volume of `offer`.
+fn is_contested(offer: &Offer, claim: u64) -> bool {
+    if mutants::is(Mutant::ClaimsIgnored) {
+        return false;
+    }
+    offer.epochs.values().any(|epoch| claim > *epoch)
+}
