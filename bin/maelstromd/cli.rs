@@ -76,6 +76,13 @@ pub(crate) enum Command {
         config: WatchdogConfig,
         instance: InstanceId,
     },
+    /// Run the watchdog that kills a project with failover when its lease expires
+    #[command(hide = true)]
+    GuardProject {
+        #[command(flatten)]
+        config: WatchdogConfig,
+        project: maelstrom_base::id::ProjectName,
+    },
     /// Run the watchdog that thaws containers if the daemon dies during a snapshot
     #[command(hide = true)]
     Thaw {

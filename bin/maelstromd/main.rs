@@ -93,6 +93,10 @@ fn main() -> ExitCode {
             maelstrom_daemon::fencing::run_watchdog(&config, &instance, std::io::stdin())
                 .map_err(anyhow::Error::from)
         }
+        Command::GuardProject { config, project } => {
+            maelstrom_daemon::fencing::run_project_watchdog(&config, &project)
+                .map_err(anyhow::Error::from)
+        }
         Command::Thaw { budget, controls } => {
             run_thaw_watchdog(Duration::from_millis(budget), &controls);
             return ExitCode::SUCCESS;

@@ -41,6 +41,7 @@ use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::Component;
 use maelstrom_model::bake::BakeReport;
+use maelstrom_model::failover::LeaseFence;
 use maelstrom_model::failure::{Failure, Phase};
 use maelstrom_model::node_target::NodeTarget;
 use maelstrom_model::units::round_bytes;
@@ -336,7 +337,8 @@ impl Activation {
         if self.is_rollout_held() && ready(true) > 0 {
             return Some("this node's turn in the rollout".to_owned());
         }
-        if self.target.count > 0 && self.is_fenced() {
+        let lacks_lease = self.component.overrides.lease_fence != LeaseFence::Open;
+        if self.target.count > 0 && (self.is_fenced() || lacks_lease) {
             return Some(
                 "this node to sync with a majority of the nodes (override: `maelctl node unfence`)"
                     .to_owned(),
@@ -628,9 +630,16 @@ impl Activation {
         if overrides.is_stopped {
             return Some(Failure::Stopped(name.clone()));
         }
-        (overrides.access == VolumeAccess::Stale).then(|| Failure::Nowhere {
+        let reason = if overrides.access == VolumeAccess::Stale {
+            "the component's volume has moved, and this node has no valid copy"
+        } else if overrides.lease_fence == LeaseFence::Expired {
+            LeaseFence::REASON
+        } else {
+            return None;
+        };
+        Some(Failure::Nowhere {
             component: name.clone(),
-            reason: "the component's volume has moved, and this node has no valid copy".to_owned(),
+            reason: reason.to_owned(),
         })
     }
 

@@ -11,6 +11,7 @@ use maelstrom_base::hash::Hash64;
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Now};
+use maelstrom_model::failover::LeaseFence;
 use maelstrom_model::failure::{Failure, Phase};
 use maelstrom_model::volume_move::VolumeAccess;
 use maelstrom_model::volume_restore::BootFence;
@@ -48,6 +49,8 @@ impl Activation {
             self.drain_where(now.mono, &StopReason::OperatorRequest, out, |_| true);
         } else if self.component.overrides.access != VolumeAccess::Open {
             self.drain_where(now.mono, &StopReason::VolumeMoves, out, |_| true);
+        } else if self.component.overrides.lease_fence != LeaseFence::Open {
+            // `stop_without_lease` has stopped all instances.
         } else if !self.draining && self.order() == GateOrder::Stop {
             self.fall_asleep(now.mono, out);
         } else if !self.draining

@@ -45,6 +45,8 @@ pub(super) enum StopReason {
     ThawFailed(String),
     /// The instance is a strict singleton, and this node does not hold its lease.
     NoLease,
+    /// The project may fail over, and its lease on this node is about to expire.
+    NoProjectLease,
 }
 
 impl StopReason {
@@ -93,6 +95,7 @@ impl fmt::Display for StopReason {
             Self::Preempted(by) => write!(f, "preempted to free memory for {by}"),
             Self::Asleep => f.write_str("its project sleeps on this node"),
             Self::ThawFailed(reason) => write!(f, "failed to resume the frozen instance: {reason}"),
+            Self::NoProjectLease => f.write_str("no majority has renewed the lease of its project"),
             Self::NoLease => f.write_str("lost the quorum that a strict singleton requires"),
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use maelstrom_base::time::Mono;
 use maelstrom_model::Component;
 use maelstrom_model::component::Singleton;
+use maelstrom_model::failover::LeaseFence;
 use maelstrom_model::failure::Failure;
 
 use super::instance::{Instance, State};
@@ -59,7 +60,12 @@ impl Activation {
     /// Stops all instances, even busy ones, if the lease is not held. In a minority partition, also
     /// rejects queued events.
     pub(super) fn stop_without_lease(&mut self, now: Mono, out: &mut Vec<Effect>) {
-        if self.is_strict() && !self.has_lease(now) {
+        let reason = if self.component.overrides.lease_fence != LeaseFence::Open {
+            Some(StopReason::NoProjectLease)
+        } else {
+            (self.is_strict() && !self.has_lease(now)).then_some(StopReason::NoLease)
+        };
+        if let Some(reason) = reason {
             for instance in self
                 .instances
                 .values_mut()
@@ -68,8 +74,8 @@ impl Activation {
                 if let Some(endpoint) = &instance.endpoint {
                     endpoint.close();
                 }
-                out.push(instance.log(None, format!("stopping: {}", StopReason::NoLease)));
-                instance.stop_reason = Some(StopReason::NoLease);
+                out.push(instance.log(None, format!("stopping: {reason}")));
+                instance.stop_reason = Some(reason.clone());
                 if let State::Starting(_) = instance.state {
                     out.push(Effect::Abandon(instance.id.clone()));
                 }

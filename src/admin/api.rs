@@ -46,9 +46,9 @@ pub use overview::{
     RunSummary, ScheduleSummary, TopPaths, Verdict,
 };
 pub use project::{
-    BlobList, ComponentSpec, Condition, Dependency, PlannedAction, PlannedChange, PlannedVolume,
-    ProjectPlan, ProjectSpec, ProjectStatus, ProjectView, ReleaseQuery, ReleaseState, ReleaseView,
-    restore_advice,
+    BlobList, ComponentSpec, Condition, Dependency, FailoverView, PlannedAction, PlannedChange,
+    PlannedVolume, ProjectPlan, ProjectSpec, ProjectStatus, ProjectView, ReleaseQuery,
+    ReleaseState, ReleaseView, restore_advice,
 };
 pub use query::{
     CONTEXT_MAX, ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX,

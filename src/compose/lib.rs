@@ -17,6 +17,7 @@ mod build_context;
 mod build_options;
 mod diagnostics;
 mod docker;
+mod failover;
 mod filter;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
@@ -120,6 +121,8 @@ pub struct ComposeFiles {
     pub consent: Consent,
     /// Overrides the top-level `x-maelstrom.idle`: a duration or `never`.
     pub idle: Option<String>,
+    /// Overrides the top-level `x-maelstrom.failover`: a duration or `off`.
+    pub failover: Option<String>,
     /// The files as written.
     documents: Vec<Node>,
     /// The merged files. Translation resolves `include` and `extends`, which may need consent.
@@ -258,6 +261,7 @@ impl ComposeFiles {
             is_generated: options.generated.is_some(),
             consent: Consent::default(),
             idle: None,
+            failover: None,
             documents,
             root,
             variables,

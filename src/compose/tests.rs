@@ -135,10 +135,11 @@ The `x-maelstrom` section of a service accepts [component fields](component-fiel
 | `secrets` | Environment variables whose values are already stored in the cluster as secrets |
 | `run` | Whether `maelctl deploy` runs this job when it deploys the project |
 
-The `x-maelstrom` section at the top of the file has one key.
+The `x-maelstrom` section at the top of the file accepts the following keys.
 
 | Key | Description |
 | --- | --- |
+| `failover` | Time after which [the project restarts on another node](../operations/failover.md) if its own is lost, from `1m` to `1h`, or `off`, the default |
 | `idle` | Time without use after which [the whole project sleeps](../guides/compose.md#sleep-when-idle), from `1s` to `365d`, or `never`. The default is `never`, or `5m` in a preview |
 
 The `x-maelstrom` section of a top-level volume accepts the following [snapshot settings](../operations/volumes.md). A

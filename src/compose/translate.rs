@@ -71,10 +71,10 @@ impl ComposeFiles {
         );
         loader::rebase(&mut top, &self.dir, diagnostics);
         for (key, node) in top.entries_at("x-maelstrom") {
-            if !["host", "idle", "infer"].contains(&&**key) {
+            if !["failover", "host", "idle", "infer"].contains(&&**key) {
                 diagnostics.error(
                     node,
-                    format!("unknown key `{key}` in the top-level `x-maelstrom`; allowed: `host`, `idle`, `infer`"),
+                    format!("unknown key `{key}` in the top-level `x-maelstrom`; allowed: `failover`, `host`, `idle`, `infer`"),
                 );
             }
         }
@@ -83,6 +83,10 @@ impl ComposeFiles {
             .or_else(|| top.get_text("x-maelstrom.host"))
             .map(str::to_owned);
         project.spec.idle.clone_from(&self.idle);
+        project.spec.failover.clone_from(&self.failover);
+        project.spec.failover_seconds = self
+            .failover_lease(&top, diagnostics)
+            .map(|it| it.as_secs());
         let mut services = self.services(diagnostics)?;
         project.filter = Filter::new(self, &top, &services);
         if self.preview.is_some() {

@@ -44,6 +44,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 
 use self::admission::AdmissionHandle;
 use self::deliveries::JobSearch;
+use self::fencing::leases::LeaseDemand;
 use self::fencing::{FencingWatchdogs, WatchdogConfig};
 use self::host_ports::HostPorts;
 use self::parking::RecentlyUsed;
@@ -55,6 +56,7 @@ use crate::blobs::ClusterBlobs;
 use crate::cluster::{Cluster, JoinContext};
 use crate::config::Config;
 use crate::context::Context;
+use crate::error::DaemonError;
 use crate::shutdown::Shutdown;
 
 pub(crate) use runtime_events::open_runtime;
@@ -82,6 +84,7 @@ pub(crate) struct Agent {
     /// Lock that limits this node to one move at a time.
     pub(crate) move_lock: Arc<Mutex<()>>,
     pub(crate) host_ports: HostPorts,
+    pub(crate) lease_demand: LeaseDemand,
     watchdogs: FencingWatchdogs,
     recently_used: RecentlyUsed,
     /// Workers that have listened, but not at their next start.
@@ -142,6 +145,7 @@ impl Agent {
             copier: runtime.copier(),
             move_lock: Arc::default(),
             host_ports: HostPorts::default(),
+            lease_demand: LeaseDemand::default(),
             watchdogs: FencingWatchdogs::new(watchdogs, context.clock),
             listens_on_demand: parking_lot::Mutex::default(),
             recently_used: RecentlyUsed::new(context.clock),
@@ -209,7 +213,9 @@ pub(crate) fn new_node(
     opened: &mut OpenRuntime,
     clock: Clock,
     rng: &mut Rng,
-) -> Node {
+) -> Result<Node, DaemonError> {
+    let leases = fencing::leases::load(&config.data_dir, clock.mono());
+    let leases = leases.map_err(DaemonError::io("read `leases` in the data directory"))?;
     let runtime = &opened.runtime;
     let total = || memory::memory(0).map_or(u64::MAX, |memory| memory.total);
     let share = || total() / ALLOCATABLE_MEMORY_FRACTION.1 * ALLOCATABLE_MEMORY_FRACTION.0;
@@ -237,6 +243,9 @@ pub(crate) fn new_node(
         rng: rng.child("node"),
     };
     let mut node = Node::new(start, clock.now());
+    for (project, lease) in leases {
+        node.set_project_lease(project, Some(lease), clock.now());
+    }
     let kept: Vec<ComponentName> = catalog.read().kept().cloned().collect();
     node.handle_changed(kept, clock.now());
     let shared_until = clock.mono().after(opened.shared_for);
@@ -248,5 +257,5 @@ pub(crate) fn new_node(
         )
     }));
     node.adopt(adopted, clock.now());
-    node
+    Ok(node)
 }

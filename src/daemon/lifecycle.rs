@@ -31,6 +31,7 @@ use crate::cluster::replica::RegistryHandle;
 use crate::config::{Config, OnShutdown};
 use crate::network::mesh::MeshServer;
 use crate::shutdown::Shutdown;
+use crate::volumes::VolumeManager;
 use servers::Servers;
 
 /// Grace period for remaining service mesh connections when leaving the cluster and when exiting.
@@ -46,6 +47,7 @@ struct Daemon {
     registry: RegistryHandle,
     agent: Arc<Agent>,
     node: NodeHandle,
+    volumes: Arc<VolumeManager>,
     sessions: Arc<ExecSessions>,
     source_workers: SourceDrainHandle,
     /// Tracks the in-flight requests that other nodes have forwarded to this one.
@@ -74,6 +76,7 @@ impl Daemon {
             timeout = ?self.config.drain_timeout,
             "stopping: refusing new connections, waiting for in-flight requests"
         );
+        self.volumes.withdraw_offers().await;
         self.agent.update_info(|info| info.draining = true).await;
         self.shutdown.sources.cancel();
         // Clear the successor flag that `prepare_handover` may have set: no new daemon takes over

@@ -1,9 +1,10 @@
-//! Named volumes: their placement, moves, snapshots, restores and off-site backups.
+//! Named volumes: their placement, moves, snapshots, restores, failover and off-site backups.
 
 pub(crate) mod backup;
 pub(crate) mod binding;
 pub(crate) mod controller;
 pub(crate) mod drain;
+pub(crate) mod failover;
 pub(crate) mod fencing;
 pub(crate) mod moves;
 pub(crate) mod offsite;
@@ -26,6 +27,7 @@ use maelstrom_registry::rows::Definitions;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::failover::Failovers;
 use self::snapshots::Snapshots;
 use crate::agent::Agent;
 use crate::config::Config;
@@ -38,6 +40,7 @@ pub(crate) struct VolumeManager {
     pub(crate) context: Arc<Context>,
     pub(crate) agent: Arc<Agent>,
     pub(crate) snapshots: Snapshots,
+    failovers: Failovers,
     /// The volumes that this node is moving away, and how many bytes it has sent.
     sending: watch::Sender<(BTreeSet<String>, u64)>,
     stop: CancellationToken,
@@ -49,6 +52,7 @@ impl VolumeManager {
             context: Arc::clone(&agent.context),
             agent: Arc::clone(agent),
             snapshots: Snapshots::new(config, &agent.context, shutdown),
+            failovers: Failovers::default(),
             sending: watch::Sender::default(),
             stop: shutdown.sources.clone(),
         })

@@ -51,6 +51,12 @@ impl Clock {
         Wall(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
+    /// The time since the machine booted, including suspensions. All processes agree on it.
+    pub fn uptime() -> std::time::Duration {
+        let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+        time.try_into().unwrap_or_default()
+    }
+
     pub fn now(&self) -> Now {
         Now {
             mono: self.mono(),

@@ -53,6 +53,10 @@ pub enum ProblemKind {
     OomKill,
     /// A volume's snapshots fail, are overdue or are damaged.
     Snapshot,
+    /// A project with failover has been unable to fail over for longer than its lease.
+    Failover,
+    /// A project has failed over to another node. Notified once, and never open.
+    FailedOver,
     /// A node is down, or was stopped and not removed.
     Node,
     /// A node does not use its volumes, because it has not synced with a majority since it started.
@@ -72,6 +76,11 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
+    /// Whether the problem is over as soon as it is known, and so has no resolution.
+    pub fn is_event(self) -> bool {
+        matches!(self, Self::Rollback | Self::FailedOver)
+    }
+
     /// The command that prints this kind's section of `docs/operations/troubleshooting.md`.
     pub fn runbook_command(self) -> String {
         format!("maelctl help runbook {self}")

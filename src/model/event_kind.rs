@@ -80,6 +80,8 @@ pub enum EventKind {
     Awake,
     /// A service got a new container, although its definition has not changed.
     Recreated,
+    /// A project was restored on another node, because its own was lost.
+    FailedOver,
     /// A kind introduced by a newer version.
     #[serde(other)]
     Unknown,

@@ -5,6 +5,7 @@
 use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
+use crate::failover::LeaseFence;
 use crate::volume_move::VolumeAccess;
 use crate::volume_restore::BootFence;
 
@@ -30,6 +31,9 @@ pub struct OperatorOverrides {
     /// This node's boot fence, if it applies to the component.
     #[serde(skip)]
     pub boot_fence: BootFence,
+    /// Whether the lease of the component's project lets it run on this node.
+    #[serde(skip)]
+    pub lease_fence: LeaseFence,
 }
 
 /// A run of a job that a restore has asked for.

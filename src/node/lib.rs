@@ -18,6 +18,7 @@ mod bootstrap;
 pub mod instances;
 mod known;
 mod load;
+mod project_leases;
 mod rollout;
 pub mod sleep;
 mod start_order;
@@ -45,6 +46,7 @@ use maelstrom_cron::claim::CLOCK_TOLERANCE;
 use maelstrom_gossip::{DisconnectReason, Event, Membership, PacketError, Peer, State};
 use maelstrom_model::Component;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::failover::LeaseFence;
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_model::volume_restore::BootFence;
 use maelstrom_placement::assignments::{Assignments, Output as Assignment};
@@ -167,6 +169,8 @@ pub enum Output {
     Component(ComponentName, Effect),
     /// Record an event about the sleep of a project.
     Project(ProjectName, EventKind, String),
+    /// A project with a lease has fallen asleep, or begun to wake.
+    SleepChanged,
     /// New lease deadline of a strict singleton. Its instance must begin stopping then, and is
     /// killed shortly after.
     LeaseExtended(ComponentName, Mono),
@@ -231,6 +235,8 @@ pub struct Node {
     has_planned: bool,
     instances: InstanceManager,
     projects: SleepingProjects,
+    /// The projects whose lease does not let them run, and the fence of their components.
+    closed_leases: (BTreeSet<ProjectName>, LeaseFence),
     /// The services whose next start waits for that of another, each with that other one.
     deferred: BTreeMap<ComponentName, ComponentName>,
     /// Whether new targets are ignored because a successor process will adopt the instances.
@@ -306,6 +312,7 @@ impl Node {
             has_planned: false,
             instances,
             projects: SleepingProjects::default(),
+            closed_leases: Default::default(),
             deferred: BTreeMap::new(),
             keeps_instances: false,
             mode: Default::default(),
@@ -609,6 +616,10 @@ impl Node {
         let access = component.access(self.view.me());
         if access != component.overrides.access {
             Arc::make_mut(&mut component).overrides.access = access;
+        }
+        let lease_fence = self.lease_fence(&component);
+        if lease_fence != LeaseFence::Open {
+            Arc::make_mut(&mut component).overrides.lease_fence = lease_fence;
         }
         let fence = self.view.boot_fence();
         if fence != BootFence::Open && component.has_pinned_volume() {

@@ -494,6 +494,9 @@ impl Node {
             let row = status.as_ref().and_then(status::row);
             self.publish(Kind::SLEEP, name.as_str(), row);
             self.view.status_mut().set_sleep(name, self.me, status);
+            if self.view.leases().contains_key(name) {
+                self.outputs.push_back(Output::SleepChanged);
+            }
         }
     }
 }

@@ -44,6 +44,7 @@ impl Node {
     /// Runs all state machines until none makes progress.
     pub fn settle(&mut self, now: Now) {
         self.detect_stall(now);
+        self.run_project_leases(now);
         self.handle_timeouts(now);
         for _ in 0..ROUNDS_MAX {
             let made_progress = [

@@ -1,13 +1,15 @@
 //! Read-only view of the node for other tasks: all nodes' status and the placement plan.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use maelstrom_activation::endpoints::Endpoint;
-use maelstrom_base::id::NodeId;
+use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::Component;
+use maelstrom_model::failover::Lease;
 use maelstrom_model::volume_restore::BootFence;
 use maelstrom_placement::PlacementSummary;
 use maelstrom_placement::controller::ElectionView;
@@ -15,6 +17,7 @@ use maelstrom_placement::forwarding::{self, Destination, LocalLoad, PeerLoad};
 use maelstrom_placement::{Planner, PlannerInput};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use super::project_leases;
 use super::status::{NodeInfo, StatusView};
 
 /// Gap between ticks above which the node counts as stalled, e.g. by a stopped process or suspended
@@ -31,6 +34,7 @@ pub struct ClusterView {
     /// resynchronizing.
     current: RwLock<Option<(Mono, Now)>>,
     boot_fence: RwLock<BootFence>,
+    leases: ArcSwap<BTreeMap<ProjectName, Lease>>,
 }
 
 impl ClusterView {
@@ -41,6 +45,7 @@ impl ClusterView {
             placement: ArcSwap::default(),
             current: RwLock::default(),
             boot_fence: RwLock::default(),
+            leases: ArcSwap::default(),
         }
     }
 
@@ -119,6 +124,28 @@ impl ClusterView {
 
     pub(super) fn set_boot_fence(&self, gate: BootFence) {
         *self.boot_fence.write() = gate;
+    }
+
+    /// The leases under which this node runs projects that may fail over.
+    pub fn leases(&self) -> Arc<BTreeMap<ProjectName, Lease>> {
+        self.leases.load_full()
+    }
+
+    pub(super) fn set_lease(&self, project: ProjectName, lease: Option<Lease>) {
+        let mut leases = BTreeMap::clone(&self.leases());
+        match lease {
+            Some(lease) => leases.insert(project, lease),
+            None => leases.remove(&project),
+        };
+        self.leases.store(Arc::new(leases));
+    }
+
+    /// Whether a lease keeps a component from starting, even if the node task has yet to notice.
+    pub fn lacks_lease(&self, component: &Component, now: Mono) -> bool {
+        self.leases().iter().any(|(project, lease)| {
+            !project_leases::allows_running(lease, now)
+                && project_leases::covers(project, lease, component)
+        })
     }
 
     /// The nodes, and the load that is planned on them.

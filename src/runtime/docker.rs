@@ -621,6 +621,19 @@ impl Runtime for DockerRuntime {
     }
 }
 
+impl DockerRuntime {
+    /// The instances whose container has a process, without adopting them.
+    ///
+    /// # Errors
+    /// The engine does not respond.
+    pub async fn running(&self) -> Result<BTreeSet<InstanceId>, RuntimeError> {
+        let listed = events::list(&self.0, &self.0.owner).await;
+        let mut listed = listed.map_err(|error| error.at(Phase::Start))?;
+        listed.retain(events::is_running);
+        Ok(listed.iter().filter_map(events::instance_of).collect())
+    }
+}
+
 impl Shared {
     async fn freeze(&self, id: &InstanceId) -> Result<(), RuntimeError> {
         let Some(instance) = self.table.get(id).filter(|instance| !instance.is_ended()) else {

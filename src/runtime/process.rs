@@ -15,7 +15,7 @@ pub(super) mod tree;
 mod user;
 mod watch;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -50,6 +50,7 @@ pub use file_limit::set_file_limit;
 use record::{InstanceDir, ProcessRecord};
 use signals::GroupLeader;
 use tree::ProcessTree;
+pub use tree::boot_id;
 
 /// Timeout for creating a process and its files: 100 times the usual duration on an SD card, so
 /// only a disk stall exceeds it.
@@ -157,6 +158,14 @@ pub fn kill(id: &InstanceId, owner: &InstanceOwner) {
     for pid in tree.kill() {
         tracing::warn!(instance = %id, ?pid, "a process did not exit after SIGKILL");
     }
+}
+
+/// The instances of `owner` that a process on this machine names in its environment. Blocks.
+pub fn instances(owner: &InstanceOwner) -> BTreeSet<InstanceId> {
+    let all = tree::all().into_iter().filter_map(tree::instance_env);
+    all.filter(|(_, of)| of == owner)
+        .map(|(id, _)| id)
+        .collect()
 }
 
 impl Inner {

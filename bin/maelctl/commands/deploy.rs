@@ -83,6 +83,11 @@ pub(crate) struct DeployArgs {
     /// [default: never; 5m for a preview]
     #[arg(long, value_name = "DURATION")]
     idle: Option<String>,
+    /// If the project's node is lost, restart the project on another after this long, and lose at
+    /// most this much of its writes; `off` ends that. Needs three nodes. Later deployments reuse
+    /// this value unless the Compose file sets one [default: off]
+    #[arg(long, value_name = "DURATION")]
+    failover: Option<String>,
     /// Show the full plan with all notes and requested permissions, and change nothing. Exits with
     /// code 3 if there are changes. Skips files outside the project directory unless you have
     /// allowed them
@@ -257,6 +262,10 @@ impl DeployArgs {
             .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
         files.idle = self.idle.clone().or_else(|| match &before {
             Ok(Some(deployed)) if !files.sets_idle() => deployed.idle.clone(),
+            _ => None,
+        });
+        files.failover = self.failover.clone().or_else(|| match &before {
+            Ok(Some(deployed)) if !files.sets_failover() => deployed.failover_flag.clone(),
             _ => None,
         });
         if let Some(preview) = &files.preview {

@@ -39,7 +39,7 @@ pub(crate) enum NodeCommand {
     /// Mark drained or cordoned nodes as schedulable again
     #[command(before_help = "Examples:\n  maelctl node uncordon node2\n")]
     Uncordon(mode::NodeSelector),
-    /// Let a node use its volumes without a majority of the nodes
+    /// Let a node use its volumes, and run its projects with failover, without a majority of the nodes
     Unfence(unfence::Args),
 }
 

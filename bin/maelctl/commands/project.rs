@@ -234,6 +234,10 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         )
         .field("sleeps", sleeps)
         .field(
+            "failover",
+            optional(view.failover.as_ref().map(|it| &it.text)),
+        )
+        .field(
             "release",
             format!(
                 "{}{undo}, started {} ago",

@@ -146,6 +146,8 @@ impl Simulation {
                 "every turn comes to an end",
                 format!("the cores of host {host} answer each other without end"),
             ),
+            // `failover.rs` simulates leases.
+            Output::SleepChanged => {}
             // The event log is not simulated.
             Output::EventRows(..) | Output::Gone { .. } => {}
         }

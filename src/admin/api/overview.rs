@@ -141,6 +141,9 @@ pub struct ProjectSummary {
     /// The latest successful release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current: Option<ProjectRelease>,
+    /// Omitted unless failover is turned on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<super::FailoverView>,
 }
 
 /// A release of a project in the overview.

@@ -33,6 +33,13 @@ pub struct ProjectSpec {
     /// fields of the components are what takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
+    /// The value of `maelctl deploy --failover`, which is remembered for the next release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<String>,
+    /// Turns failover on: the most writes that the loss of the project's node may cost, from 60 to 3600
+    /// seconds. A preview ignores it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover_seconds: Option<u64>,
     /// The CPU architecture of the uploaded images, such as `amd64`. The project prefers such a node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub architecture: Option<String>,
@@ -228,6 +235,12 @@ pub struct ProjectView {
     /// The remembered value of `maelctl deploy --idle`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
+    /// The remembered value of `maelctl deploy --failover`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_flag: Option<String>,
+    /// Omitted unless failover is turned on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<FailoverView>,
     /// For a project that sleeps, what used it last, such as `GET /feed from 192.0.2.7`. Omitted in
     /// lists, like the next two fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -271,6 +284,16 @@ pub struct ProjectView {
     pub components: BTreeMap<String, String>,
     /// A description of each event source's trigger.
     pub sources: BTreeMap<String, String>,
+}
+
+/// Whether a project would survive the loss of its node without a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FailoverView {
+    /// The most writes that a failover loses.
+    pub lease_seconds: u64,
+    pub ready: bool,
+    /// The state and its reason, such as `not ready, because a release is in progress`.
+    pub text: String,
 }
 
 /// An entry in the history of a project.

@@ -107,7 +107,7 @@ function groupedRows(found, value) {
 }
 
 /** The release that a project runs, what became of a later one, and the command that tells more. */
-function projectHeading({ name, current, latest }) {
+function projectHeading({ name, current, latest, failover }) {
   const { number, began, in_progress, problem, failed } = latest;
   const outcome = in_progress ? 'is being rolled back' : 'was rolled back';
   const news = problem
@@ -126,6 +126,7 @@ function projectHeading({ name, current, latest }) {
       h('h3', name),
       current && h('span.soft', `release ${current.number}, ${ago(current.began)}`),
       news,
+      failover && h(failover.ready ? 'span.soft' : 'b.news', `Failover: ${failover.text}`),
       command(next),
       reason && h('p.soft', { title: reason }, reason),
     ),

@@ -6,6 +6,8 @@
 //! watchdog's stdin. EOF only means that the daemon is gone; the lease still runs to expiry. A
 //! restarted daemon stops such an instance itself.
 
+pub(crate) mod leases;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{BufRead as _, BufReader, Read, Write as _};
@@ -29,10 +31,12 @@ use parking_lot::Mutex;
 
 use crate::error::DaemonError;
 
+pub use leases::run_project_watchdog;
+
 /// The `maelstromd` subcommand that runs a fencing watchdog.
 pub(crate) const COMMAND: &str = "guard";
 
-/// The watchdog's positional arguments, in order. The instance ID follows them.
+/// The watchdog's positional arguments, in order. The instance ID or project name follows them.
 #[derive(Debug, Clone, clap::Args)]
 pub struct WatchdogConfig {
     pub data_dir: PathBuf,
@@ -45,6 +49,28 @@ pub struct WatchdogConfig {
     pub cluster: ClusterId,
 }
 
+impl WatchdogConfig {
+    fn owner(&self) -> InstanceOwner {
+        InstanceOwner {
+            node: self.node,
+            cluster: self.cluster,
+        }
+    }
+
+    fn command(&self, subcommand: &str) -> Command {
+        // `/proc/self/exe` refers to the running binary, even if an upgrade has replaced its file.
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg(subcommand)
+            .arg(&self.data_dir)
+            .args([&self.runtime, &self.docker_host])
+            .args([self.node.to_string(), self.cluster.to_string()]);
+        // Use a separate process group, so signals to the daemon's group do not kill the watchdog.
+        command.process_group(0);
+        command
+    }
+}
+
 /// Attempt count and retry delay for the kill, in case Docker is restarting.
 const KILL_RETRY: (u32, Duration) = (600, Duration::from_millis(500));
 
@@ -53,7 +79,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Capacity of the lease update channel. Only the latest update matters.
 const LEASE_CHANNEL_CAPACITY: usize = 4;
 
-/// Capacity of the runtime event channel, which is never read.
+/// Capacity of the runtime event channel, whose events are ignored.
 const EVENT_CHANNEL_CAPACITY: usize = 1024;
 
 #[derive(Debug)]
@@ -101,23 +127,9 @@ impl FencingWatchdogs {
 
     /// Spawns the watchdog for an instance that is about to start. It holds `lock` until it exits.
     pub(crate) fn begin(&self, id: &InstanceId, lock: Option<File>) -> std::io::Result<()> {
-        let WatchdogConfig {
-            data_dir,
-            runtime,
-            docker_host,
-            node,
-            cluster,
-        } = &self.config;
-        // `/proc/self/exe` refers to the running binary, even if an upgrade has replaced its file.
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = self.config.command(COMMAND);
         command
-            .arg(COMMAND)
-            .arg(data_dir)
-            .args([runtime, docker_host]);
-        command.args([node.to_string(), cluster.to_string(), id.to_string()]);
-        // Use a separate process group, so signals to the daemon's group do not kill the watchdog.
-        command
-            .process_group(0)
+            .arg(id.to_string())
             .stdin(Stdio::piped())
             .stdout(lock.map_or_else(Stdio::null, Stdio::from))
             .stderr(Stdio::inherit());
@@ -236,12 +248,10 @@ pub fn run_watchdog(
 }
 
 async fn kill(config: &WatchdogConfig, id: &InstanceId) -> std::io::Result<()> {
-    let logs = Arc::new(LogStore::open(&config.data_dir)?);
-    let (events, _receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENT_CHANNEL_CAPACITY);
-    let node = config.node;
-    let cluster = config.cluster;
-    let owner = InstanceOwner { node, cluster };
+    let owner = config.owner();
     if config.runtime != "docker" {
+        let logs = Arc::new(LogStore::open(&config.data_dir)?);
+        let (events, _receiver) = tokio::sync::mpsc::channel(EVENT_CHANNEL_CAPACITY);
         let opened = ProcessRuntime::open(&config.data_dir, owner, logs, events)
             .map_err(std::io::Error::other)?;
         return opened.kill(id).await.map_err(std::io::Error::other);
@@ -251,11 +261,19 @@ async fn kill(config: &WatchdogConfig, id: &InstanceId) -> std::io::Result<()> {
     let instance = id.clone();
     let killed = tokio::task::spawn_blocking(move || process::kill(&instance, &owner));
     killed.await?;
-    let host = Some(&*config.docker_host).filter(|host| !host.is_empty());
-    let connected = DockerRuntime::connect(host, &config.data_dir, owner, logs, events).await;
-    let docker = connected.map_err(std::io::Error::other)?;
+    let docker = connect(config).await?;
     docker
         .stop(id, "SIGKILL", Duration::ZERO)
         .await
         .map_err(std::io::Error::other)
+}
+
+async fn connect(config: &WatchdogConfig) -> std::io::Result<DockerRuntime> {
+    let logs = Arc::new(LogStore::open(&config.data_dir)?);
+    let (events, mut receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENT_CHANNEL_CAPACITY);
+    let discard = async move { while receiver.recv().await.is_some() {} };
+    maelstrom_io::telemetry::spawn("runtime events", discard);
+    let host = Some(&*config.docker_host).filter(|host| !host.is_empty());
+    let connected = DockerRuntime::connect(host, &config.data_dir, config.owner(), logs, events);
+    connected.await.map_err(std::io::Error::other)
 }

@@ -94,13 +94,14 @@ impl Agent {
         is_here(component) == Some(true) && current.and_then(|it| is_here(&it)) == Some(false)
     }
 
-    /// Whether the volumes of a component may be mounted now. A move may have begun since the node task
-    /// decided to start an instance.
+    /// Whether the volumes of a component may be mounted now. A move may have begun, or a lease ended,
+    /// since the node task decided to start an instance.
     fn may_mount(&self, component: &Component) -> bool {
         let moves = self.context.catalog.read().volume_moves.of(component);
         let is_open =
             |last: &Arc<VolumeMove>| last.access(self.context.view.me()) == VolumeAccess::Open;
-        moves.iter().all(is_open)
+        let now = self.context.clock.mono();
+        moves.iter().all(is_open) && !self.context.view.lacks_lease(component, now)
     }
 
     pub(super) fn note(

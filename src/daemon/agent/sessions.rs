@@ -65,6 +65,8 @@ enum SessionError {
     VolumeMoving,
     #[error("{}", BootFence::REASON)]
     Fenced,
+    #[error("no majority of the nodes has renewed the lease of the project")]
+    NoLease,
     #[error(
         "the volumes declared by the image do not exist yet; create them by starting the component with `maelctl start {0} --wait`"
     )]
@@ -133,6 +135,11 @@ impl ExecSessions {
     async fn run(self: Arc<Self>, request: ExecRequest, mut client: Pipes) {
         let new = || InstanceId::new(&request.component, self.agent.admission.random());
         let temporary = request.exec.new.then(new);
+        let demand = &self.agent.lease_demand;
+        let _command = request
+            .exec
+            .new
+            .then(|| demand.begin_command(&request.component));
         let started = tokio::select! {
             biased;
             () = self.closed.cancelled() => Err(SessionError::Stopping),
@@ -177,6 +184,13 @@ impl ExecSessions {
             if self.agent.volume_guard.is_fenced(&spec.component).await {
                 return Err(SessionError::Fenced);
             }
+            let context = &self.agent.context;
+            while context
+                .view
+                .lacks_lease(&spec.component, context.clock.mono())
+            {
+                sleep(POLL_INTERVAL).await;
+            }
             self.check_volumes(&request.component)?;
             self.agent.volume_guard.check(&spec.component).await?;
             let progress: ProgressCallback = Arc::new(|_| {});
@@ -190,8 +204,14 @@ impl ExecSessions {
                 .await
                 .map_err(|error| explain(error, &request.component))?;
             // Recheck for a volume move that began during the start. Any later move sees the
-            // container and does not copy.
+            // container and does not copy. Likewise, the watchdog of a lease that still holds sees it.
             self.check_volumes(&request.component)?;
+            if context
+                .view
+                .lacks_lease(&spec.component, context.clock.mono())
+            {
+                return Err(SessionError::NoLease);
+            }
             (spec, started.address, None)
         } else {
             let id = match &request.instance {

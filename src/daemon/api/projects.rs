@@ -28,6 +28,7 @@ use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
 use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
 use crate::releases::{held_tags, locks, waiting};
+use crate::volumes::failover;
 use crate::volumes::snapshots::rpc::GetOperation;
 
 /// The state of a component whose project sleeps.
@@ -156,6 +157,8 @@ pub(super) async fn get_spec(
         sources: sources.map(|(name, doc)| (name.to_string(), doc)).collect(),
         host: now.host,
         idle: now.idle,
+        failover: now.failover,
+        failover_seconds: now.failover_lease.map(|it| it.as_secs()),
         architecture: now.architecture,
         notes: now.notes,
         ..ProjectSpec::default()
@@ -404,6 +407,10 @@ impl ApiContext {
             })
             .collect();
         let status = project_status(self, project);
+        let failover = match owner {
+            ReleaseOwner::Project(name) => failover::status::view(self, name),
+            ReleaseOwner::Component(_) => None,
+        };
         let waiting = waiting::reasons(&self.catalog, &self.view, owner, project);
         let definitions = self.catalog.read();
         let sources = project.members.sources.iter().filter_map(|name| {
@@ -453,6 +460,8 @@ impl ApiContext {
             halted,
             host: flags.and_then(|content| content.host.clone()),
             idle: flags.and_then(|content| content.idle.clone()),
+            failover_flag: flags.and_then(|content| content.failover.clone()),
+            failover,
             asleep: components.values().any(|state| state == ASLEEP),
             inputs: content
                 .map(|content| content.inputs.clone())

@@ -151,6 +151,14 @@ impl ApiContext {
         planner.plan_policies(&mut plan, &mut target, |volume, old, new| {
             self.may_set_policy(volume, old, new)
         })?;
+        if let ReleaseOwner::Project(name) = &owner {
+            // A rollback must not be refused. If it keeps the project from failing over, that is an alert.
+            if undo_to.is_none() {
+                let nodes = self.cluster.members.load().known.members(self.me.node);
+                planner.check_failover(name, &target, &components, nodes.len())?;
+            }
+            planner.plan_failover(&mut plan, name, &target);
+        }
         let snapshots = planner.plan_snapshots(&mut plan, &mut target, query.no_snapshot);
         check_planned_nodes(self, &mut plan, &snapshots)?;
         if confirmed.is_some_and(|base| base != plan.base) {

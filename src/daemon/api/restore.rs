@@ -90,7 +90,11 @@ pub(super) async fn start_restore(
             context.edit(edit).await?;
         }
     }
-    let options = RestoreOptions { force, no_snapshot };
+    let options = RestoreOptions {
+        force,
+        no_snapshot,
+        failover: None,
+    };
     let request = StartRestore { step, options };
     let started = context
         .cluster

@@ -13,7 +13,7 @@ use crate::shutdown::Shutdown;
 use crate::sources::event_queue::controller::EventQueueController;
 use crate::volumes::snapshots::controller::{SnapshotController, SupportController};
 use crate::volumes::snapshots::maintenance::RepositoryController;
-use crate::volumes::{binding, fencing, moves, offsite, restore, seeds};
+use crate::volumes::{binding, failover, fencing, moves, offsite, restore, seeds};
 use crate::{blobs, network, releases, volumes};
 
 /// Spawns all controllers, and returns the table in which they report their errors.
@@ -66,6 +66,7 @@ pub(super) fn start(
         ..runner
     };
     runner.spawn(volumes::controller::VolumeController::new(agent));
+    runner.spawn(failover::FailoverController(Arc::clone(manager)));
     runner.spawn(blobs::repair::BlobController::new(&agent.blobs));
     runner.spawn(gc::images::ImageController::new(agent));
     runner.spawn(gc::logs::LogController::new(agent, config));

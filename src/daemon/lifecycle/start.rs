@@ -94,7 +94,7 @@ impl Daemon {
             &mut opened,
             clock,
             &mut rng,
-        );
+        )?;
         let context = Arc::new(Context {
             me,
             name: config.name.clone(),
@@ -157,6 +157,7 @@ impl Daemon {
             registry,
             agent,
             node,
+            volumes: features.volumes,
             sessions: features.sessions,
             source_workers,
             peer_requests,

@@ -90,6 +90,7 @@ impl Daemon {
         {
             tracing::warn!("another node is still restarting; upgrading anyway");
         }
+        self.volumes.withdraw_offers().await;
         tracing::info!(
             "preparing the handover to the new binary: closing idle connections; instances keep \
              running"

@@ -190,7 +190,7 @@ impl Controller for AlertController {
         let covers_nodes = state.notifier.covers(ProblemKind::Node);
         // Oldest first, so that a component's latest failed rollout wins.
         let open = all.iter().rev().filter(|view| {
-            if view.kind == ProblemKind::Rollback {
+            if view.kind.is_event() {
                 now.wall.since(Wall(view.since)) < EVENT_DURATION
             } else {
                 view.until.is_none() && !view.planned && !(covers_nodes && view.down_node.is_some())

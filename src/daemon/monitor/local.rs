@@ -11,7 +11,7 @@ use maelstrom_base::time::{Mono, Now};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
-use maelstrom_model::volume_restore::BootFence;
+use maelstrom_model::volume_restore::{BootFence, is_majority};
 use maelstrom_node::status::NodeInfo;
 use maelstrom_observe::events::{Subject, TEXT_MAX};
 use maelstrom_observe::health::OutageDetector;
@@ -288,6 +288,19 @@ impl Monitor {
                 "The node will not start components with volumes until it has synced with a majority of \
                  nodes, because its volumes may have been restored elsewhere. Start the other nodes. \
                  If they are permanently lost and no volume was restored, run `maelctl node unfence {node}`."
+            );
+            problems.push(own(ProblemKind::Fenced, text));
+        }
+        let members = self.context.cluster.members.load().known.members(me);
+        let has_majority = is_majority(&self.context.cluster.live_nodes(), &members);
+        let leases = self.context.view.leases();
+        if !has_majority && !leases.is_empty() {
+            let projects: Vec<_> = leases.keys().map(|it| it.as_str()).collect();
+            let text = format!(
+                "Without a majority, the node stops the projects that may fail over, and cannot wake \
+                 them: {}. Start the other nodes. If they are permanently lost, run `maelctl node \
+                 unfence {node}`.",
+                projects.join(", ")
             );
             problems.push(own(ProblemKind::Fenced, text));
         }

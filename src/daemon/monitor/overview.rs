@@ -19,7 +19,7 @@ use maelstrom_observe::health::{Fault, OUTAGE_PERCENT};
 use maelstrom_observe::metrics::{MetricCounters, MetricsWindow};
 
 use super::{Monitor, NodeSample};
-use crate::volumes::status;
+use crate::volumes::{failover, status};
 
 /// Number of recent events in the overview.
 const RECENT_EVENTS_MAX: usize = 200;
@@ -109,6 +109,10 @@ impl Monitor {
                 .add(queue.clone());
         }
         self.add_components(&mut overview, samples, now);
+        for (name, project) in &mut overview.projects {
+            let name = name.parse().ok();
+            project.failover = name.and_then(|it| failover::status::view(&self.context, &it));
+        }
         let volumes = status::statuses(&self.context).into_iter();
         overview.volumes = volumes
             .filter(|volume| volume.is_enabled)
@@ -255,6 +259,7 @@ impl Monitor {
             let summary = ProjectSummary {
                 latest: project_release(&project.release),
                 current: project.current().map(project_release),
+                failover: None,
             };
             overview.projects.insert(name.to_string(), summary);
         }

@@ -27,9 +27,9 @@ use maelstrom_registry::rows::revisions;
 use super::Monitor;
 use super::health::Faults;
 use crate::sources::event_queue::QUEUE_SUFFIX;
-use crate::volumes::offsite;
 use crate::volumes::restore::takeover;
 use crate::volumes::status::{self, VolumeStatus};
+use crate::volumes::{failover, offsite};
 
 mod templates;
 #[cfg(test)]
@@ -131,6 +131,7 @@ impl Monitor {
         reported.extend(self.offsite_problem(now));
         reported.extend(self.schedule_problems(now));
         reported.extend(self.dead_letters());
+        reported.extend(failover::status::problems(&self.context, now));
         reported.extend(self.certificate_problems(now));
         reported.extend(volumes.iter().filter_map(|volume| volume.problem(now)));
         let mut pending = self.lost_uploads();
@@ -455,7 +456,7 @@ fn update(
         }
     }
     all.extend(views.into_values());
-    add_failed_rollouts(facts, &mut all);
+    add_events(facts, &mut all);
     all.sort_by_key(|view| std::cmp::Reverse(view.until.unwrap_or(u64::MAX)));
     let open_count = all.iter().filter(|view| view.until.is_none()).count();
     all.truncate(open_count + RESOLVED_MAX);
@@ -576,22 +577,26 @@ fn may_be_redetected(facts: &Facts, problem: &ProblemView) -> bool {
         })
 }
 
-/// Records failed rollouts as problems that are already over. If one leaves a component broken,
-/// that is another problem.
-fn add_failed_rollouts(facts: &Facts, all: &mut Vec<ProblemView>) {
+/// Records failed rollouts and failovers as problems that are already over. If one leaves a component
+/// broken, that is another problem.
+fn add_events(facts: &Facts, all: &mut Vec<ProblemView>) {
     for EventRecord { entry, .. } in facts.events.iter().map(Arc::as_ref) {
-        let (EventKind::RolledBack | EventKind::RolloutFailed, Some(component)) =
-            (entry.what, &entry.component)
-        else {
-            continue;
+        let (kind, subject) = match (entry.what, &entry.subject, &entry.component) {
+            (EventKind::RolledBack | EventKind::RolloutFailed, _, Some(component)) => {
+                (ProblemKind::Rollback, component)
+            }
+            (EventKind::FailedOver, Subject::Project(project), _) => {
+                (ProblemKind::FailedOver, project)
+            }
+            _ => continue,
         };
         let mut text = format!("{}.", entry.text);
         if let Some(initial) = text.get_mut(..1) {
             initial.make_ascii_uppercase();
         }
         let known = all.iter_mut().find(|view| {
-            view.kind == ProblemKind::Rollback
-                && view.subject == *component
+            view.kind == kind
+                && view.subject == *subject
                 && view.since.abs_diff(entry.at.0) < millis(SAME_ROLLOUT)
         });
         match known {
@@ -599,8 +604,8 @@ fn add_failed_rollouts(facts: &Facts, all: &mut Vec<ProblemView>) {
             None => all.push(ProblemView {
                 until: Some(entry.at.0),
                 ..templates::view(
-                    &problem(ProblemKind::Rollback, component, entry.at, text),
-                    Some(component.clone()),
+                    &problem(kind, subject, entry.at, text),
+                    entry.component.clone(),
                 )
             }),
         }

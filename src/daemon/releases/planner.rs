@@ -11,6 +11,7 @@ mod addresses;
 mod change;
 mod differences;
 mod facts;
+mod failover;
 mod networking;
 mod notes;
 mod placement;

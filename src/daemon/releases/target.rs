@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::str::FromStr;
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::try_join_all;
@@ -15,6 +16,7 @@ use maelstrom_catalog::image_digest::{UnresolvedDigest, pin};
 use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::{Kind, RESTART_LABEL};
+use maelstrom_model::failover::LEASE_RANGE;
 use maelstrom_model::{Component, Source};
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState, ReleaseSide, SettingRow};
@@ -92,6 +94,18 @@ pub(crate) async fn check_spec(
         .collect();
     content.host = spec.host;
     content.idle = spec.idle;
+    if spec.preview_ttl_seconds.is_none() {
+        content.failover = spec.failover;
+        content.failover_lease = spec.failover_seconds.map(Duration::from_secs);
+    }
+    if content
+        .failover_lease
+        .is_some_and(|it| !LEASE_RANGE.contains(&it))
+    {
+        return Err(ApiError::invalid(
+            "failover_seconds: must be from 60 to 3600",
+        ));
+    }
     content.architecture = spec.architecture;
     content.inputs = spec.inputs;
     content.notes = spec.notes;

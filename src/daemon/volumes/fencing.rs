@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::ProjectName;
 use maelstrom_catalog::Catalog;
+use maelstrom_model::failover::Vote;
 use maelstrom_model::volume_restore::{BootFence, VolumeEpochs};
-use maelstrom_registry::rows::{volume_moves, volume_restores};
+use maelstrom_registry::rows::{failovers, volume_moves, volume_restores};
 use serde::{Deserialize, Serialize};
 
+use super::VolumeManager;
 use crate::agent::Agent;
 use crate::agent::task::Message;
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
@@ -30,6 +33,28 @@ impl Rpc for GetEpochs {
 
     async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
         Ok(volume_restores::epochs(&catalog.read(), &self.0))
+    }
+}
+
+/// Like [`GetEpochs`], with what the node knows of a project's failover.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetVote {
+    pub(crate) project: ProjectName,
+    pub(crate) volumes: BTreeSet<String>,
+}
+
+impl Rpc for GetVote {
+    const METHOD: &'static str = "get_vote";
+    const TIMEOUT: Duration = GetEpochs::TIMEOUT;
+    type Response = Vote;
+    type State = Catalog;
+
+    async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
+        Ok(failovers::vote(
+            &catalog.read(),
+            &self.project,
+            &self.volumes,
+        ))
     }
 }
 
@@ -72,16 +97,20 @@ impl Rpc for FindForeignVolume {
     }
 }
 
-/// Opens the node's boot fence.
+/// Opens the node's boot fence, and frees its projects from their leases.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Unfence;
 
 impl Rpc for Unfence {
     const METHOD: &'static str = "unfence";
+    /// The timeout allows for a poll that is under way.
+    const TIMEOUT: Duration = Duration::from_secs(10);
     type Response = ();
-    type State = Agent;
+    type State = VolumeManager;
 
-    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+    async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
+        manager.end_leases().await.map_err(RpcError::remote)?;
+        let agent = &manager.agent;
         agent.ask(Message::Unfence).await.ok_or(RpcError::Stopping)
     }
 }

@@ -63,6 +63,10 @@ pub(crate) enum MoveError {
     SourceGone,
     #[error("node {0} is unavailable")]
     TargetGone(String),
+    #[error(
+        "no majority of the nodes has acknowledged that the project must not fail over during the move"
+    )]
+    Leased,
     #[error("the source node is stopping")]
     SourceStopping,
     #[error("the target node is stopping")]

@@ -251,7 +251,8 @@ async fn execute(
     let nodes = Nodes::of(context);
     check_support(&nodes, me, false)?;
     let group = context.catalog.read().moving_group(names.clone());
-    if !group.nodes().contains(&me) {
+    let is_moving = !group.nodes().contains(&me);
+    if is_moving {
         check_destination(context, &group, me).await?;
     }
     let mut snapshots = Vec::new();
@@ -269,8 +270,7 @@ async fn execute(
         }
         snapshots.push(found);
     }
-    let mut takeover =
-        Takeover::begin(&manager.agent, &nodes, names, recovery, options.force).await?;
+    let mut takeover = Takeover::begin(&manager.agent, &nodes, names, recovery, options).await?;
     let components = components(&context.catalog.read(), names, me);
     for component in &components {
         if let Workload::Image(image) = &component.workload {
@@ -302,8 +302,8 @@ async fn execute(
     check_not_diverged(&context.catalog.read(), &existing, me, &step.node)?;
     lock.volumes
         .retain(|volume| existing.contains(volume) && !options.no_snapshot);
-    let names: Vec<_> = names.iter().cloned().collect();
-    let writers = check_no_foreign_writer(context, &names).await;
+    let listed: Vec<_> = names.iter().cloned().collect();
+    let writers = check_no_foreign_writer(context, &listed).await;
     writers.map_err(TakeoverError::Stop)?;
     if !fits_beside_staging(manager, &snapshots, &existing, &lock).await? {
         // The snapshot of the current data needs the staging copies, so it has to come first.
@@ -315,7 +315,7 @@ async fn execute(
             copier.discard_staging(name).await?;
         }
     }
-    let import = copier.begin_import(&names).await?;
+    let import = copier.begin_import(&listed).await?;
     for (volume, snapshot) in step.volumes.iter().zip(&snapshots) {
         populate(
             manager,
@@ -328,7 +328,19 @@ async fn execute(
     displace(manager, &mut takeover, &mut lock, progress).await?;
     progress.phase("committing", None);
     copier.keep(import).await?;
+    let mut leases = Vec::new();
+    if is_moving && !options.force {
+        leases = manager
+            .lease_for_restore(names, options.failover.as_ref())
+            .await?;
+    }
     takeover.commit().await?;
+    drop(leases);
+    if let Some((project, claim)) = &options.failover
+        && let Some(offer) = &claim.offer
+    {
+        super::failover::status::note_takeover(context, project, offer, step);
+    }
     for component in components {
         let reset = Message::Input(component.name.clone(), ActivationInput::ResetBackoff);
         manager.agent.send(reset).await;

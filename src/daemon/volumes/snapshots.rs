@@ -259,7 +259,7 @@ fn with_project(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<St
 }
 
 /// Whether automatic snapshots of a volume wait, because a recent one has hit `max_freeze`.
-fn is_suspended(definitions: &Definitions, volume: &str) -> bool {
+pub(super) fn is_suspended(definitions: &Definitions, volume: &str) -> bool {
     let max_freeze = definitions.snapshot_policies.get(volume).max_freeze;
     let status = definitions
         .snapshots

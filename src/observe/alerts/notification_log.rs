@@ -34,9 +34,9 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Whether this is a failed rollout, which is notified once and has no resolution.
+    /// Whether this is a failed rollout or a failover, which is notified once and has no resolution.
     pub(super) fn is_event(&self) -> bool {
-        self.kind == ProblemKind::Rollback
+        self.kind.is_event()
     }
 
     /// The text, sanitized and truncated for the log.

@@ -90,7 +90,7 @@ pub(super) fn out_of_memory_kills() -> u64 {
 }
 
 /// Identifies the current boot, to which pids and start times belong.
-pub(super) fn boot_id() -> String {
+pub fn boot_id() -> String {
     procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 

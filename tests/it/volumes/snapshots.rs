@@ -19,6 +19,7 @@ mod capacity;
 mod crashes;
 mod databases;
 mod drill;
+mod failover;
 mod fencing;
 mod freeze;
 mod offsite;

@@ -1,6 +1,6 @@
 //! Renders an overview as the lines of `maelctl status`, for a given terminal width.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_admin::api::{Overview, ProblemView, Verdict};
 use maelstrom_model::alert::ProblemKind;
@@ -95,7 +95,26 @@ impl<'a> Screen<'a> {
             .collect::<BTreeSet<_>>()
             .len();
         let asleep = (asleep > 0).then(|| format!("{} asleep", pluralize(asleep, "project")));
-        [headline, totals].into_iter().chain(asleep).collect()
+        let lines = [headline, totals].into_iter().chain(asleep);
+        lines.chain(self.failovers()).collect()
+    }
+
+    /// Groups the projects that have failover by its state.
+    fn failovers(&self) -> Vec<String> {
+        let mut by_state = BTreeMap::<_, Vec<_>>::new();
+        for (name, project) in &self.overview.projects {
+            if let Some(failover) = &project.failover {
+                by_state
+                    .entry(&failover.text)
+                    .or_default()
+                    .push(name.as_str());
+            }
+        }
+        let lines = by_state.into_iter().flat_map(|(state, names)| {
+            let text = format!("Failover of {}: {state}", names.join(", "));
+            wrapped(&text, self.columns.min(TEXT_WIDTH))
+        });
+        lines.collect()
     }
 
     fn problem_lines(&self, problem: &ProblemView) -> Vec<String> {

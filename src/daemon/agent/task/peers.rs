@@ -204,6 +204,7 @@ impl NodeTask {
                 let subject = Subject::Project(name.to_string());
                 self.context.event_log.note(kind, subject, None, &text);
             }
+            Output::SleepChanged => self.agent.lease_demand.changed.send_replace(()),
             Output::LeaseExtended(name, until) => self.agent.watchdogs.extend(&name, until),
             Output::Source(assignment) => self.execute_assignment(assignment),
             Output::Planned => {

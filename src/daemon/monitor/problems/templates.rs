@@ -48,6 +48,7 @@ pub(super) fn of(
         "maelctl cert ls -o wide",
         "show the error and the next retry",
     ];
+    const PROJECT: [&str; 2] = ["maelctl project show {}", "show the project"];
     const NODES: [&str; 2] = ["maelctl node ls", "check node status"];
     const REMOVE: [&str; 2] = ["maelctl node rm {}", "remove the node if permanently lost"];
     match problem.kind {
@@ -115,6 +116,8 @@ pub(super) fn of(
                 ],
             ],
         ),
+        ProblemKind::Failover => ("project", "Project {} cannot fail over", &[PROJECT]),
+        ProblemKind::FailedOver => ("project", "Project {} has failed over", &[PROJECT]),
         ProblemKind::Offsite => (
             "backup",
             "The off-site backup is failing, overdue or paused",

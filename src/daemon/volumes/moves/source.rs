@@ -11,6 +11,7 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_gossip::Peer;
 use maelstrom_io::telemetry;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::failover::Lease;
 use maelstrom_model::volume_move::{Stage, VolumeMove};
 use maelstrom_observe::events::Subject;
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
@@ -130,6 +131,10 @@ impl VolumeManager {
             copier.has(name).await?;
         }
         check_no_foreign_writer(&self.context, &names).await?;
+        let is_affected = |lease: &Lease| !lease.volumes.is_disjoint(&group.volumes);
+        if !self.await_withdrawal(is_affected).await {
+            return Err(MoveError::Leased);
+        }
         let at_target = |cause| MoveError::OnNode(target.to_owned(), Box::new(cause));
         let offer = StreamRequest::Volumes(VolumeOffer {
             from: self.context.me.node,

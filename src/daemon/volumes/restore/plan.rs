@@ -43,6 +43,8 @@ struct Survey {
     unresponsive: Vec<String>,
     hosts: HostSurvey,
     probes: BTreeMap<Probe, RpcResult<FindForeignVolume>>,
+    /// Whether no operator will read the warnings.
+    is_unattended: bool,
 }
 
 /// Queries the nodes and plans a restore. `target` is the ID of the selector's `node`.
@@ -51,8 +53,19 @@ pub(crate) async fn survey_and_plan(
     selector: &RestoreSelector,
     target: Option<NodeId>,
 ) -> Result<RestorePlan, ApiError> {
+    plan_without(context, selector, target, None).await
+}
+
+/// Like [`survey_and_plan`]. For a failover, `home` counts as lost even if it is up.
+pub(crate) async fn plan_without(
+    context: &Context,
+    selector: &RestoreSelector,
+    target: Option<NodeId>,
+    home: Option<NodeId>,
+) -> Result<RestorePlan, ApiError> {
     let cluster = &context.cluster;
     let mut available = cluster.live_nodes();
+    available.retain(|node| Some(*node) != home);
     available.retain(|node| {
         let status = context.view.status();
         let info = status.nodes.get(node);
@@ -65,6 +78,7 @@ pub(crate) async fn survey_and_plan(
         available,
         volumes: listed.responses,
         probes: BTreeMap::new(),
+        is_unattended: home.is_some(),
     };
     'plan: loop {
         let nodes = Nodes::of(context);
@@ -627,6 +641,10 @@ impl Planner<'_> {
                 })?;
             let host = hosts.entry(node).or_default();
             host.obstacle = self.obstacle(names, node, snapshots)?;
+            if host.has_other_architecture && self.survey.is_unattended {
+                let name = self.nodes.name(node);
+                host.obstacle = Some(format!("node {name} is not an {architecture} host"));
+            }
             if host.obstacle.is_some() {
                 continue;
             }

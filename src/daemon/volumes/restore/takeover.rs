@@ -5,20 +5,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use maelstrom_base::id::NodeId;
+use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_model::failover::Claim;
 use maelstrom_model::volume_restore::{ProtocolError, Step, VolumeRestore, is_majority};
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::recovery::Recovery;
-use maelstrom_registry::rows::{Definitions, volume_restores};
+use maelstrom_registry::rows::{Definitions, failovers, volume_restores};
 
 use super::Nodes;
 use crate::agent::Agent;
 use crate::cluster::rpc::{RpcError, RpcResult};
 use crate::context::Context;
-use crate::volumes::fencing::{FindForeignVolume, GetEpochs};
+use crate::volumes::fencing::{FindForeignVolume, GetEpochs, GetVote};
 use crate::volumes::is_stale;
 use crate::volumes::moves::MoveError;
 use crate::volumes::moves::source::{move_numbers, until_unused};
+use crate::volumes::snapshots::rpc::RestoreOptions;
 
 /// Timeout for a row to reach a majority. Usually milliseconds, or a few anti-entropy rounds if the
 /// push was lost.
@@ -61,6 +63,8 @@ pub(crate) struct Takeover<'a> {
     agent: &'a Agent,
     restore: VolumeRestore,
     recovery: Recovery,
+    /// Set if the restore is part of a project's failover.
+    claim: Option<(ProjectName, Claim)>,
 }
 
 /// Whether this is a two-node cluster that has lost its quorum, so that every restore needs `force`.
@@ -107,24 +111,47 @@ impl<'a> Takeover<'a> {
         nodes: &Nodes,
         volumes: &BTreeSet<String>,
         recovery: Recovery,
-        force: bool,
+        options: &RestoreOptions,
     ) -> Result<Self, TakeoverError> {
         let context = &agent.context;
         let me = context.me.node;
         let base = volume_restores::epochs(&context.catalog.read(), volumes);
-        let incoming = check(&context.catalog.read(), nodes, volumes, me, force)?;
+        let incoming = check(&context.catalog.read(), nodes, volumes, me, options.force)?;
         let response = context.cluster.call(me, &FindForeignVolume(incoming)).await;
         check_probe(response, nodes.name(me))?;
-        let live = context.cluster.live_nodes();
-        let owners = check_owners(&context.catalog.read(), &live, volumes, me)?;
-        let restore = VolumeRestore::new(me, base, owners, force);
+        let restore = match &options.failover {
+            Some((project, claim)) => begin_claim(context, project, claim)?,
+            None => {
+                let live = context.cluster.live_nodes();
+                let owners = check_owners(&context.catalog.read(), &live, volumes, me)?;
+                VolumeRestore::new(me, base, owners, options.force)
+            }
+        };
         let mut takeover = Self {
             agent,
             restore,
             recovery,
+            claim: options.failover.clone(),
         };
         takeover.run(&[Step::Propose]).await?;
         Ok(takeover)
+    }
+
+    /// Starts a new epoch of a project's volumes on their own node, which defeats all earlier claims.
+    /// No data changes, so the application keeps running, and the move lock is not needed.
+    pub(crate) async fn outbid(
+        agent: &'a Agent,
+        project: ProjectName,
+        claim: Claim,
+    ) -> Result<(), TakeoverError> {
+        let mut takeover = Self {
+            agent,
+            restore: begin_claim(&agent.context, &project, &claim)?,
+            recovery: Recovery::default(),
+            claim: Some((project, claim)),
+        };
+        let steps = [Step::Propose, Step::Confirm, Step::Commit];
+        takeover.run(&steps).await
     }
 
     /// Confirms the restore, and stops the local instances that mount the volumes. On success, the
@@ -149,7 +176,10 @@ impl<'a> Takeover<'a> {
         for step in steps {
             match step {
                 Step::Propose => {
-                    let proposal = volume_restores::propose(&self.restore);
+                    let proposal = match &self.claim {
+                        Some((project, _)) => failovers::propose(project.clone(), &self.restore),
+                        None => volume_restores::propose(&self.restore),
+                    };
                     context.registry_writer.edit(proposal).await?;
                     self.await_quorum().await?;
                 }
@@ -176,7 +206,9 @@ impl<'a> Takeover<'a> {
                         volume_restores::commit(&self.restore, me, name, self.recovery.clone());
                     context.registry_writer.edit(commit).await?;
                     self.restore.commit();
-                    self.await_quorum().await?;
+                    if self.claim.is_none() {
+                        self.await_quorum().await?;
+                    }
                 }
             }
         }
@@ -199,20 +231,43 @@ impl<'a> Takeover<'a> {
     /// Polls the live nodes until the current round is complete.
     async fn await_quorum(&mut self) -> Result<(), ProtocolError> {
         let context = &self.agent.context;
-        let request = GetEpochs(self.restore.volumes());
         let deadline = context.clock.mono().after(QUORUM_TIMEOUT);
         let mut interval = POLL_INTERVAL_MIN;
         loop {
-            let responses = context.cluster.gather_all(&request).await.responses;
-            let members = members(context);
-            let is_late = context.clock.mono() >= deadline;
-            if self.restore.handle_poll(&responses, &members, is_late)? {
+            let volumes = self.restore.volumes();
+            let is_late = || context.clock.mono() >= deadline;
+            let is_complete = if let Some((project, claim)) = &self.claim {
+                let project = project.clone();
+                let votes = context
+                    .cluster
+                    .gather_all(&GetVote { project, volumes })
+                    .await;
+                claim.handle_poll(&mut self.restore, &votes.responses, is_late())?
+            } else {
+                let epochs = context.cluster.gather_all(&GetEpochs(volumes)).await;
+                self.restore
+                    .handle_poll(&epochs.responses, &members(context), is_late())?
+            };
+            if is_complete {
                 return Ok(());
             }
             tokio::time::sleep(interval).await;
             interval = (interval * 2).min(POLL_INTERVAL_MAX);
         }
     }
+}
+
+fn begin_claim(
+    context: &Context,
+    project: &ProjectName,
+    claim: &Claim,
+) -> Result<VolumeRestore, TakeoverError> {
+    let me = context.me.node;
+    let live = context.cluster.live_nodes();
+    let definitions = context.catalog.read();
+    let volumes = claim.volumes();
+    let owners = check_owners(&definitions, &live, &volumes, me)?;
+    Ok(claim.begin(me, failovers::vote(&definitions, project, &volumes), owners)?)
 }
 
 /// The nodes that count for the quorum. Removed nodes do not, nor do the former nodes of a cluster

@@ -35,7 +35,7 @@ const COPY_WAIT: Duration = Duration::from_mins(15);
 const SLEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time after which the last writes before a sleep can be copied without blocking a wake.
-const SETTLE_TIME: Duration = Duration::from_millis(2500);
+pub(crate) const SETTLE_TIME: Duration = Duration::from_millis(2500);
 
 /// Bounds the time until a newly installed restic is noticed.
 const SUPPORT_INTERVAL: Duration = Duration::from_secs(10);

@@ -67,6 +67,11 @@ impl Progress {
         }
     }
 
+    /// The ID of the snapshot that was taken or confirmed last.
+    pub(crate) fn snapshot(&self) -> Option<String> {
+        self.view.lock().snapshot.clone()
+    }
+
     fn view(&self) -> OperationView {
         let mut view = self.view.lock().clone();
         let bytes = self.bytes.load(Ordering::Relaxed);

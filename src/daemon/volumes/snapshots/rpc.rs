@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_admin::api::{ApiError, OperationView, RestoreStep};
+use maelstrom_base::id::ProjectName;
+use maelstrom_model::failover::Claim;
 use maelstrom_model::snapshot::Trigger;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +54,9 @@ pub(crate) struct StartRestore {
 pub(crate) struct RestoreOptions {
     pub(crate) force: bool,
     pub(crate) no_snapshot: bool,
+    /// Set if no operator has asked for the restore.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failover: Option<(ProjectName, Claim)>,
 }
 
 impl Rpc for StartRestore {

@@ -7,7 +7,7 @@ use crate::support::engine::IMAGE;
 use crate::support::workstation::assert_has;
 
 /// `web` and `db` have a volume each.
-fn file(project: &str) -> Value {
+pub(super) fn file(project: &str) -> Value {
     let service = |name: &str, volume: &str| {
         json!({
             "image": IMAGE, "volumes": [format!("{volume}:/data")], "environment": {"BIND": "0.0.0.0"},

@@ -1,0 +1,90 @@
+//! Checks a project's failover setting, and states its price.
+
+use std::collections::BTreeSet;
+
+use maelstrom_admin::api::{ApiError, PlannedAction, PlannedChange, ProjectPlan};
+use maelstrom_base::id::ProjectName;
+use maelstrom_model::Component;
+use maelstrom_model::failover::NODES_MIN;
+use maelstrom_model::units::format_duration;
+use maelstrom_registry::rows::failovers;
+use maelstrom_registry::rows::releases::ProjectState;
+
+use super::{ReleasePlanner, planned};
+
+impl ReleasePlanner<'_> {
+    /// Refuses failover where it cannot hold. `components` are bound to their nodes.
+    pub(crate) fn check_failover(
+        &self,
+        project: &ProjectName,
+        target: &ProjectState,
+        components: &[Component],
+        nodes: usize,
+    ) -> Result<(), ApiError> {
+        if target.failover_lease.is_none() {
+            return Ok(());
+        }
+        // A cluster that has shrunk gets an alert instead.
+        let is_new = self.catalog.read().failover_lease(project).is_none();
+        let obstacle = if is_new && nodes < NODES_MIN {
+            Some(format!(
+                "that takes three nodes, and the cluster has {nodes}"
+            ))
+        } else {
+            self.failover_obstacle(target, components)
+        };
+        obstacle.map_or(Ok(()), |reason| {
+            let message = format!("project {project} cannot fail over: {reason}");
+            Err(ApiError::invalid(message).hint("change that, or use `--failover off`"))
+        })
+    }
+
+    /// Adds a change of the setting to the plan.
+    pub(crate) fn plan_failover(
+        &self,
+        plan: &mut ProjectPlan,
+        project: &ProjectName,
+        target: &ProjectState,
+    ) {
+        if target.is_removal()
+            || target.failover_lease == self.catalog.read().failover_lease(project)
+        {
+            return;
+        }
+        let effect = match target.failover_lease {
+            Some(lease) => {
+                let time = format_duration(lease);
+                plan.notes.push(format!(
+                    "failover: while the project is awake, it is saved every {}; a node that suddenly loses the majority stops it within {time}, and waking it takes a majority",
+                    format_duration(lease * 2 / 5)
+                ));
+                format!(
+                    "restarts on another node if its own is lost, and loses at most {time} of writes"
+                )
+            }
+            None => "no longer fails over".to_owned(),
+        };
+        plan.changes.push(PlannedChange {
+            fields: vec!["failover".to_owned()],
+            ..planned(PlannedAction::Change, "project", project, &effect)
+        });
+    }
+
+    fn failover_obstacle(&self, target: &ProjectState, components: &[Component]) -> Option<String> {
+        if let Some(reason) = components.iter().find_map(failovers::obstacle) {
+            return Some(reason);
+        }
+        for volume in components.iter().flat_map(Component::writable_volumes) {
+            let policy = self.catalog.read().snapshot_policies.get(&volume);
+            let update = target.policies.get(&volume).cloned().unwrap_or_default();
+            if policy.updated(&update).is_ok_and(|it| it.every.is_none()) {
+                return Some(format!("volume {volume} has no snapshots"));
+            }
+        }
+        let stateful = components.iter().filter(|it| it.is_stateful());
+        let homes: BTreeSet<_> = stateful
+            .filter_map(|it| Some(it.home.as_ref()?.node))
+            .collect();
+        (homes.len() > 1).then(|| "its data is on several nodes".to_owned())
+    }
+}

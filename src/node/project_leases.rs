@@ -1,0 +1,75 @@
+//! Keeps a project that may fail over from running without its lease.
+//!
+//! [`maelstrom_model::failover`] decides on the lease. The node only obeys it.
+
+use std::time::Duration;
+
+use maelstrom_base::id::ProjectName;
+use maelstrom_base::time::{Mono, Now};
+use maelstrom_model::Component;
+use maelstrom_model::failover::{Lease, LeaseFence};
+
+use super::Node;
+
+/// Time before the end of a lease at which the instances are asked to stop. The watchdog kills them at
+/// its end.
+const STOP_MARGIN: Duration = Duration::from_secs(5);
+
+pub(super) fn allows_running(lease: &Lease, now: Mono) -> bool {
+    lease.allows_running(now.after(STOP_MARGIN))
+}
+
+/// Whether a component uses the leased volumes, or runs beside them.
+pub(super) fn covers(project: &ProjectName, lease: &Lease, component: &Component) -> bool {
+    let mut mounts = component.named_volumes();
+    component.locality().project() == Some(project)
+        || mounts.any(|mount| lease.volumes.contains(&mount.source))
+}
+
+impl Node {
+    /// Sets the lease under which a project runs here. Without one, it is free to run.
+    pub fn set_project_lease(&mut self, project: ProjectName, lease: Option<Lease>, now: Now) {
+        self.view.set_lease(project, lease);
+        self.run_project_leases(now);
+    }
+
+    pub(super) fn run_project_leases(&mut self, now: Now) {
+        let leases = self.view.leases();
+        let closed = leases
+            .iter()
+            .filter(|(_, lease)| !allows_running(lease, now.mono))
+            .map(|(project, _)| project);
+        let members = 1 + self.known.others.len() + self.known.stopped.len();
+        let fence = if (1 + self.membership.alive_count()) * 2 > members {
+            LeaseFence::Renewing
+        } else {
+            LeaseFence::Expired
+        };
+        let (known, known_fence) = &self.closed_leases;
+        if closed.clone().eq(known) && (known.is_empty() || fence == *known_fence) {
+            return;
+        }
+        self.closed_leases = (closed.cloned().collect(), fence);
+        let outdated: Vec<_> = self
+            .instances
+            .iter()
+            .map(|activation| activation.component())
+            .filter(|component| component.overrides.lease_fence != self.lease_fence(component))
+            .map(|component| component.name.clone())
+            .collect();
+        for name in outdated {
+            self.define(&name, now);
+        }
+    }
+
+    pub(super) fn lease_fence(&self, component: &Component) -> LeaseFence {
+        let (closed, fence) = &self.closed_leases;
+        let leases = self.view.leases();
+        let mut closed = closed.iter().filter_map(|it| leases.get_key_value(it));
+        if closed.any(|(project, lease)| covers(project, lease, component)) {
+            *fence
+        } else {
+            LeaseFence::Open
+        }
+    }
+}
