@@ -167,7 +167,8 @@ pub(super) async fn follow(
     } else {
         LogCursors::from_log_store(shared, &instance.id).await
     };
-    if position == LogCursors::default() && finished < started {
+    // Docker may date the end of a very short run before its start, so the times alone prove nothing.
+    if position == LogCursors::default() && state.running == Some(true) && finished < started {
         // The output of earlier runs has expired.
         position.0.iter_mut().for_each(|it| it.advance(finished));
     }
