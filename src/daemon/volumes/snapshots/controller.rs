@@ -1,6 +1,10 @@
-//! Takes the scheduled snapshots of this node's volumes, one at a time unless one is slow.
+//! Takes the snapshots of this node's volumes that are due.
+//!
+//! The controller never waits for a snapshot, or it would miss a project that sleeps meanwhile. Each
+//! [`Cause`] has a queue, whose snapshots run one at a time unless one is slow.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,8 +20,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::operation::Progress;
 use super::{SnapshotError, capture, owners, replicas, with_project};
+use crate::context::Context;
 use crate::context::controller::{BoxError, Controller, SingletonKey};
-use crate::volumes::{VolumeManager, fencing};
+use crate::volumes::{VolumeManager, fencing, is_stale};
 
 /// A pass only reads in-memory state, unless work is due.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -28,7 +33,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval at which the size of a volume without snapshots is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How long a snapshot may delay those of other volumes, which would compete with it for the disk.
+/// How long a snapshot may delay the next in its queue, which would compete with it for the disk.
 const COPY_WAIT: Duration = Duration::from_mins(15);
 
 /// Minimum time between two snapshots of a project that are due because it has fallen asleep.
@@ -46,6 +51,8 @@ pub(crate) struct SnapshotController {
     owned: BTreeSet<String>,
     /// The end of each volume's [`SLEEP_INTERVAL`], while that lasts.
     throttled: BTreeMap<String, Mono>,
+    /// Tokio's mutex is fair, so its waiters are a queue.
+    queues: BTreeMap<Cause, Arc<tokio::sync::Mutex<()>>>,
 }
 
 #[derive(Default)]
@@ -56,12 +63,14 @@ pub(crate) struct VolumeState {
     next_measure: Mono,
     /// When the project last fell asleep. A delayed snapshot stays due if it wakes.
     slept: Option<Wall>,
-    /// A snapshot that is slow and continues in the background.
-    running: Option<AbortOnDropHandle<Result<(), SnapshotError>>>,
+    /// The snapshots that are queued or running.
+    tasks: BTreeMap<Cause, AbortOnDropHandle<Result<(), SnapshotError>>>,
+    /// The number of consecutive failures after which a snapshot was still due.
+    failures: u32,
 }
 
 /// Why a snapshot is due.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     /// The first release, or one with a migration, has ended.
     Release,
@@ -69,26 +78,23 @@ enum Cause {
     Schedule,
 }
 
-impl SnapshotController {
-    pub(crate) fn new(manager: &Arc<VolumeManager>) -> Self {
-        Self {
-            manager: Arc::clone(manager),
-            owned: BTreeSet::new(),
-            throttled: BTreeMap::new(),
-        }
-    }
+/// Decides whether a volume needs a snapshot, and takes it.
+struct SnapshotTask {
+    manager: Arc<VolumeManager>,
+    volume: String,
+    /// When the project last fell asleep. `None` while snapshots for that are throttled.
+    slept: Option<Wall>,
+    is_reconfigured: bool,
+}
 
-    fn cause(
-        &self,
-        volume: &String,
-        every: Duration,
-        slept: Option<Wall>,
-        is_reconfigured: bool,
-    ) -> Option<Cause> {
+impl SnapshotTask {
+    fn cause(&self) -> Option<Cause> {
         let context = &self.manager.context;
+        let volume = &self.volume;
         let now = Clock::wall();
-        let is_asleep = self.sleep_times(volume).iter().any(Option::is_some);
+        let is_asleep = sleep_times(context, volume).iter().any(Option::is_some);
         let definitions = context.catalog.read();
+        let every = definitions.snapshot_policies.get(volume).every?;
         let last_move = definitions.volume_moves.get(volume);
         // A sleeping project needs no freeze.
         if last_move.is_some_and(|last| last.is_in_progress())
@@ -101,22 +107,23 @@ impl SnapshotController {
         let current = history.current(status.epoch).cloned();
         let project = definitions.project_using(volume);
         if project.is_some_and(|project| !definitions.previews.0.contains_key(project)) {
+            if let Some(slept) = self.slept
+                && now.since(slept) >= SETTLE_TIME
+                && history.predates(slept)
+            {
+                return Some(Cause::Sleep);
+            }
             // After a failure, the schedule retries with its backoff.
             let saved = current.as_ref().and_then(|it| it.release);
             if status.error.is_none() && definitions.has_migrated_since(volume, saved) {
                 return Some(Cause::Release);
-            }
-            if slept.is_some_and(|at| now.since(at) >= SETTLE_TIME && history.predates(at))
-                && !self.throttled.contains_key(volume)
-            {
-                return Some(Cause::Sleep);
             }
         }
         // After a move, a replica on this node no longer protects the volume, and the operator is
         // about to delete the stale copy or shut down its node.
         let was_moved = last_move.is_some_and(|last| last.has_moved_to(context.me.node));
         let is_urgent = was_moved && status.attempted == status.since
-            || is_reconfigured && status.error.is_some();
+            || self.is_reconfigured && status.error.is_some();
         let history = history.clone();
         drop(definitions);
         let lacks_replica =
@@ -124,28 +131,99 @@ impl SnapshotController {
         (is_urgent || history.is_due(every, lacks_replica, now)).then_some(Cause::Schedule)
     }
 
-    /// For each component that mounts a volume, the time since which it has been asleep.
-    fn sleep_times(&self, volume: &str) -> Vec<Option<Wall>> {
-        let context = &self.manager.context;
-        let users = context.catalog.read().users(volume);
-        let times = users.iter().map(|name| {
-            let (component, _) = context.catalog.live(name)?;
-            // A command can run in a stopped component without waking its project.
-            let SleepPhase::Asleep { since } =
-                context.view.status().sleep_status(&component)?.phase
-            else {
-                return None;
-            };
-            (!component.overrides.is_stopped).then_some(since)
+    /// The volume may have left this node while the task was queued.
+    fn is_still_here(&self) -> bool {
+        let me = self.manager.context.me.node;
+        let definitions = self.manager.context.catalog.read();
+        owners(&definitions).get(&self.volume) == Some(&me)
+            && !is_stale(&definitions, &self.volume, me)
+    }
+
+    async fn run(self, queue: &tokio::sync::Mutex<()>) -> Result<(), SnapshotError> {
+        let manager = &self.manager;
+        let required = BTreeSet::from([self.volume.clone()]);
+        let (turn, lock) = loop {
+            let turn = queue.lock().await;
+            let volumes = with_project(&manager.context, required.clone());
+            // Do not let a long operation on one volume delay the others.
+            if let Ok(lock) = tokio::time::timeout(INTERVAL, manager.snapshots.lock(volumes)).await
+            {
+                break (turn, lock);
+            }
+        };
+        if !self.is_still_here() {
+            return Ok(());
+        }
+        let mut snapshot = pin!(async {
+            // Another snapshot of the project may have served meanwhile.
+            match self.cause() {
+                None => Ok(()),
+                Some(Cause::Schedule) => capture::refresh(manager, &lock, &required).await,
+                Some(Cause::Release | Cause::Sleep) => {
+                    let progress = Progress::default();
+                    capture::create(manager, &lock, &required, Trigger::Scheduled, &progress).await
+                }
+            }
         });
-        times.collect()
+        if let Ok(result) = tokio::time::timeout(COPY_WAIT, &mut snapshot).await {
+            return result;
+        }
+        drop(turn);
+        snapshot.await
+    }
+}
+
+/// For each component that mounts a volume, the time since which it has been asleep.
+fn sleep_times(context: &Context, volume: &str) -> Vec<Option<Wall>> {
+    let users = context.catalog.read().users(volume);
+    let times = users.iter().map(|name| {
+        let (component, _) = context.catalog.live(name)?;
+        // A command can run in a stopped component without waking its project.
+        let SleepPhase::Asleep { since } = context.view.status().sleep_status(&component)?.phase
+        else {
+            return None;
+        };
+        (!component.overrides.is_stopped).then_some(since)
+    });
+    times.collect()
+}
+
+impl SnapshotController {
+    pub(crate) fn new(manager: &Arc<VolumeManager>) -> Self {
+        Self {
+            manager: Arc::clone(manager),
+            owned: BTreeSet::new(),
+            throttled: BTreeMap::new(),
+            queues: BTreeMap::new(),
+        }
+    }
+
+    fn enqueue(&mut self, task: SnapshotTask, cause: Cause, state: &mut VolumeState) {
+        let context = &self.manager.context;
+        if cause == Cause::Sleep {
+            let until = context.clock.mono().after(SLEEP_INTERVAL);
+            let volumes = with_project(context, [task.volume.clone()].into());
+            self.throttled
+                .extend(volumes.into_iter().map(|it| (it, until)));
+        }
+        let pause = match state.failures {
+            0 => Duration::ZERO,
+            failures => Self::BACKOFF.pause(failures, fastrand::u64(..)),
+        };
+        let queue = Arc::clone(self.queues.entry(cause).or_default());
+        let spawned = telemetry::spawn("snapshot", async move {
+            tokio::time::sleep(pause).await;
+            task.run(&queue).await
+        });
+        state.tasks.insert(cause, AbortOnDropHandle::new(spawned));
     }
 
     /// Whether a volume's snapshot is older than its interval, but nothing has run since.
     fn is_unchanged(&self, volume: &str, every: Duration) -> bool {
-        let times: Option<Vec<_>> = self.sleep_times(volume).into_iter().collect();
+        let context = &self.manager.context;
+        let times: Option<Vec<_>> = sleep_times(context, volume).into_iter().collect();
         let asleep = times.into_iter().flatten().max();
-        let definitions = self.manager.context.catalog.read();
+        let definitions = context.catalog.read();
         let history = definitions.snapshots.get(volume);
         history.zip(asleep).is_some_and(|(history, since)| {
             history.status.as_ref().is_some_and(|it| it.error.is_none())
@@ -185,16 +263,24 @@ impl SnapshotController {
         Ok(())
     }
 
-    async fn measure(&self, volume: &str) -> Result<(), BoxError> {
-        if let Ok(usage) = self.manager.agent.copier()?.usage(volume).await {
-            let edit = rows::snapshots::update([volume.to_owned()], move |_, history, _| {
-                if let Some(status) = &mut history.status {
-                    status.bytes = Some(usage.bytes);
-                }
-            });
-            self.manager.context.registry_writer.edit(edit).await?;
-        }
-        Ok(())
+    /// Records the size of a volume without snapshots, which is as slow as one for many files.
+    fn enqueue_measurement(&mut self, volume: String, state: &mut VolumeState) {
+        let manager = Arc::clone(&self.manager);
+        let queue = Arc::clone(self.queues.entry(Cause::Schedule).or_default());
+        let measure = async move {
+            let _turn = queue.lock().await;
+            if let Ok(usage) = super::copier(&manager)?.usage(&volume).await {
+                let edit = rows::snapshots::update([volume], move |_, history, _| {
+                    if let Some(status) = &mut history.status {
+                        status.bytes = Some(usage.bytes);
+                    }
+                });
+                manager.context.registry_writer.edit(edit).await?;
+            }
+            Ok(())
+        };
+        let spawn = || AbortOnDropHandle::new(telemetry::spawn("measure", measure));
+        state.tasks.entry(Cause::Schedule).or_insert_with(spawn);
     }
 }
 
@@ -234,14 +320,19 @@ impl Controller for SnapshotController {
         volume: &String,
         state: &mut VolumeState,
     ) -> Result<(), BoxError> {
-        if let Some(task) = state.running.take_if(|task| task.is_finished()) {
-            task.await??;
-        }
-        if state.running.is_some() {
-            return Ok(());
-        }
         let manager = &self.manager;
         let context = &self.manager.context;
+        let asleep = sleep_times(context, volume).into_iter().flatten().max();
+        state.slept = asleep.or(state.slept);
+        let finished = state.tasks.extract_if(.., |_, it| it.is_finished()).next();
+        if let Some((_, task)) = finished {
+            let result = task.await?;
+            state.failures = match result {
+                Ok(()) => 0,
+                Err(_) => state.failures.saturating_add(1),
+            };
+            result?;
+        }
         let policy = context.catalog.read().snapshot_policies.get(volume);
         let is_owned = self.owned.contains(volume)
             && match capture::observe(manager, volume).await {
@@ -260,54 +351,32 @@ impl Controller for SnapshotController {
             state.next_release = now.after(RELEASE_INTERVAL);
             self.release_staging(volume, every.is_some()).await?;
         }
-        let previous = state.policy.replace(policy.clone());
-        let is_reconfigured = previous.is_some_and(|previous| previous != policy);
+        let is_reconfigured = state.policy.as_ref().is_some_and(|it| *it != policy);
+        // A snapshot that began with the old policy may still fail.
+        if state.tasks.is_empty() {
+            state.policy = Some(policy);
+        }
         let Some(every) = every else {
             if is_owned && now >= state.next_measure {
                 state.next_measure = now.after(MEASURE_INTERVAL);
-                self.measure(volume).await?;
+                self.enqueue_measurement(volume.clone(), state);
             }
             return Ok(());
         };
-        let asleep = self.sleep_times(volume).into_iter().flatten().max();
-        state.slept = asleep.or(state.slept);
-        match self.cause(volume, every, state.slept, is_reconfigured) {
-            None => return Ok(()),
+        let is_throttled = self.throttled.contains_key(volume);
+        let task = SnapshotTask {
+            manager: Arc::clone(manager),
+            volume: volume.clone(),
+            slept: if is_throttled { None } else { state.slept },
+            is_reconfigured,
+        };
+        match task.cause() {
+            None => state.failures = 0,
+            Some(cause) if state.tasks.contains_key(&cause) => {}
             Some(Cause::Schedule) if self.is_unchanged(volume, every) => {
-                return self.confirm_unchanged(volume).await;
+                self.confirm_unchanged(volume).await?;
             }
-            Some(_) => {}
-        }
-        // Do not let a long operation on one volume delay the others.
-        let required = BTreeSet::from([volume.clone()]);
-        let volumes = with_project(context, required.clone());
-        let lock = tokio::time::timeout(INTERVAL, manager.snapshots.lock(volumes)).await;
-        if let Ok(lock) = lock
-            && let Some(cause) = self.cause(volume, every, state.slept, is_reconfigured)
-        {
-            if cause == Cause::Sleep {
-                let until = now.after(SLEEP_INTERVAL);
-                self.throttled
-                    .extend(lock.volumes.iter().map(|it| (it.clone(), until)));
-            }
-            let manager = Arc::clone(&self.manager);
-            let mut task = AbortOnDropHandle::new(telemetry::spawn("snapshot", async move {
-                if cause == Cause::Schedule {
-                    return capture::refresh(&manager, &lock, &required).await;
-                }
-                capture::create(
-                    &manager,
-                    &lock,
-                    &required,
-                    Trigger::Scheduled,
-                    &Progress::default(),
-                )
-                .await
-            }));
-            match tokio::time::timeout(COPY_WAIT, &mut task).await {
-                Ok(result) => result??,
-                Err(_) => state.running = Some(task),
-            }
+            Some(cause) => self.enqueue(task, cause, state),
         }
         Ok(())
     }

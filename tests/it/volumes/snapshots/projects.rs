@@ -117,6 +117,40 @@ fn a_sleeping_project_is_saved_and_restored_on_a_node_that_has_its_subnet_free()
 
 #[test]
 #[ignore = "requires root, dockerd and restic"]
+fn a_slow_snapshot_of_another_project_neither_delays_nor_drops_that_of_a_sleep() {
+    let fleet = Fleet::start("queues", 3);
+    let shop = file("shop");
+    deploy(&fleet, &shop, "");
+    let home = fleet.await_ready("shop-db");
+    next_point(&fleet, &Value::Null);
+    // This returns only once all of the shop's uploads have ended.
+    fleet.snapshot(home, "shop_rows");
+    let first = next_point(&fleet, &Value::Null);
+
+    let mut blog = file("blog");
+    blog["services"] = json!({"db": blog["services"]["db"]});
+    blog["services"]["db"]["x-maelstrom"]["constraints"] = json!([format!("node=n{home}")]);
+    std::fs::write(fleet.restic_file(home, "hold-backup"), "").expect("a file");
+    deploy(&fleet, &blog, "");
+    fleet.until("the blog's first upload hangs", || {
+        fleet.restic_file(home, "held").exists()
+    });
+
+    fleet.write(home, "shop_rows", "order");
+    let uploads = || {
+        let log = std::fs::read_to_string(fleet.restic_file(home, "log")).expect("a log");
+        log.lines().filter(|line| *line == "backup").count()
+    };
+    let before = uploads();
+    deploy(&fleet, &shop, "--idle 2s --no-snapshot");
+    fleet.until("the shop's upload begins", || uploads() > before);
+    deploy(&fleet, &shop, "--idle never --no-snapshot");
+    fleet.release(home, "backup");
+    next_point(&fleet, &first);
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
 fn a_volume_that_needs_too_long_a_freeze_is_saved_once_it_sleeps() {
     let fleet = Fleet::start("suspended", 3);
     let mut shop = file("shop");
