@@ -50,7 +50,7 @@ pub(super) async fn plan_restore(
         Some(name) => Some(resolve_node(&context, name).await?),
         None => None,
     };
-    let plan = survey_and_plan(&context, &selector, target).await?;
+    let plan = survey_and_plan(&context, &selector, target, None).await?;
     for step in &plan.steps {
         authorize_step(&context, step)?;
     }

@@ -11,7 +11,7 @@ use maelstrom_observe::events::TEXT_MAX;
 use maelstrom_registry::rows::Definitions;
 
 use crate::context::Context;
-use crate::volumes::restore::plan::plan_without;
+use crate::volumes::restore::plan::survey_and_plan;
 use crate::volumes::snapshots::operation::Progress;
 use crate::volumes::{VolumeManager, snapshots};
 
@@ -94,7 +94,7 @@ pub(super) async fn plan(
         allow_empty: true,
         ..RestoreSelector::default()
     };
-    let planned = plan_without(context, &selector, None, Some(home)).await;
+    let planned = survey_and_plan(context, &selector, None, Some(home)).await;
     let mut plan = planned.map_err(|error| error.to_string())?;
     if let Some(reason) = plan.skipped.pop() {
         return Err(reason);

@@ -47,17 +47,9 @@ struct Survey {
     is_unattended: bool,
 }
 
-/// Queries the nodes and plans a restore. `target` is the ID of the selector's `node`.
+/// Queries the nodes and plans a restore. `target` is the ID of the selector's `node`. For a failover,
+/// `home` counts as lost even if it is up.
 pub(crate) async fn survey_and_plan(
-    context: &Context,
-    selector: &RestoreSelector,
-    target: Option<NodeId>,
-) -> Result<RestorePlan, ApiError> {
-    plan_without(context, selector, target, None).await
-}
-
-/// Like [`survey_and_plan`]. For a failover, `home` counts as lost even if it is up.
-pub(crate) async fn plan_without(
     context: &Context,
     selector: &RestoreSelector,
     target: Option<NodeId>,
