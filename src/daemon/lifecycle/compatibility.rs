@@ -67,6 +67,7 @@ fn released_rpcs_are_compatible() {
     check::<fencing::FindForeignVolume>();
     check::<fencing::GetEpochs>();
     check::<fencing::GetOwnership>();
+    check::<fencing::GetVote>();
     check::<fencing::Unfence>();
     check::<moves::rpc::GetMove>();
     check::<moves::rpc::StartMove>();

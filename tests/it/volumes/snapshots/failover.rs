@@ -24,7 +24,7 @@ impl Fleet {
 fn deploy(fleet: &Fleet, file: &Value, flags: &str) -> (i32, String) {
     let path = fleet.dir.path().join("compose.yaml");
     std::fs::write(&path, file.to_string()).expect("a file");
-    let flags = format!("--allow network {flags}");
+    let flags = format!("--allow all {flags}");
     fleet.run(0, &format!("deploy --yes -f {} {flags}", path.display()))
 }
 
@@ -48,13 +48,27 @@ fn the_setting_is_checked_and_remembered_and_a_saved_project_wakes() {
     unsaved["volumes"]["rows"] = json!({"x-maelstrom": {"every": "off"}});
     let mut fixed = shop.clone();
     fixed["services"]["db"]["x-maelstrom"]["constraints"] = json!(["node=n1"]);
+    let mut published = shop.clone();
+    published["services"]["db"]["x-maelstrom"]["http"]["port"] = json!(8080);
+    published["services"]["db"]["ports"] = json!(["7070:7070"]);
+    let mut bound = shop.clone();
+    bound["services"]["web"]["volumes"] = json!(["/srv/uploads:/data"]);
+    let mut driven = shop.clone();
+    driven["volumes"]["rows"] = json!({"driver_opts": {"type": "tmpfs", "device": "tmpfs"}});
     for (file, flag, reason) in [
         (&shop, "5", "a duration from 1m to 1h"),
         (&unsaved, "5m", "volume shop_rows has no snapshots"),
         (&fixed, "5m", "shop-db is fixed to node n1"),
+        (&published, "5m", "shop-db publishes a port"),
+        (
+            &bound,
+            "5m",
+            "shop-web writes to the host path /srv/uploads",
+        ),
+        (&driven, "5m", "volume shop_rows has a volume driver"),
     ] {
         let (code, text) = deploy(&fleet, file, &format!("--failover {flag}"));
-        assert!(code != 0 && text.contains(reason), "{text}");
+        assert!(code != 0 && text.contains(reason), "{reason}: {text}");
     }
 
     let text = deployed(&fleet, "--failover 1m --idle 2s");
