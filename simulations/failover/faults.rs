@@ -156,7 +156,7 @@ impl World {
         let other = self.any_host();
         let host = if self.below(3) > 0 { home } else { other };
         let is_up = self.hosts[host].is_responsive(self.tick);
-        match self.below(22) {
+        match self.below(23) {
             0 => self.kill_daemon(host),
             1 => self.power_off(host),
             2 => self.stop_daemon(host),
@@ -195,6 +195,15 @@ impl World {
                 self.note(host, "disk lost");
             }
             16 | 17 => self.operate(other),
+            18 if home != other => {
+                // The others keep acknowledging offers of which `other` never learns.
+                self.reconnect();
+                self.cuts.insert((home.min(other), home.max(other)));
+                let rest = (0..self.hosts.len()).filter(|it| ![home, other].contains(it));
+                self.congested.extend(rest);
+                self.note(other, "left behind");
+                self.run_for(2 * LEASE);
+            }
             _ => self.reconnect(),
         }
     }
