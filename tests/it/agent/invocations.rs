@@ -52,7 +52,13 @@ fn begin(node: &Daemon, name: &str, dir: &Path, way: Way) -> Option<TcpStream> {
 
 /// The instances of a component that have an event in flight.
 fn busy(node: &Daemon, name: &str) -> Vec<Value> {
-    let mut instances = node.instances();
+    let mut list = Value::Null;
+    // On a busy machine, a node can miss the deadline and be left out.
+    node.until("all nodes list their instances", || {
+        list = node.get_json("/v1/instances");
+        list["missing_nodes"].is_null()
+    });
+    let mut instances = list["items"].as_array().expect("a list").clone();
     instances.retain(|instance| instance["component"] == name && instance["in_flight"] != 0);
     instances
 }
