@@ -226,7 +226,9 @@ fn probes_fail_while_the_node_of_a_sleeping_project_is_down() {
     cluster.until("the probe fails", || probe(&cluster) == 503);
     cluster.start_again(2, host);
     cluster.until("the probe succeeds", || probe(&cluster) == 200);
-    assert!(is_asleep(&cluster.nodes[2], "shop"));
+    assert!(cluster.nodes[2].instances().is_empty(), "a probe woke it");
+    // The node answers probes before it has published its status.
+    until_asleep(&cluster.nodes[2], "shop");
 }
 
 #[test]
