@@ -38,6 +38,7 @@
 //! - `START_DELAY_MS`, `EXIT_AT_ONCE=<code>`, `NEVER_LISTEN`
 //! - `FAILS_TO_LOAD=<ms>`: like gunicorn without its application, it listens, accepts nothing, and
 //!   ends after that time
+//! - `CLOSES_PORT`: stops listening at the first connection, and ends a moment later
 //! - `IGNORE_TERM`: runs under a shell that ignores SIGTERM
 //! - `WITNESS=<file>`: appends its id to the file every 10 ms
 //! - `BIND`: default 127.0.0.1; 0.0.0.0 in a container
@@ -125,6 +126,12 @@ fn main() {
     println!("testapp listens on {bind}:{port}");
     if let Some(ms) = env("FAILS_TO_LOAD") {
         std::thread::sleep(Duration::from_millis(ms.parse().unwrap_or(0)));
+        exit(3);
+    }
+    if env("CLOSES_PORT").is_some() {
+        _ = listener.accept();
+        drop(listener);
+        std::thread::sleep(Duration::from_millis(400));
         exit(3);
     }
     if env("TELL_PEER").is_some() {

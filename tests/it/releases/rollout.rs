@@ -95,6 +95,10 @@ fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_reque
         let broken = json!({"env": {"MARK": "5", "FAILS_TO_LOAD": "400"}});
         put(&cluster.nodes[0], broken);
         rolled_back(5, "api: ");
+        // The same, but its port is closed again right after the first probe.
+        let broken = json!({"env": {"MARK": "6", "CLOSES_PORT": "1"}});
+        put(&cluster.nodes[1], broken);
+        rolled_back(6, "api: ");
     });
     all_served(&cluster, &responses);
 }

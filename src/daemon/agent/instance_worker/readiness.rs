@@ -486,22 +486,23 @@ impl InstanceTask {
         address: SocketAddr,
         left: &impl Fn() -> Duration,
     ) -> Result<(), HealthError> {
-        let Ok(_connection) = TcpStream::connect(address).await else {
-            return Ok(());
-        };
+        let mut connection = TcpStream::connect(address).await;
         let mut is_held = false;
         let mut checks = 0;
         loop {
             tokio::time::sleep(ACCEPT_CHECK_BACKOFF.pause(checks, fastrand::u64(..))).await;
             checks += 1;
             match self.runtime().queued(&self.id, address.port()).await {
-                Some(0) => return Ok(()),
-                // Assume readiness if the runtime cannot inspect the instance's sockets.
-                None if !is_held => return Ok(()),
-                // The socket disappeared because the instance is exiting. Keep waiting, since the
-                // exit is reported separately.
-                None => {}
-                Some(_) => is_held = true,
+                Some(0) if connection.is_ok() => return Ok(()),
+                Some(1..) => is_held = true,
+                // The port has closed since the probe, or the runtime cannot inspect the sockets. Only
+                // the latter counts as ready. An exit is reported separately.
+                queued => {
+                    connection = TcpStream::connect(address).await;
+                    if queued.is_none() && !is_held && connection.is_ok() {
+                        return Ok(());
+                    }
+                }
             }
             if left().is_zero() {
                 return Err(HealthError::NotAccepting(address));
