@@ -206,9 +206,10 @@ impl Monitor {
             view.text = format!("{limit} {}", view.text);
         }
         let needs_force = takeover::is_degraded_pair(&self.context);
-        let (recovery, command) =
-            status::recovery(&self.lost_volumes(problem, volumes), now, needs_force);
-        view.text.push_str(&recovery);
+        let lost = self.lost_volumes(problem, volumes);
+        let pending = failover::status::describe_pending(&self.context, &lost);
+        let (recovery, command) = status::recovery(&lost, now, needs_force);
+        view.text.extend([pending, recovery]);
         if let Some(command) = command {
             let purpose = "restore volumes on another node (loses writes since the snapshot)";
             // The first command stays a read-only one, because alerts recommend it.

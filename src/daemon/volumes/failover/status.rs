@@ -1,6 +1,8 @@
 //! Tells whether a project could fail over now. All of it comes from replicated state, so it is also
 //! known while the project's node is down.
 
+use std::collections::BTreeSet;
+
 use maelstrom_admin::api::{FailoverView, RestoreStep, VolumeContent};
 use maelstrom_base::id::ProjectName;
 use maelstrom_base::time::Wall;
@@ -11,7 +13,7 @@ use maelstrom_model::units::format_duration;
 use maelstrom_observe::events::Subject;
 
 use crate::context::Context;
-use crate::volumes::status::outage;
+use crate::volumes::status::{VolumeStatus, outage};
 
 /// `None` unless failover is turned on.
 pub(crate) fn view(context: &Context, project: &ProjectName) -> Option<FailoverView> {
@@ -60,6 +62,24 @@ fn describe(context: &Context, project: &ProjectName) -> Option<(FailoverView, O
         Terms::Sealed { .. } => "ready; asleep and saved, so nothing is lost".to_owned(),
     };
     Some((view(true, text), None))
+}
+
+/// A sentence that names the projects which will take these lost volumes to another node, if any will.
+pub(crate) fn describe_pending(context: &Context, lost: &[&VolumeStatus]) -> String {
+    let project = |volume: &&VolumeStatus| {
+        let definitions = context.catalog.read();
+        definitions.project_using(&volume.name).cloned()
+    };
+    let mut projects: BTreeSet<_> = lost.iter().filter_map(project).collect();
+    projects.retain(|project| view(context, project).is_some_and(|it| it.ready));
+    if projects.is_empty() {
+        return String::new();
+    }
+    let names: Vec<_> = projects.iter().map(ProjectName::as_str).collect();
+    format!(
+        " No command is needed for {}, which will fail over.",
+        names.join(", ")
+    )
 }
 
 /// The projects that have been unable to fail over for longer than their lease.

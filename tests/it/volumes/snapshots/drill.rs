@@ -348,6 +348,10 @@ fn run_with_failover(seed: u32) {
         !running.expect("a list").is_empty()
     };
     let via = fleet.node(others[0]);
+    fleet.until("status says that the operator can wait", || {
+        let problems = via.get_json("/v1/overview")["problems"].to_string();
+        problems.contains("No command is needed for shop")
+    });
     while via.get_json("/v1/components/shop-db")["home"]["node"] == format!("n{lost}") {
         let status = || fleet.run(others[0], "status").1;
         assert!(
