@@ -170,7 +170,7 @@ impl ApiContext {
             conflicts = plan_conflicts(self, &plan, &components).await;
         }
         if let ReleaseOwner::Project(name) = &owner {
-            let node = target.direct_node.as_ref().map(|(node, _)| *node);
+            let node = target.project_node();
             let found = host_conflicts(self, name, &components, node, &mut plan.warnings);
             conflicts.extend(found.await);
         }

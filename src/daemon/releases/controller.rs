@@ -161,6 +161,7 @@ struct Pass<'a> {
     agent: &'a Arc<Agent>,
     observed: &'a ObservedRelease,
     target: &'a ProjectState,
+    before: &'a ProjectState,
     /// The state that the release is heading for: the target, or the previous one in a rollback.
     content: &'a ProjectState,
     is_going_back: bool,
@@ -211,6 +212,7 @@ impl ReleaseProgress {
             agent,
             observed,
             target: &target,
+            before: &before,
             content: if is_going_back { &before } else { &target },
             is_going_back,
         };
@@ -478,9 +480,10 @@ pub(crate) fn put_component(
             others.collect::<Vec<Component>>(),
         )
     };
+    let planned = context.catalog.read().binding_in(content, name);
     let (component, binding) = context
         .node_bindings()
-        .bind(new, &co_deployed, content.bindings.get(name))
+        .bind(new, &co_deployed, planned.as_ref())
         .map_err(|error| EditError::Rejected(error.message))?;
     // Record a restored definition as an undo, so that no automatic rollback restores the bad revision.
     let restored = is_undo.then(|| revisions::matching(&context.catalog.read(), &component));
@@ -513,15 +516,16 @@ impl Pass<'_> {
     async fn put(&self, name: ComponentName) -> Result<(), EditError> {
         let context = &*self.agent.context;
         let release = &self.observed.project.release;
-        // A project moves with its first change, when the new node has its images.
+        // A project moves with its first change, when the new node has its images. The edit does nothing
+        // if a move or a restore has taken it elsewhere since the plan.
+        let from = self.before.project_node();
         if let ReleaseOwner::Project(project) = &self.observed.name
             && let Some((to, node)) = self.content.direct_node.clone()
+            && from != Some(to)
+            && release.put.is_empty()
         {
-            let from = context.catalog.read().project_nodes.node(project);
-            if from != Some(to) && release.put.is_empty() {
-                let relocate = project_nodes::relocate(project.clone(), from, to, node);
-                self.edit(relocate).await?;
-            }
+            let relocate = project_nodes::relocate(project.clone(), from, to, node);
+            self.edit(relocate).await?;
         }
         let edit = if let Some(wanted) = self.content.components.get(&name) {
             let put = put_component(context, self.content, &name, self.is_undo())?;

@@ -29,9 +29,9 @@ impl BindingController {
         // that gets a writer.
         if component.home.is_none()
             && let Some(planned) = self.0.catalog.read().planned_binding(name)
-            && component.needs_binding(planned)
+            && component.needs_binding(&planned)
         {
-            return Some(node_bindings::bind(name.clone(), None, planned.clone()));
+            return Some(node_bindings::bind(name.clone(), None, planned));
         }
         let sharers = self.0.catalog.read().sharers(&component);
         let placement = self.0.view.placement();

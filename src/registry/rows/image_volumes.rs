@@ -75,11 +75,10 @@ pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
         let all = [known, &new].concat();
         let mut writes = Vec::new();
         // Bind in the same edit, or the component would start on an arbitrary node first.
-        if let Some(planned) = definitions.planned_binding(&name)
+        if let Some(mut binding) = definitions.planned_binding(&name)
             && let Ok(mut declared) = Component::parse_stored(&name, &component.to_doc(), &all)
         {
             declared.home.clone_from(&component.home);
-            let mut binding = planned.clone();
             binding
                 .volumes
                 .extend(declared.kept_volumes().into_iter().map(str::to_owned));

@@ -49,6 +49,11 @@ impl ProjectNodeRows {
         Some(self.0.get(project)?.node)
     }
 
+    /// Like [`Self::node`], with the name that the node had when it was chosen.
+    pub(super) fn named_node(&self, project: &ProjectName) -> Option<(NodeId, String)> {
+        self.0.get(project).map(|it| (it.node, it.name.clone()))
+    }
+
     /// The binding of a colocated service that has none of its own.
     pub fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
         let binding = self.0.get(component.locality().project()?);

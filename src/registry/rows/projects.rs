@@ -292,9 +292,41 @@ impl Definitions {
     }
 
     /// Returns the binding that an in-progress release has planned for a component.
-    pub fn planned_binding(&self, name: &ComponentName) -> Option<&component::NodeBinding> {
+    pub fn planned_binding(&self, name: &ComponentName) -> Option<component::NodeBinding> {
         self.rolling()
-            .find_map(|content| content.bindings.get(name))
+            .find_map(|content| self.binding_in(content, name))
+    }
+
+    /// Returns the binding that the plan of `target` chose for a component. If a move or a restore has
+    /// taken the project elsewhere since, the binding follows it, unless it has data that stayed behind.
+    pub fn binding_in(
+        &self,
+        target: &ProjectState,
+        name: &ComponentName,
+    ) -> Option<component::NodeBinding> {
+        let mut binding = target.bindings.get(name)?.clone();
+        let is_left_behind = |volume: &String| {
+            let mut rows = self.node_bindings.having(volume);
+            rows.any(|(_, row)| row.node == binding.node)
+        };
+        if target.project_node() == Some(binding.node)
+            && binding.paths.is_empty()
+            && !binding.volumes.iter().any(is_left_behind)
+            && let Some(moved) = self.node_moved_to(name)
+        {
+            (binding.node, binding.name) = moved;
+        }
+        Some(binding)
+    }
+
+    /// The node of a component's project, if it is not the one on which its open release began.
+    fn node_moved_to(&self, name: &ComponentName) -> Option<(NodeId, String)> {
+        let (project, row) = self.projects.containing(name)?;
+        let before = self
+            .releases
+            .get(project, row.release.id, ReleaseSide::Before)?;
+        let current = self.project_nodes.named_node(project)?;
+        (row.release.is_open() && before.project_node() != Some(current.0)).then_some(current)
     }
 
     /// Returns the artifacts needed to apply or roll back releases.
@@ -420,11 +452,11 @@ impl BeginRelease {
         if let Some(preview) = &target.preview {
             writes.push(preview.write(definitions)?);
         }
-        if let (ReleaseOwner::Project(project), Some((node, node_name))) =
-            (&name, &target.direct_node)
-            && definitions.project_nodes.node(project).is_none()
-        {
-            writes.push(project_nodes::write(project, *node, node_name)?);
+        if let ReleaseOwner::Project(project) = &name {
+            before.direct_node = definitions.project_nodes.named_node(project);
+            if let (None, Some((node, node_name))) = (&before.direct_node, &target.direct_node) {
+                writes.push(project_nodes::write(project, *node, node_name)?);
+            }
         }
         for (volume, update) in &target.policies {
             let old = definitions.snapshot_policies.get(volume);

@@ -66,8 +66,8 @@ pub struct ProjectState {
     pub external_volumes: BTreeSet<String>,
     /// The node bindings that the plan chose.
     pub bindings: BTreeMap<ComponentName, NodeBinding>,
-    /// The node that the plan chose for the direct services, and its name. It is written before the
-    /// first of them changes.
+    /// The node of the direct services, and its name. A target's is written before the first of them
+    /// changes.
     pub direct_node: Option<(NodeId, String)>,
     /// Snapshot settings by volume name. They are written when the release begins.
     pub policies: BTreeMap<String, PolicyUpdate>,
@@ -150,6 +150,11 @@ impl ProjectState {
             owner.parse().ok()?,
             serde_json::from_slice(&row.bytes).ok()?,
         ))
+    }
+
+    /// The ID in [`Self::direct_node`].
+    pub fn project_node(&self) -> Option<NodeId> {
+        self.direct_node.as_ref().map(|(node, _)| *node)
     }
 
     pub fn members(&self) -> ProjectResources {

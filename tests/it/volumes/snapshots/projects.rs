@@ -190,6 +190,49 @@ fn rewound_data_keeps_its_release_until_the_next_one() {
     assert_eq!(saved_release(), 3);
 }
 
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_release_does_not_return_a_restored_project_to_the_node_of_its_plan() {
+    let mut fleet = Fleet::start("replanned", 3);
+    let mut shop = file("shop");
+    shop["services"]["web"]["volumes"] = json!([]);
+    deploy(&fleet, &shop, "");
+    let home = fleet.await_ready("shop-db");
+    let via = (home + 1) % 3;
+    fleet.snapshot(home, "shop_rows");
+
+    // The job makes the release begin with a snapshot, during which the host is lost.
+    let services = &mut shop["services"];
+    services["migrate"] = json!({
+        "image": IMAGE, "environment": {"EXIT_AT_ONCE": "0"}, "depends_on": ["db"], "volumes": ["files:/data"],
+        "x-maelstrom": {"pull": "never"},
+    });
+    services["web"]["depends_on"] =
+        json!({"migrate": {"condition": "service_completed_successfully"}});
+    services["web"]["volumes"] = json!(["files:/data"]);
+    let path = fleet.dir.path().join("compose.yaml");
+    std::fs::write(&path, shop.to_string()).expect("a file");
+    fleet.write(home, "shop_rows", "changed");
+    let line = format!("deploy --yes --allow network -f {}", path.display());
+    let client = fleet.hold(via, &line, home, "backup");
+    fleet.power_off(home);
+    fleet.release(home, "backup");
+    fleet.await_membership();
+    fleet.ok(via, "volume restore --project shop --yes");
+    // The release finds the snapshot's operation gone, and starts one on the volume's new node.
+    fleet.boot(home);
+
+    let output = client.wait_with_output().expect("a status");
+    // On a slow machine, the release gives up on the snapshot before the host is back.
+    let has_given_up = String::from_utf8_lossy(&output.stderr).contains("pre-release snapshot of");
+    assert!(
+        output.status.success() || has_given_up,
+        "{output:?}\n{}",
+        fleet.logs()
+    );
+    assert_eq!(fleet.await_ready("shop-web"), fleet.await_ready("shop-db"));
+}
+
 fn take_subnet(fleet: &Fleet, host: usize) {
     let network = json!({"Name": "foreign", "IPAM": {"Config": [{"Subnet": "10.99.7.0/24"}]}});
     fleet.machines.engines[host].call("POST", "/networks/create", Some(&network));
