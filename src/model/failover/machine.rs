@@ -347,7 +347,7 @@ impl Failover {
         let mut others = facts.live.clone();
         others.remove(&self.me);
         if !is_majority(&others, &facts.members) {
-            return Err("the other nodes that are up are no majority".to_owned());
+            return Err("losing its node would leave no majority".to_owned());
         }
         Ok(lease)
     }

@@ -117,7 +117,14 @@ pub(super) fn of(
             ],
         ),
         ProblemKind::Failover => ("project", "Project {} cannot fail over", &[PROJECT]),
-        ProblemKind::FailedOver => ("project", "Project {} has failed over", &[PROJECT]),
+        ProblemKind::FailedOver => (
+            "project",
+            "Project {} has failed over",
+            &[
+                ["maelctl volume ls", "find the copy on the old node"],
+                PROJECT,
+            ],
+        ),
         ProblemKind::Offsite => (
             "backup",
             "The off-site backup is failing, overdue or paused",

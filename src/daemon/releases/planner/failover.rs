@@ -11,6 +11,7 @@ use maelstrom_registry::rows::failovers;
 use maelstrom_registry::rows::releases::ProjectState;
 
 use super::{ReleasePlanner, planned};
+use crate::volumes::failover::status::SPLIT_DATA;
 
 impl ReleasePlanner<'_> {
     /// Refuses failover where it cannot hold. `components` are bound to their nodes.
@@ -85,6 +86,6 @@ impl ReleasePlanner<'_> {
         let homes: BTreeSet<_> = stateful
             .filter_map(|it| Some(it.home.as_ref()?.node))
             .collect();
-        (homes.len() > 1).then(|| "its data is on several nodes".to_owned())
+        (homes.len() > 1).then(|| SPLIT_DATA.to_owned())
     }
 }

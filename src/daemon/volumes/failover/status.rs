@@ -15,6 +15,10 @@ use maelstrom_observe::events::Subject;
 use crate::context::Context;
 use crate::volumes::status::{VolumeStatus, outage};
 
+/// The reason if a project's volumes do not share a node, as when a failover has left an unused one behind.
+pub(crate) const SPLIT_DATA: &str = "its data is on several nodes (see `maelctl volume ls`, and \
+    bring it together with `maelctl volume move`)";
+
 /// `None` unless failover is turned on.
 pub(crate) fn view(context: &Context, project: &ProjectName) -> Option<FailoverView> {
     Some(describe(context, project)?.0)
@@ -42,7 +46,7 @@ fn describe(context: &Context, project: &ProjectName) -> Option<(FailoverView, O
         return Some((view(true, text), None));
     };
     if nodes.len() > 1 {
-        return Some((not_ready("its data is on several nodes"), Some(released)));
+        return Some((not_ready(SPLIT_DATA), Some(released)));
     }
     let is_down = outage(context, home).is_some();
     // The offer of a former home is replaced within seconds.
