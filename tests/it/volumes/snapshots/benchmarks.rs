@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::Fleet;
 use super::databases::parameter;
+use super::projects::file;
 use crate::support::daemon::Daemon;
 use crate::support::maelctl;
 use crate::support::workstation::outcome;
@@ -177,4 +178,67 @@ fn benchmark_small_project() {
     }
     let each = (cpu() - before) / f64::from(ROUNDS);
     println!("three small volumes: {each:.1} CPU-seconds per snapshot, on all three nodes");
+}
+
+/// The steady cost of `FAILOVER_PROJECTS` projects with `FAILOVER_MB` each on one node, and the time
+/// after which each serves again when that node loses power.
+#[test]
+#[ignore = "a benchmark; requires root, dockerd and restic"]
+fn benchmark_failover() {
+    /// Two rounds of snapshots.
+    const STEADY: Duration = Duration::from_mins(4);
+    let mut fleet = Fleet::start("takeover", 3);
+    let projects = (0..parameter("FAILOVER_PROJECTS", 10)).map(|number| format!("p{number}"));
+    let mut projects: Vec<_> = projects.collect();
+    let mut data = vec![0; parameter("FAILOVER_MB", 10) as usize * 1_000_000];
+    let cordon = |verb: &str| ["n1", "n2"].map(|node| fleet.ok(0, &format!("node {verb} {node}")));
+    cordon("cordon");
+    for project in &projects {
+        super::projects::deploy(&fleet, &file(project), "--failover 5m");
+        fastrand::fill(&mut data);
+        let dir = fleet.volume_dir(0, &format!("{project}_files"));
+        std::fs::write(dir.join("data"), &data).expect("a file");
+    }
+    cordon("uncordon");
+    let change_all = |text: &str| {
+        for project in &projects {
+            fleet.write(0, &format!("{project}_rows"), text);
+        }
+    };
+    let is_ready = |project: &String| {
+        fleet.node(1).get_json(&format!("/v1/projects/{project}"))["failover"]["ready"] == true
+    };
+    fleet.until("all are ready", || projects.iter().all(is_ready));
+    // The first round uploads the data.
+    change_all("first");
+    std::thread::sleep(STEADY / 2);
+
+    let cpu = || -> f64 { fleet.running().map(cpu_seconds).sum() };
+    let before = cpu();
+    let start = Instant::now();
+    while start.elapsed() < STEADY {
+        change_all(&format!("{:?}", start.elapsed()));
+        std::thread::sleep(Duration::from_secs(5));
+    }
+    let cores = (cpu() - before) / start.elapsed().as_secs_f64();
+    println!("steady state: {cores:.2} cores, on all three nodes");
+    assert!(projects.iter().all(is_ready), "{}", fleet.logs());
+
+    fleet.power_off(0);
+    let lost_at = Instant::now();
+    let timeout = Duration::from_mins(15);
+    fleet.cluster.until_within(timeout, "all serve", || {
+        projects.retain(|project| {
+            let view = fleet
+                .node(1)
+                .get_json(&format!("/v1/components/{project}-web"));
+            let has_moved = view["home"]["node"] != "n0";
+            let serves = has_moved && fleet.node(1).get(&format!("{project}-web")) == 200;
+            if serves {
+                println!("{project} serves after {:.0?}", lost_at.elapsed());
+            }
+            !serves
+        });
+        projects.is_empty()
+    });
 }

@@ -22,7 +22,7 @@ pub(super) fn file(project: &str) -> Value {
     })
 }
 
-fn deploy(fleet: &Fleet, file: &Value, flags: &str) {
+pub(super) fn deploy(fleet: &Fleet, file: &Value, flags: &str) {
     let path = fleet.dir.path().join("compose.yaml");
     std::fs::write(&path, file.to_string()).expect("a file");
     fleet.ok(
