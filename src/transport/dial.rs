@@ -280,7 +280,7 @@ impl Inner {
             .current(link.peer.node)
             .is_some_and(|current| Arc::ptr_eq(current, &link));
         if !in_use && link.is_open() {
-            link.retire();
+            link.retire().await;
         }
     }
 

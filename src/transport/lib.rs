@@ -355,22 +355,27 @@ impl Transport {
             {
                 return Ok(response);
             }
-            let link = self.0.link(node, address).await?;
-            link.call(&bytes, deadline)
-                .await
-                .map_err(|error| match error {
-                    FrameError::Ended if !link.is_open() => {
-                        CallError::NoResponse(link.ending().to_string())
-                    }
-                    FrameError::TooSlow => CallError::Deadline,
-                    FrameError::Ended => {
-                        CallError::NoResponse("the peer dropped the request".to_owned())
-                    }
-                    FrameError::TooLong(_) | FrameError::Malformed | FrameError::Stalled => {
-                        link.close_if_at_fault(&error);
-                        CallError::NoResponse(error.to_string())
-                    }
-                })
+            let mut link = self.0.link(node, address).await?;
+            let mut response = link.call(&bytes, deadline).await;
+            // A connection is retired only once the calls that it accepted have been answered, so
+            // this one has had no effect, as after a GOAWAY (RFC 9113, section 8.7).
+            if matches!(response, Err(FrameError::Ended)) && link.is_retired() {
+                link = self.0.link(node, address).await?;
+                response = link.call(&bytes, deadline).await;
+            }
+            response.map_err(|error| match error {
+                FrameError::Ended if !link.is_open() => {
+                    CallError::NoResponse(link.ending().to_string())
+                }
+                FrameError::TooSlow => CallError::Deadline,
+                FrameError::Ended => {
+                    CallError::NoResponse("the peer dropped the request".to_owned())
+                }
+                FrameError::TooLong(_) | FrameError::Malformed | FrameError::Stalled => {
+                    link.close_if_at_fault(&error);
+                    CallError::NoResponse(error.to_string())
+                }
+            })
         };
         tokio::time::timeout(deadline, responded)
             .await

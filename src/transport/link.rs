@@ -107,8 +107,10 @@ impl Link {
     }
 
     /// Closes the connection because another one to the same peer is in use.
-    pub(super) fn retire(&self) {
-        self.retired.store(true, Ordering::Relaxed);
+    pub(super) async fn retire(&self) {
+        self.retired.store(true, Ordering::SeqCst);
+        // Another thread may have accepted a call just before.
+        self.drained().await;
         self.end(
             CloseCode::Duplicate,
             CloseReason::Failed("duplicate connection to the same peer".to_owned()),
@@ -118,7 +120,7 @@ impl Link {
     /// Whether this connection was closed as a duplicate, so unfinished messages may be resent on
     /// the surviving connection.
     pub(super) fn is_retired(&self) -> bool {
-        self.retired.load(Ordering::Relaxed)
+        self.retired.load(Ordering::SeqCst)
             || self
                 .connection
                 .close_reason()
@@ -291,6 +293,8 @@ async fn take_call(
         carrier: ReplyPath::Link(Arc::clone(&link), link.calls.token()),
     };
     match frame::read(&mut receive, MESSAGE_MAX, &link.budget, MESSAGE_TIMEOUT).await {
+        // The caller sends the request again on the surviving connection.
+        Ok(_) if link.is_retired() => {}
         Ok(bytes) => drop(
             events
                 .send(TransportEvent::Call {

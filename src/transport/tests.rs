@@ -373,6 +373,31 @@ async fn a_stream_is_relayed_only_once() {
 }
 
 #[tokio::test]
+async fn call_that_crosses_the_close_of_a_duplicate_connection_is_sent_again() {
+    let (callee, mut callee_events) = node(1);
+    let (caller, mut caller_events) = node(2);
+    let duplicate = introduced(&callee, &caller).await;
+    let connected = caller_events.recv().await;
+    assert!(matches!(connected, Some(TransportEvent::Connected { .. })));
+
+    let request = Bytes::from_static(b"request");
+    let call = caller.call(NodeId(1), callee.local_addr(), request, TEST_TIMEOUT);
+    let answer = async {
+        let _unanswered = duplicate.accept_bi().await.expect("the first attempt");
+        duplicate.close(CloseCode::Duplicate.number(), b"duplicate");
+        while let Some(event) = callee_events.recv().await {
+            if let TransportEvent::Call { bytes, reply, .. } = event {
+                reply.send(bytes);
+            }
+        }
+    };
+    tokio::select! {
+        response = call => assert_eq!(response.expect("a response"), "request"),
+        () = answer => panic!("the callee stopped"),
+    }
+}
+
+#[tokio::test]
 async fn relayed_call_preserves_caller_identity() {
     let (one, _one) = node(1);
     let (two, mut reports) = node(2);
