@@ -87,8 +87,10 @@ fn a_release_that_never_becomes_ready_is_rolled_back_at_its_deadline() {
         idle["instances"] = json!({"min": 0});
         node.timed_release(idle).await;
 
+        // The health check matters only if another test happens to listen on the unused port.
         let never_listens = json!({
             "command": ["sleep", "600"], "kind": "service", "instances": {"min": 1},
+            "health": {"command": ["false"]},
             "start_timeout": "10m", "rollout": {"deadline": "2m"},
         });
         let (release, elapsed) = node.timed_release(never_listens).await;
