@@ -35,15 +35,32 @@ jobs:
     needs: check
     strategy:
       matrix:
-        # Only for its glibc (2.35): a package built on 24.04 may not install on Debian 12.
         # Native runners, because profile-guided optimization runs the daemon.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
+    container:
+      # Only for its glibc (2.35): a package built on 24.04 may not install on Debian 12.
+      image: ubuntu:22.04
+      # The hosts of scripts/profile-load. curl resolves them by itself only since 7.85.
+      options: --init --add-host web.localhost:127.0.0.1 --add-host tls.localhost:127.0.0.1
+    defaults:
+      run:
+        shell: bash
     steps:
+      - name: Install the build tools
+        run: |
+          apt-get update
+          DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends build-essential ca-certificates curl git openssl
+          curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --no-modify-path --default-toolchain none
+          echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
       - uses: actions/checkout@v4
       - uses: ./.github/actions/toolchain
       - run: ./scripts/package --pgo
+      - name: The binaries require no glibc after 2.35
+        run: |
+          { echo GLIBC_2.35 && objdump -p target/package/files/prefix/bin/*; } | grep -o 'GLIBC_.*' | sort -uV | tee target/glibc
+          test "$(tail -n 1 target/glibc)" = GLIBC_2.35
       - uses: actions/upload-artifact@v4
         with:
           name: dist-${{ matrix.runner }}
