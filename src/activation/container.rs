@@ -8,9 +8,14 @@ use maelstrom_model::event_kind::EventKind;
 use super::instance::Instance;
 use super::{Activation, Effect};
 
-/// Consecutive failed starts after which a container is replaced. A stale lock or PID file in it
+/// Consecutive failed starts after which a new container is tried. A stale lock or PID file
 /// would otherwise keep the service down.
 const FAILURES_MAX: u32 = 3;
+
+/// Raises that limit each time a new container fails too, as it does while a port is in use or a
+/// database is down. Whichever container is started next when such an outage ends will stay, and that
+/// should rarely be a new one.
+const LIMIT_FACTOR: u32 = 10;
 
 /// The container that a direct service ran last. An outdated one stays until another is ready, for a
 /// rollback, and so that `docker volume prune` never takes the service's volumes for unused.
@@ -20,14 +25,14 @@ pub(super) struct KeptContainer {
     fingerprint: String,
     handle: String,
     failures: u32,
-    /// Whether the runtime has failed to start a new container too, as it does for a port in use.
-    is_host_at_fault: bool,
+    /// The number of failures after which a new container is tried.
+    limit: u32,
 }
 
 impl KeptContainer {
     pub(super) fn reset_failures(&mut self) {
         self.failures = 0;
-        self.is_host_at_fault = false;
+        self.limit = FAILURES_MAX;
     }
 }
 
@@ -46,7 +51,7 @@ impl Activation {
                 fingerprint,
                 handle,
                 failures: 0,
-                is_host_at_fault: false,
+                limit: FAILURES_MAX,
             });
         }
     }
@@ -63,17 +68,19 @@ impl Activation {
         let Some(instance) = running.max_by_key(|instance| instance.timings.asked) else {
             return;
         };
+        let is_starting = instance.endpoint.is_none();
         let cause = match &self.container {
             Some(kept) if kept.id == instance.id && kept.handle == instance.handle => return,
             Some(kept) if kept.id == instance.id => {
                 Some("was removed, or its networks or mounts have changed")
             }
-            Some(kept) if kept.fingerprint == self.fingerprint && kept.failures >= FAILURES_MAX => {
+            Some(kept) if kept.fingerprint == self.fingerprint && kept.failures >= kept.limit => {
+                if is_starting {
+                    return;
+                }
                 Some("failed three starts in a row")
             }
-            Some(kept) if kept.fingerprint != self.fingerprint && instance.endpoint.is_none() => {
-                return;
-            }
+            Some(kept) if kept.fingerprint != self.fingerprint && is_starting => return,
             Some(_) | None => None,
         };
         out.extend(cause.map(|cause| {
@@ -90,18 +97,18 @@ impl Activation {
     }
 
     /// Counts a failed start of this instance against its container, unless the cause lies elsewhere.
-    pub(super) fn blame_container(&mut self, id: &InstanceId, has_run: bool) {
+    pub(super) fn blame_container(&mut self, id: &InstanceId) {
         let (Some(kept), Some(instance)) = (&mut self.container, self.instances.get(id)) else {
             return;
         };
         if !instance.has_container || instance.unready_dependency.is_some() {
             return;
         }
-        if kept.id == *id && (has_run || !kept.is_host_at_fault) {
+        if kept.id == *id {
             kept.failures += 1;
-        } else if !has_run && kept.failures >= FAILURES_MAX {
+        } else if kept.failures >= kept.limit {
             kept.failures = 0;
-            kept.is_host_at_fault = true;
+            kept.limit = kept.limit.saturating_mul(LIMIT_FACTOR);
         }
     }
 
@@ -109,7 +116,7 @@ impl Activation {
     pub(super) fn next_id(&mut self, rng: &mut Rng) -> Option<InstanceId> {
         if let Some(kept) = &self.container
             && kept.fingerprint == self.fingerprint
-            && kept.failures < FAILURES_MAX
+            && kept.failures < kept.limit
         {
             match self.instances.get(&kept.id).map(Instance::is_terminating) {
                 None => return Some(kept.id.clone()),

@@ -457,7 +457,7 @@ impl Activation {
                 reason,
                 log,
             } => {
-                self.blame_container(&id, phase == Phase::Ready);
+                self.blame_container(&id);
                 let problem = StartFailureDetails::new(phase, reason, log, now);
                 self.start_failed(id, problem, now, rng, out);
             }

@@ -223,7 +223,7 @@ impl Activation {
         out: &mut Vec<Effect>,
     ) {
         if self.starting_since(&id, now.mono).is_some() {
-            self.blame_container(&id, true);
+            self.blame_container(&id);
         }
         let Some(instance) = self.instances.remove(&id) else {
             return;

@@ -98,6 +98,21 @@ fn a_container_stays_if_a_new_one_cannot_be_started_either() {
 }
 
 #[test]
+fn a_new_container_that_exits_too_is_dropped_and_tried_again_much_later() {
+    let (mut harness, kept) = running();
+    let mut id = crash(&mut harness, &kept);
+    for failures in 1..40 {
+        let address = ([127, 0, 0, 1], 1).into();
+        let handle = id.to_string();
+        harness.handle_input(ActivationInput::Creating(id.clone()));
+        harness.handle_input(ActivationInput::Started(id.clone(), address, handle));
+        id = crash(&mut harness, &id);
+        assert_eq!(id != kept, [3, 34].contains(&failures));
+        assert!(harness.activation.needs_container(&kept));
+    }
+}
+
+#[test]
 fn the_next_run_waits_until_the_container_has_stopped() {
     let (mut harness, id) = running();
     harness.handle_input(ActivationInput::Terminate(id.clone()));
