@@ -150,5 +150,5 @@ pub enum LeaseFence {
 impl LeaseFence {
     /// The reason for an event that the fence has rejected.
     pub const REASON: &str = "its node has no majority, so the project may have failed over; \
-        start the other nodes or, if they are lost, run `maelctl node unfence NODE`";
+        reconnect the other nodes or, only if they no longer run, use `maelctl node unfence NODE`";
 }

@@ -20,7 +20,8 @@ use crate::wait::WaitOptions;
                   their in-flight requests finish. Components that cannot move, such as a database \
                   with a local volume, keep running unless you move their volumes or pass --force. \
                   In a terminal, maelctl offers to move the volumes, and the projects that publish \
-                  ports, whose clients then need the new address. The node remains \
+                  ports, whose clients then need the new address. A container that moves is \
+                  recreated, and loses its files outside volumes. The node remains \
                   drained, even across restarts, until you run `maelctl node uncordon`."
 )]
 pub(crate) struct DrainArgs {
@@ -199,7 +200,10 @@ fn agrees(
         ),
     };
     let is_given = args.moves_volumes() && (args.yes || proposal.publishers.is_empty());
-    let prompt = format!("Move {what}{effect}? Its components are stopped during the move. [y/N] ");
+    let prompt = format!(
+        "Move {what}{effect}? Its components are stopped during the move, and lose their files \
+         outside volumes. [y/N] "
+    );
     // With --force, the user has already chosen to stop the components instead.
     let may_prompt = context.is_interactive() && !args.which.force;
     let agrees = is_given || (may_prompt && context.confirm(&sanitized(&prompt))?);

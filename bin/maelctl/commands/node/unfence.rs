@@ -10,7 +10,9 @@ use crate::exit::Failure;
     after_help = "In a cluster of three or more nodes, a node that boots starts no components with \
                   volumes until it has synced with a majority. This command lifts that restriction \
                   until the daemon restarts. If a volume was restored on another node in the \
-                  meantime, writes to this node's copy are no longer served once the nodes reconnect."
+                  meantime, writes to this node's copy are no longer served once the nodes reconnect. \
+                  It also starts the node's projects that have failover. Make sure first that the \
+                  other nodes are off and not just cut off, or such a project runs twice."
 )]
 pub(crate) struct Args {
     /// Name or ID of the node

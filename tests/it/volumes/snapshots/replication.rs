@@ -229,6 +229,14 @@ fn a_moved_volume_is_snapshotted_and_a_replica_on_a_down_node_is_marked() {
     fleet.until("no backup is reachable", || {
         fleet.protection(target)["backed_up_at"].is_null()
     });
+
+    // Without --yes, a removal only warns.
+    let warns = |nodes: String| {
+        let text = fleet.run(target, &format!("node rm {nodes}")).1;
+        text.contains("of the snapshots of volume data will be lost")
+    };
+    assert!(!warns(format!("n{source}")));
+    assert!(warns(format!("n{source} n{other}")));
 }
 
 #[test]
