@@ -2,7 +2,7 @@
 //!
 //! Unlike elsewhere in the API, timestamps are Unix milliseconds, for use in charts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_cron::history::RunState;
@@ -13,7 +13,7 @@ use maelstrom_model::node_mode::NodeMode;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::api::NodeState;
+use crate::api::{NodeState, ProjectStatus, Role};
 
 /// A snapshot of the cluster. All collections are maps, so updates are small JSON merge patches
 /// (RFC 7396).
@@ -23,6 +23,9 @@ pub struct Overview {
     pub at: u64,
     /// The name of the responding node.
     pub node: String,
+    /// The role of the caller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
     pub health: HealthView,
     /// Whether a rotation of the cluster key is in progress.
     #[serde(default)]
@@ -136,6 +139,8 @@ impl ByteUsage {
 /// A project in the overview.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProjectSummary {
+    #[serde(default)]
+    pub status: ProjectStatus,
     /// The latest release, regardless of its outcome.
     pub latest: ProjectRelease,
     /// The latest successful release.
@@ -153,6 +158,9 @@ pub struct ProjectRelease {
     pub began: u64,
     /// Whether the release is still being deployed or rolled back.
     pub in_progress: bool,
+    /// Whether the release has failed and was left in place.
+    #[serde(default)]
+    pub halted: bool,
     /// The reason the release failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -177,6 +185,9 @@ pub struct ComponentSummary {
     /// the address, schedule or queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<[String; 2]>,
+    /// The URLs of the component's enabled routes that name one host.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub urls: BTreeSet<String>,
     /// The maximum instance count.
     pub max: u32,
     /// Whether the component was stopped or has completed.
@@ -184,7 +195,8 @@ pub struct ComponentSummary {
     /// Whether the component's project is asleep or going to sleep.
     #[serde(default)]
     pub asleep: bool,
-    /// Whether all replicas of the current definition have completed.
+    /// Whether all replicas of the current definition have completed, or this is a job without an
+    /// event source that a release has run.
     #[serde(default)]
     pub completed: bool,
     /// Whether the component has no available instance, although it needs one or no node could start one.

@@ -156,6 +156,9 @@ pub struct ProjectPlan {
     pub unresolved: Vec<String>,
     /// A token that identifies this plan and the cluster state it was computed from.
     pub base: String,
+    /// For an undo, the release that it restores.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undo_to: Option<u32>,
     /// The ID of the release, if one has begun. In a dry run, that of a release in progress, which
     /// an undo must end first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -311,6 +314,10 @@ pub struct ReleaseView {
     pub undo_to: Option<u32>,
     /// The reason the release was rolled back.
     pub problem: Option<String>,
+    /// One line for each component or event source that the release changes, without potentially
+    /// secret values. Empty for a rolled-back release that is no longer the latest.
+    #[serde(default)]
+    pub changes: Vec<String>,
 }
 
 /// A set of blobs, identified by digest.

@@ -61,7 +61,7 @@ impl Caller {
         self.token.as_ref().map(|(_, grant)| &**grant)
     }
 
-    fn role(&self) -> Role {
+    pub(super) fn role(&self) -> Role {
         self.token
             .as_ref()
             .map_or(Role::Admin, |(_, grant)| grant.role)

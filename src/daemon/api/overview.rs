@@ -1,7 +1,7 @@
 //! The cluster overview, whole or as a stream of changes for the dashboard, and `maelctl doctor`,
 //! which combines its problems with active probes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +9,10 @@ use axum::extract::State;
 use axum::response::Response;
 use maelstrom_admin::api::{ApiError, Diagnosis, Overview, RecentRates};
 use maelstrom_admin::server::{Json, Query, StreamPermit};
+use maelstrom_base::id::NodeId;
 use maelstrom_base::time::millis;
 use maelstrom_io::telemetry;
+use maelstrom_model::source::Trigger;
 use maelstrom_observe::metrics::MetricsWindow;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, watch};
@@ -18,6 +20,7 @@ use tokio::sync::{mpsc, watch};
 use super::access::Caller;
 use super::nodes::all_nodes;
 use super::{ApiContext, ApiResult, ApiState};
+use crate::monitor::NodeSample;
 use crate::monitor::doctor::{cluster, dns};
 use crate::monitor::overview::recent_rates;
 use crate::monitor::rpc::GetSample;
@@ -32,10 +35,35 @@ pub(super) async fn get_overview(State(context): ApiState, _: Query<()>) -> ApiR
     let caller = Caller::current()?;
     let request = GetSample(MetricsWindow::TenSeconds);
     let samples = context.cluster.gather_all(&request).await;
-    let is_visible = visibility(&context, &caller);
-    Ok(Json(
-        context.monitor.overview(&samples.responses, is_visible),
-    ))
+    Ok(Json(overview(&context, &caller, &samples.responses)))
+}
+
+fn overview(
+    context: &ApiContext,
+    caller: &Caller,
+    samples: &BTreeMap<NodeId, NodeSample>,
+) -> Overview {
+    let is_visible = visibility(context, caller);
+    let mut overview = context.monitor.overview(samples, is_visible);
+    overview.role = Some(caller.role());
+    let definitions = context.catalog.read();
+    for source in definitions.sources.values().map(|entry| &entry.value) {
+        if let Trigger::Http(http) = &source.trigger
+            && let Some(host) = http.host.as_ref().filter(|host| !host.contains('*'))
+            && let Some(summary) = overview.components.get_mut(source.component.as_str())
+            && source.enabled
+            && http.template_method().is_none()
+        {
+            let origin = match context.https_port {
+                Some(port) if definitions.expects_certificate(host) => {
+                    format!("https://{host}:{port}")
+                }
+                Some(_) | None => format!("http://{host}:{}", context.plain_http_port),
+            };
+            summary.urls.insert(origin + &http.path);
+        }
+    }
+    overview
 }
 
 /// Which of the current components the caller sees. Holds no lock, since the monitor takes its own.
@@ -93,9 +121,7 @@ async fn send(context: &ApiContext, caller: &Caller, client: mpsc::Sender<Value>
         let mut known = Value::Null;
         while let Ok(place) = client.reserve().await {
             let latest = Arc::clone(&samples.borrow());
-            let overview = context
-                .monitor
-                .overview(&latest.responses, visibility(context, caller));
+            let overview = overview(context, caller, &latest.responses);
             let now = serde_json::to_value(overview).unwrap_or_default();
             place.send(patch(&known, &now).unwrap_or_else(|| Map::new().into()));
             known = now;

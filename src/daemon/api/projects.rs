@@ -23,7 +23,7 @@ use maelstrom_registry::rows::releases::{ReleaseSide, set_field};
 use super::{ApiContext, ApiResult, ApiState};
 use crate::agent::rpc::GetLastUse;
 use crate::monitor::project_status::project_status;
-use crate::releases::planner::{ReleasePlanner, is_affected, listens_to};
+use crate::releases::planner::{ReleasePlanner, is_affected, listens_to, past_changes};
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
 use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
@@ -95,6 +95,7 @@ pub(super) async fn list_releases(
         commit: release.commit.clone(),
         undo_to: release.undo_to,
         problem: release.stage.failure().map(ToString::to_string),
+        changes: past_changes(&context.catalog.read(), &owner, release),
     });
     Ok(context.list(views.collect()))
 }
@@ -248,6 +249,7 @@ pub(super) async fn undo_project(
     target.preview = context.catalog.read().previews.0.get(&name).cloned();
     let kept = keep_current_secrets(&context.catalog.read(), &mut target);
     let mut plan = context.release(owner, target, Some(to), &query).await?;
+    plan.undo_to = Some(to);
     for change in plan
         .changes
         .iter_mut()

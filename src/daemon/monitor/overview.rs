@@ -9,7 +9,7 @@ use maelstrom_admin::api::{
 };
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::{Mono, Wall, millis};
-use maelstrom_deploy::release::Release;
+use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_gossip::State as MemberState;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::instance::InstanceState;
@@ -18,6 +18,7 @@ use maelstrom_observe::events::{EventRecord, Filter};
 use maelstrom_observe::health::{Fault, OUTAGE_PERCENT};
 use maelstrom_observe::metrics::{MetricCounters, MetricsWindow};
 
+use super::project_status::project_status;
 use super::{Monitor, NodeSample};
 use crate::volumes::{failover, status};
 
@@ -60,9 +61,21 @@ fn project_release(release: &Release) -> ProjectRelease {
         number: release.number,
         began: release.began.0,
         in_progress: release.is_open(),
+        halted: matches!(release.stage, Stage::Halted(_)),
         problem: failure.map(|failure| failure.text.clone()),
         failed: failed.map(ToString::to_string),
     }
+}
+
+/// Whether the last release that ran a job, or failed on it, has run it to its end.
+fn has_run(project: &Project, job: &ComponentName) -> bool {
+    let has_failed = |release: &Release| {
+        let failure = release.stage.failure();
+        failure.is_some_and(|it| it.component.as_ref() == Some(job))
+    };
+    let mut releases = project.releases();
+    let last = releases.find(|release| release.ran.contains(job) || has_failed(release));
+    last.is_some_and(|release| !has_failed(release))
 }
 
 impl Monitor {
@@ -109,9 +122,15 @@ impl Monitor {
                 .add(queue.clone());
         }
         self.add_components(&mut overview, samples, now);
-        for (name, project) in &mut overview.projects {
-            let name = name.parse().ok();
-            project.failover = name.and_then(|it| failover::status::view(&self.context, &it));
+        let projects = (*self.context.catalog.read().projects).clone();
+        for (name, project) in &projects {
+            let summary = ProjectSummary {
+                status: project_status(&self.context, project),
+                latest: project_release(&project.release),
+                current: project.current().map(project_release),
+                failover: failover::status::view(&self.context, name),
+            };
+            overview.projects.insert(name.to_string(), summary);
         }
         let volumes = status::statuses(&self.context).into_iter();
         overview.volumes = volumes
@@ -234,7 +253,7 @@ impl Monitor {
         nodes.into_iter().map(summary).collect()
     }
 
-    /// Adds the components with their projects, instances and schedules.
+    /// Adds the components with their instances and schedules.
     fn add_components(
         &self,
         overview: &mut Overview,
@@ -255,14 +274,6 @@ impl Monitor {
         overview.schedules = schedules
             .map(|(name, schedule)| (name.to_string(), schedule.summary.clone()))
             .collect();
-        for (name, project) in &*definitions.projects {
-            let summary = ProjectSummary {
-                latest: project_release(&project.release),
-                current: project.current().map(project_release),
-                failover: None,
-            };
-            overview.projects.insert(name.to_string(), summary);
-        }
         let mut sources = BTreeMap::new();
         for source in definitions.sources.values().map(|entry| &entry.value) {
             sources.entry(&source.component).or_insert(&source.trigger);
@@ -299,6 +310,9 @@ impl Monitor {
                 }
             }
             let project = definitions.projects.containing(name);
+            let is_migrated = !sources.contains_key(name)
+                && component.overrides.rerun.is_none()
+                && project.is_some_and(|(_, project)| has_run(project, name));
             let summary = ComponentSummary {
                 kind: component.kind,
                 project: project.map(|(project, _)| project.to_string()),
@@ -307,10 +321,11 @@ impl Monitor {
                 source: sources
                     .get(name)
                     .map(|trigger| [trigger.name().to_owned(), address(trigger)]),
+                urls: BTreeSet::new(),
                 max: component.max_instances.get(),
                 stopped: component.overrides.is_stopped,
                 asleep: self.context.view.status().is_asleep(component),
-                completed: component.is_completed(),
+                completed: component.is_completed() || is_migrated,
                 unavailable: false,
                 limit: None,
             };
@@ -436,6 +451,7 @@ mod tests {
                 revision: 1,
                 rolling: None,
                 source: None,
+                urls: BTreeSet::new(),
                 max: 1,
                 stopped,
                 asleep: false,

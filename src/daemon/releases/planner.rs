@@ -12,6 +12,7 @@ mod change;
 mod differences;
 mod facts;
 mod failover;
+mod history;
 mod networking;
 mod notes;
 mod placement;
@@ -40,7 +41,7 @@ use maelstrom_model::component::{
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::ClusterView;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::ProjectState;
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -48,6 +49,7 @@ use self::change::{Change, Effect};
 use crate::context::Context;
 use crate::context::binding_resolver::BindingResolver;
 
+pub(crate) use self::history::past_changes;
 pub(crate) use self::networking::describe_ports;
 pub(super) use self::placement::DataSearch;
 pub(crate) use self::sources::listens_to;
@@ -383,12 +385,7 @@ impl<'a> ReleasePlanner<'a> {
         let was = &comparison.before.components[&new.name];
         let wanted = &comparison.target.components[&new.name];
         let mut fields = fields(old, new);
-        fields.extend((was.depends_on != wanted.depends_on).then(|| "depends_on".to_owned()));
-        let names: BTreeSet<_> = was.settings.keys().chain(wanted.settings.keys()).collect();
-        let secrets = names
-            .into_iter()
-            .filter(|name| was.settings.get(*name) != wanted.settings.get(*name));
-        fields.extend(secrets.map(|name| format!("secret {name}")));
+        fields.extend(project_fields(was, wanted));
         let count = self
             .view
             .status()
@@ -534,6 +531,17 @@ fn shown(value: &Value) -> String {
         None if value.is_null() => "none".to_owned(),
         None => value.to_string(),
     }
+}
+
+/// The changes to what a project keeps beside the definition of a component.
+fn project_fields(was: &DesiredComponent, wanted: &DesiredComponent) -> Vec<String> {
+    let depends_on = (was.depends_on != wanted.depends_on).then(|| "depends_on".to_owned());
+    let names: BTreeSet<_> = was.settings.keys().chain(wanted.settings.keys()).collect();
+    let secrets = names
+        .into_iter()
+        .filter(|name| was.settings.get(*name) != wanted.settings.get(*name))
+        .map(|name| format!("secret {name}"));
+    depends_on.into_iter().chain(secrets).collect()
 }
 
 /// Lists the differences between two definitions.

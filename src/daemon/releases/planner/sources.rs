@@ -135,7 +135,7 @@ fn public_host(source: &Source) -> Option<&str> {
 }
 
 /// Lists the differences between two definitions, without the values that may be secret.
-fn changed_fields(old: &Source, new: &Source) -> Vec<String> {
+pub(super) fn changed_fields(old: &Source, new: &Source) -> Vec<String> {
     let docs = [old, new].map(|source| {
         let mut doc = flat(source);
         doc["enabled"] = source.enabled.into();
