@@ -9,6 +9,7 @@ use maelstrom_admin::client::{Client, ClientError};
 use maelstrom_base::time::Wall;
 use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
+use tokio::sync::mpsc;
 
 use crate::cli::{Format, GlobalOptions};
 use crate::config::ClientConfig;
@@ -27,32 +28,20 @@ pub(crate) struct Context {
     pub(crate) style: Style,
     /// Start time of the command.
     pub(crate) now: Wall,
+    /// Takes the output in place of stdout and stderr.
+    redirect: Option<mpsc::Sender<String>>,
 }
 
 impl Context {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "ages are shown relative to when the command was typed"
-    )]
     pub(crate) fn new(
         global: &GlobalOptions,
         ClientConfig { nodes, token }: ClientConfig,
     ) -> Result<Self, Failure> {
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
         let terminal = io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let dumb = crate::terminal::is_dumb();
+        let client = Client::new(nodes, token.as_deref())?;
         Ok(Self {
-            client: Client::new(nodes, token.as_deref())?
-                // The call id is the PID plus a nanosecond timestamp, which is unique across the
-                // cluster in practice.
-                .with_call(
-                    format!("{}-{}", std::process::id(), now.as_nanos())
-                        .parse()
-                        .ok(),
-                ),
             token,
             format: global.output,
             terminal,
@@ -61,8 +50,35 @@ impl Context {
                 headers: !global.no_headers,
                 color: terminal && !global.no_color && !set("NO_COLOR") && !dumb,
             },
-            now: Wall::default().after(now),
+            ..Self::plain(client, None)
         })
+    }
+
+    /// The context of a command that starts now and prints plain text. Text that does not fit into
+    /// `redirect` is dropped, so that the command does not depend on its reader.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "ages are shown relative to when the command was typed"
+    )]
+    pub(crate) fn plain(client: Client, redirect: Option<mpsc::Sender<String>>) -> Self {
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        // The PID plus a nanosecond timestamp is unique across the cluster in practice.
+        let call = format!("{}-{}", std::process::id(), now.as_nanos());
+        Self {
+            client: client.with_call(call.parse().ok()),
+            token: None,
+            format: Format::Table,
+            terminal: false,
+            style: Style {
+                wide: false,
+                headers: true,
+                color: false,
+            },
+            now: Wall::default().after(now),
+            redirect,
+        }
     }
 
     /// Formats the time since an RFC 3339 timestamp, e.g. `3m12s`.
@@ -79,6 +95,10 @@ impl Context {
 
     /// Writes data to stdout.
     pub(crate) fn data(&self, bytes: &[u8]) -> Result<(), Failure> {
+        if let Some(redirect) = &self.redirect {
+            let _ = redirect.try_send(String::from_utf8_lossy(bytes).into_owned());
+            return Ok(());
+        }
         let mut stdout = io::stdout().lock();
         match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
             Ok(()) => Ok(()),
@@ -97,8 +117,30 @@ impl Context {
 
     /// Prints a message to stderr.
     pub(crate) fn print_status(&self, text: &str) {
-        // Ignore errors writing to stderr: there is nowhere to report them.
-        let _ = writeln!(io::stderr(), "{}", sanitized(text));
+        self.write_status(format!("{}\n", sanitized(text)));
+    }
+
+    fn write_status(&self, text: String) {
+        // Ignore errors: there is nowhere to report them.
+        match &self.redirect {
+            Some(redirect) => drop(redirect.try_send(text)),
+            None => drop(io::stderr().write_all(text.as_bytes())),
+        }
+    }
+
+    /// Prints an error to stderr.
+    pub(crate) fn print_failure(&self, failure: &Failure) {
+        self.write_status(failure.formatted(self.format));
+    }
+
+    /// Warns if no other node has a change that the command has made.
+    pub(crate) fn warn_unreplicated(&self) {
+        if self.client.has_unreplicated_write() {
+            self.print_status(
+                "warning: the node cannot reach any of its peers, so the change is stored only on \
+                 that node until they reconnect; check `maelctl node ls`",
+            );
+        }
     }
 
     pub(crate) fn warn_all(&self, warnings: impl IntoIterator<Item = impl Display>) {
@@ -254,7 +296,7 @@ impl Context {
                 if names.len() == 1 || is_fatal {
                     return Err(failure);
                 }
-                let _ = failure.report(self.format);
+                self.print_failure(&failure);
                 failures.push(failure.exit);
             }
         }

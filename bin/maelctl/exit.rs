@@ -152,17 +152,21 @@ impl Failure {
 
     /// Prints the error to stderr.
     pub(crate) fn report(&self, format: Format) -> ExitCode {
-        if !self.message.is_empty() {
-            let text = if format == Format::Json {
-                self.json()
-            } else {
-                self.text()
-            };
-            // Ignore errors writing to stderr: there is nowhere to report them.
-            let _ = std::io::stderr().write_all(text.as_bytes());
-        }
+        // Ignore errors writing to stderr: there is nowhere to report them.
+        let _ = std::io::stderr().write_all(self.formatted(format).as_bytes());
         self.code_override
             .map_or_else(|| self.exit.into(), ExitCode::from)
+    }
+
+    /// The lines to print. Empty if the error has been printed already.
+    pub(crate) fn formatted(&self, format: Format) -> String {
+        if self.message.is_empty() {
+            String::new()
+        } else if format == Format::Json {
+            self.json()
+        } else {
+            self.text()
+        }
     }
 
     fn text(&self) -> String {

@@ -71,12 +71,7 @@ fn main() -> ExitCode {
         };
         let context = Context::new(&cli.global, access)?;
         let done = commands::run(cli.command, &context).await;
-        if context.client.has_unreplicated_write() {
-            context.print_status(
-                "warning: the node cannot reach any of its peers, so the change is stored only on \
-                 that node until they reconnect; check `maelctl node ls`",
-            );
-        }
+        context.warn_unreplicated();
         done
     });
     // Do not wait for a DNS lookup that still runs in the background.

@@ -12,7 +12,7 @@ use super::release::{
 };
 use crate::cli::{self, Confirmation};
 use crate::context::Context;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::names;
 use crate::output::{DetailView, Table, optional};
 use crate::wait::WaitOptions;
@@ -75,6 +75,9 @@ pub(crate) struct RollbackArgs {
     /// Skip the volume snapshots that are taken before a migration or an image change
     #[arg(long)]
     no_snapshot: bool,
+    /// What the dashboard has shown: the ID of the release in progress, or else the base of the plan.
+    #[arg(skip)]
+    pub(super) shown: Option<String>,
     #[command(flatten)]
     confirm: Confirmation,
     #[command(flatten)]
@@ -277,6 +280,13 @@ pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<()
         ..ReleaseQuery::default()
     };
     let mut plan = context.client.release(name, None, &query).await?;
+    if let Some(shown) = &args.shown
+        && shown != plan.release.as_ref().unwrap_or(&plan.base)
+    {
+        let text = format!("{name} has changed since this rollback was planned");
+        let hint = "nothing was changed; look at its releases, and then roll back again";
+        return Err(Failure::new(Exit::Conflict, text).hint(hint));
+    }
     if let Some(open) = &plan.release {
         let prompt = format!("A release of {name} is in progress. Cancel it and roll back?");
         context.require_confirmation(&prompt, yes)?;

@@ -90,10 +90,14 @@ impl Client {
         })
     }
 
-    /// Sets the call id, by which an in-flight request's job can be queried and terminated.
+    /// Begins a command with this call id, by which an in-flight request's job can be queried and terminated.
     #[must_use]
     pub fn with_call(self, call: Option<CallId>) -> Self {
-        Self { call, ..self }
+        Self {
+            call,
+            unreplicated: Arc::default(),
+            ..self
+        }
     }
 
     /// The node addresses in failover order.

@@ -1,23 +1,91 @@
 //! `maelctl ui` and the dashboard's data, against a real daemon. Dashboard rendering is tested in
 //! `tests/browser/page.py`.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
 use crate::support::daemon::{Daemon, KillOnDrop, exchange, request};
 use crate::support::maelctl::{address, command};
 use crate::support::tokens::{call, token};
-use crate::support::workstation::Workstation;
+use crate::support::workstation::{Workstation, assert_has};
 
 /// Splits a dashboard URL into its socket address, access key and view path.
 fn parts(url: &str) -> (SocketAddr, String, String) {
     let parts: Vec<&str> = url.trim().splitn(5, '/').collect();
     let address = parts[2].parse().expect("an address");
     (address, parts[3].to_owned(), parts[4].to_owned())
+}
+
+/// A running `maelctl ui`.
+struct Ui {
+    _process: KillOnDrop,
+    address: SocketAddr,
+    /// The key of the printed URL.
+    key: String,
+    view: String,
+}
+
+impl Ui {
+    fn start(mut command: Command) -> Self {
+        let mut process = KillOnDrop(command.stdout(Stdio::piped()).spawn().expect("it runs"));
+        let mut url = String::new();
+        let mut output = BufReader::new(process.0.stdout.take().expect("a pipe"));
+        output.read_line(&mut url).expect("a line");
+        let (address, key, view) = parts(&url);
+        Self {
+            _process: process,
+            address,
+            key,
+            view,
+        }
+    }
+
+    fn with_token(node: &Daemon, token: &str) -> Self {
+        let mut command = command(&address(node), &["ui", "--no-open"]);
+        command.env("MAEL_TOKEN", token);
+        Self::start(command)
+    }
+
+    /// Returns the whole response. HTTP/1.0 keeps a stream from being split into chunks.
+    fn send(&self, line: &str, headers: &str) -> String {
+        let mut stream = TcpStream::connect(self.address).expect("it listens");
+        write!(stream, "{line} HTTP/1.0\r\n{headers}\r\n").expect("sent");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("a response");
+        response
+    }
+
+    /// Calls a path below `actions` with the printed key.
+    fn act(&self, method: &str, path: &str) -> String {
+        self.send(&format!("{method} /{}/actions{path}", self.key), "")
+    }
+
+    fn rollback_plan(&self, project: &str, to: &str) -> Value {
+        let response = self.act("GET", &format!("/project/{project}/rollback/{to}"));
+        let (_, body) = response.split_once("\r\n\r\n").expect("a body");
+        serde_json::from_str(body).expect("JSON")
+    }
+}
+
+/// Deploys a project with one worker.
+fn deploy(node: &Daemon, project: &str, version: &str) {
+    let laptop = Workstation::new();
+    let worker = json!({
+        "command": ["sleep", "600"],
+        "environment": {"VERSION": version},
+        "x-maelstrom": {"kind": "worker", "health": {"command": ["true"]}},
+    });
+    let file = json!({"name": project, "services": {"web": worker}});
+    laptop.write("compose.yaml", &file.to_string());
+    laptop.expect(0, node, "deploy");
+}
+
+fn is_stopped(node: &Daemon, component: &str) -> bool {
+    node.get_json(&format!("/v1/components/{component}"))["stopped"] == true
 }
 
 #[test]
@@ -28,7 +96,7 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     let browser = daemon.dir.join("browser");
     let opened = daemon.dir.join("opened");
     let script = format!("#!/bin/sh\necho \"$1\" > {}\n", opened.display());
-    let written = std::process::Command::new("sh")
+    let written = Command::new("sh")
         .args(["-c", "printf %s \"$1\" > \"$0\""])
         .arg(&browser)
         .arg(script)
@@ -36,14 +104,11 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     assert!(written.expect("sh runs").success());
     std::fs::set_permissions(&browser, std::fs::Permissions::from_mode(0o755)).expect("its mode");
     let mut command = command(&address(&daemon), &["ui", "/c/shop?at=yesterday 14:05"]);
-    command.env("BROWSER", &browser).stdout(Stdio::piped());
-    let mut ui = KillOnDrop(command.spawn().expect("it runs"));
-    let mut url = String::new();
-    let mut output = BufReader::new(ui.0.stdout.take().expect("a pipe"));
-    output.read_line(&mut url).expect("a line");
-    let (port, key, view) = parts(&url);
+    command.env("BROWSER", &browser);
+    let ui = Ui::start(command);
+    let Ui { key, view, .. } = &ui;
     let ask = |method: &str, path: &str| {
-        let stream = TcpStream::connect(port).expect("it listens");
+        let stream = TcpStream::connect(ui.address).expect("it listens");
         exchange(stream, &request(method, path, ""))
     };
 
@@ -56,6 +121,7 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
         "v1/overview",
         "v1/events?tail=1",
         "v1/components/shop/paths",
+        "v1/projects/shop",
         "v1/projects/shop/releases",
     ] {
         assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 200, "{path}");
@@ -80,9 +146,110 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     let read = || std::fs::read_to_string(&opened).unwrap_or_default();
     daemon.until("the browser is opened", || read().ends_with('\n'));
     let (_, ticket, _) = parts(&read());
-    assert_ne!(ticket, key);
-    assert_eq!(ask("GET", &format!("/{ticket}/")).0, 303);
+    let redirect = ui.send(&format!("GET /{ticket}/"), "");
+    let (_, location) = redirect.split_once("location: /").expect("a redirect");
+    let (read_key, _) = location.split_once('/').expect("a key");
     assert_eq!(ask("GET", &format!("/{ticket}/")).0, 403);
+
+    // Another local user who redeems the ticket first can only read.
+    let stop = "actions/component/shop/stop";
+    assert_eq!(ask("GET", &format!("/{read_key}/v1/overview")).0, 200);
+    for path in [
+        stop.to_owned(),
+        format!("{ticket}/{stop}"),
+        format!("{read_key}/{stop}"),
+    ] {
+        assert_eq!(ask("POST", &format!("/{path}")).0, 403, "{path}");
+    }
+    for path in ["", "/", "/actions"] {
+        let response = ui.send(&format!("GET /{read_key}{path}"), "");
+        assert!(!response.contains(key), "{response}");
+    }
+    // Not even the printed key helps another site, a link, or a write that is not an action.
+    for site in ["cross-site", "same-site", "none"] {
+        let header = format!("Sec-Fetch-Site: {site}\r\n");
+        assert_has(
+            &ui.send(&format!("POST /{key}/{stop}"), &header),
+            &[" 403 "],
+        );
+    }
+    for (method, path) in [
+        ("GET", stop),
+        ("POST", "actions/component/shop/rm"),
+        ("POST", "actions/component/--help/stop"),
+        ("POST", "actions/component/shop/stop/--no-wait"),
+        ("POST", "v1/components/shop/stop"),
+        ("POST", "v1/projects/shop/undo"),
+        ("PUT", "v1/components/shop"),
+        ("DELETE", "v1/projects/shop"),
+    ] {
+        assert_eq!(ask(method, &format!("/{key}/{path}")).0, 403, "{path}");
+    }
+    assert!(!is_stopped(&daemon, "shop"));
+    assert_has(&ui.act("POST", "/component/shop/stop"), &["exit code 0"]);
+    assert!(is_stopped(&daemon, "shop"));
+}
+
+#[test]
+fn actions_have_the_role_scope_and_name_of_the_caller() {
+    let node = &Daemon::start("process");
+    deploy(node, "shop", "1");
+    deploy(node, "bank", "1");
+    let read_only = command(&address(node), &["ui", "--no-open", "--read-only"]);
+    let viewer = token(node, "viewer", "view", &[]);
+    for ui in [Ui::start(read_only), Ui::with_token(node, &viewer)] {
+        assert_has(&ui.act("GET", ""), &["disabled"]);
+        assert_has(&ui.act("POST", "/project/shop/stop"), &[" 403 "]);
+    }
+
+    // Host processes count as privileged.
+    let grant = r#"{"role": "deploy", "only": ["shop"], "privileged": true, "valid_ms": 3600000}"#;
+    let (_, created) = node.api("POST", "/v1/tokens/alice", grant);
+    let created: Value = serde_json::from_str(&created).expect("JSON");
+    let ui = Ui::with_token(node, created["token"].as_str().expect("a token"));
+    assert_has(&ui.act("GET", ""), &["allowed"]);
+    assert_has(&ui.act("POST", "/project/bank/stop"), &[" 403 ", "alice"]);
+    assert!(!is_stopped(node, "shop-web") && !is_stopped(node, "bank-web"));
+    assert_has(&ui.act("POST", "/project/shop/stop"), &["exit code 0"]);
+    assert!(is_stopped(node, "shop-web"));
+    let events = Workstation::new().expect(0, node, "events --component shop-web");
+    assert_has(&events, &["alice"]);
+
+    // To the commands, this name would mean the service of the other project.
+    deploy(node, "bank-web", "1");
+    let ui = Ui::start(command(&address(node), &["ui", "--no-open"]));
+    assert_has(&ui.act("POST", "/project/bank-web/stop"), &[" 409 "]);
+    assert!(!is_stopped(node, "bank-web"));
+}
+
+#[test]
+fn a_rollback_names_its_target_and_is_refused_after_another_release() {
+    let node = &Daemon::start("process");
+    deploy(node, "shop", "1");
+    deploy(node, "shop", "2");
+    let ui = Ui::start(command(&address(node), &["ui", "--no-open"]));
+    let roll_back = |to: &str, plan: &Value| {
+        let base = plan["base"].as_str().expect("a base");
+        ui.act("POST", &format!("/project/shop/rollback/{to}/{base}"))
+    };
+    let version =
+        || node.get_json("/v1/components/shop-web")["definition"]["env"]["VERSION"].clone();
+
+    let previous = ui.rollback_plan("shop", "previous");
+    let first = ui.rollback_plan("shop", "1");
+    assert_eq!([&previous["undo_to"], &first["undo_to"]], [1, 1]);
+    deploy(node, "shop", "3");
+    for response in [roll_back("previous", &previous), roll_back("1", &first)] {
+        assert_has(&response, &["has changed since", "exit code 6"]);
+    }
+    assert_eq!(version(), "3");
+
+    let response = roll_back("1", &ui.rollback_plan("shop", "1"));
+    assert_has(&response, &["release 4 is done", "exit code 0"]);
+    assert_eq!(version(), "1");
+    let releases = &node.get_json("/v1/projects/shop/releases")["items"];
+    assert_eq!(releases[0]["changes"], json!(["shop-web: env.VERSION"]));
+    assert_eq!(releases[3]["changes"], json!(["shop-web: created"]));
 }
 
 #[test]
@@ -107,6 +274,8 @@ fn the_overview_has_the_releases_of_the_projects_that_the_caller_may_see() {
     let shop = &overview["projects"]["shop"];
     assert_eq!(components["shop-migrate"]["project"], "shop");
     assert!(components["alone"].is_object() && components["alone"]["project"].is_null());
+    assert_eq!(components["bank-migrate"]["completed"], true);
+    assert_eq!(components["shop-migrate"]["completed"], false);
     assert_eq!(shop["current"]["number"], 1);
     assert_eq!(shop["latest"]["number"], 2);
     assert_eq!(shop["latest"]["failed"], "shop-migrate");
