@@ -23,6 +23,7 @@ from playwright.async_api import Error as BrowserError
 from browser import Browser
 from cluster import Cluster
 from processes import Failure, Processes, free_ports, run, until
+from projects import Projects
 
 # The machine may be slow and busy. Nothing waits this long unless it fails.
 PATIENCE = 180
@@ -206,7 +207,7 @@ class Play:
         await self.shows('.side .entry:has-text("shop-checkout failed") code')
         await self.picture('problem', 'dark')
         await self.page.click('[data-component=shop-checkout] .name')
-        await self.shows('.title :text("release 2 of project shop")')
+        await self.shows('.title:has-text("release 2 of project shop")')
         await self.shows('.entry[data-release="3"] .bad:text-is("failed")')
         await self.shows('.log li')
         await self.shows('.timeline .bars.bad[d^=M]')
@@ -247,6 +248,7 @@ class Play:
 
     async def own_node_dies(self):
         await self.open('/')
+        await self.shows('.map')
         self.processes.cut('node0')
         await self.shows('h1:has-text("Health unknown: no response from node0")')
 
@@ -291,6 +293,7 @@ async def play(options, processes):
         scenes = Play(options, processes, http, page)
         try:
             await scenes.play()
+            await Projects(scenes, APP, PATIENCE).run()
             await scenes.own_node_dies()
         except BrowserError as error:
             faults.append(f'{error.message}\nThe page says:\n{await page.inner_text("body")}')

@@ -1,5 +1,6 @@
 // One component: its numbers and releases on one time line, and what happened at the time that one looks at.
 
+import { actionButtons } from './actions.js';
 import { allProblems, cluster, fetchJson, fetchLines, named, now, resource } from './cluster.js';
 import { h } from './dom.js';
 import { eventsUpTo } from './journal.js';
@@ -13,19 +14,20 @@ import {
   logItem,
   pastProblem,
   problemCard,
+  projectLink,
   section,
+  siteLink,
   table,
   timeField,
   titleBar,
 } from './parts.js';
+import { loadReleases, RELEASE_STATES, releaseList } from './project.js';
 import { filledSteps, fittingRange, place, rangeLinks, RANGES, timeline } from './timeline.js';
 import { bytes, DAY, duration, exactClock, HOUR, MINUTE, percent, shell, utcMinute, when, whole } from './words.js';
 
 /** How many events, log lines, releases and runs are shown. */
 const LIST_LENGTH = 8;
 const PATHS_LENGTH = 5;
-
-const STATES = { rolling: 'in progress', 'going-back': 'rolling back', done: 'done', failed: 'failed' };
 
 export const componentView = {
   title: ({ name }) => name,
@@ -45,15 +47,20 @@ export const componentView = {
     }
     const range = at ? null : chosenRange(route, component);
     const span = at ? spanAround(at) : { from: now() - RANGES[range].ms, to: now(), step: RANGES[range].step };
-    const history = loadReleases(name, component);
+    const history = loadReleases(component.project ?? name);
     const problems = allProblems().filter((problem) => problem.component === name);
     const schedules = named(cluster.overview.schedules).filter((schedule) => schedule.component === name);
     const past = problems.filter((problem) => problem.until > span.from && problem.since < span.to);
-    const subtitle = [component.kind, currentRelease(component), component.source?.[1]].filter(Boolean).join(' · ');
+    const { kind, urls, source, stopped, project, revision } = component;
+    const sources = urls?.map(siteLink) ?? source?.slice(1) ?? [];
+    const subtitle = [stopped && 'stopped ', kind, [currentRelease(component), ...sources].map((part) => [' · ', part])];
+    // To `maelctl rollback`, a name means the project if there is one.
+    const canRollBack = !project && revision > 1 && !(name in cluster.overview.projects);
+    const verbs = [...(stopped ? ['start'] : ['stop', kind !== 'job' && 'restart']), canRollBack && 'rollback'];
     return [
-      titleBar(name, subtitle, rangeLinks(['c', name], range), timeField(route)),
+      titleBar(name, subtitle, rangeLinks(['c', name], range), timeField(route), actionButtons('component', name, verbs)),
       problems.filter((problem) => !problem.until).map((problem) => problemCard(problem, 'h2')),
-      past.length > 0 && h('ul.entries.past', past.slice(0, 3).map(pastProblem)),
+      past.length > 0 && h('div.past', h('h2.soft', 'Earlier problems'), h('ul.entries', past.slice(0, 3).map(pastProblem))),
       numbers(route, span, history.value ?? [], problems),
       !at && paths(name),
       h(
@@ -61,7 +68,7 @@ export const componentView = {
         h(
           'div',
           schedules.map((schedule) => runs(schedule, at)),
-          releaseList(history, component.project, at),
+          releasesUpTo(history, project, at, canRollBack && ['component', name]),
           instances(name, component, schedules),
         ),
         h('div', events(route), log(route)),
@@ -86,17 +93,7 @@ function spanAround(at) {
 function currentRelease({ project, revision }) {
   if (!project) return `release ${revision}`;
   const { current } = cluster.overview.projects[project];
-  return current ? `release ${current.number} of project ${project}` : `project ${project}`;
-}
-
-/** The releases of the component's project, or else its own, newest first. */
-function loadReleases(name, { project, revision }) {
-  const path = `projects/${encodeURIComponent(project ?? name)}/releases`;
-  const latest = project ? JSON.stringify(cluster.overview.projects[project].latest) : revision;
-  return resource(`${path} ${latest}`, 10_000, async (signal) => {
-    const { items } = await fetchJson(path, {}, signal);
-    return items.map((release) => ({ ...release, at: Date.parse(release.began_at) }));
-  });
+  return [current && `release ${current.number} of `, 'project ', projectLink(project)];
 }
 
 function numbers({ name, at }, span, releases, problems) {
@@ -167,32 +164,16 @@ function releaseMarks(name, releases, span) {
   const mark = ({ number, at, state, problem }) =>
     h(
       'a',
-      { href: link(['c', name], { at }), class: problem && 'bad', title: `${when(at)}: release ${number}, ${STATES[state]}` },
+      { href: link(['c', name], { at }), class: problem && 'bad', title: `${when(at)}: release ${number}, ${RELEASE_STATES[state]}` },
       number,
     );
   return groups.map((group) => h('span', { style: { left: place(span, group.at(-1).at) } }, group.slice(-3).map(mark)));
 }
 
-function releaseList(history, project, at) {
-  const item = ({ number, at, state, current, undo_to, commit, author, problem }) => {
-    const origin = [undo_to && `rollback to release ${undo_to}`, commit && `commit ${commit}`, author && `by ${author}`];
-    return h(
-      'li.entry',
-      { 'data-release': number },
-      h('span.soft', when(at)),
-      h(
-        'div',
-        h('b', `release ${number} `),
-        h('span', { class: problem && 'bad' }, current ? 'current' : STATES[state]),
-        h('span.soft', origin.filter(Boolean).map((text) => `, ${text}`)),
-        problem && h('p.soft', problem),
-      ),
-    );
-  };
+function releasesUpTo(history, project, at, owner) {
   const value = history.value?.filter((release) => !at || release.at < at + MINUTE).slice(0, LIST_LENGTH / 2);
-  const list = loaded({ ...history, value }, 'No releases found.', (value) => h('ul.entries', value.map(item)));
   const title = project ? `Releases of project ${project}` : 'Releases';
-  return section(at ? `${title} up to ${when(at)}` : title, null, list);
+  return releaseList({ ...history, value }, at ? `${title} up to ${when(at)}` : title, owner);
 }
 
 function runs(schedule, at) {

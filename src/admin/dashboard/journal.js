@@ -1,6 +1,6 @@
 // The views of what was written down: the event log, and the logs of components. Both can go back to a time.
 
-import { allProblems, fetchLines, latestEvents, redraw, resource } from './cluster.js';
+import { allProblems, cluster, fetchLines, latestEvents, redraw, resource } from './cluster.js';
 import { h, lazy } from './dom.js';
 import {
   eventItem,
@@ -14,6 +14,7 @@ import {
   timeField,
   titleBar,
 } from './parts.js';
+import { logSources } from './project.js';
 import { counted, day, exactClock, MINUTE, shell, utcMinute, when } from './words.js';
 
 /** The most events or lines that a view holds. Earlier ones are reached by their time. */
@@ -95,7 +96,9 @@ export const logsView = {
     shell('maelctl', 'logs', route.name, route.query.grep && ['--grep', route.query.grep], untilFlag(route) || '-f'),
   draw(route) {
     const { name, at, address } = route;
-    const query = { components: name, grep: route.query.grep, until: until(route), tail: TAIL, follow: !at };
+    const isProject = !cluster.overview.components[name] && name in cluster.overview.projects;
+    const components = (isProject && logSources(name).join(',')) || name;
+    const query = { components, grep: route.query.grep, until: until(route), tail: TAIL, follow: !at };
     const log = resource(`logs ${address}`, at ? Infinity : 2000, (signal, show) =>
       fetchLines('logs', query, signal, show),
     );
@@ -111,7 +114,7 @@ export const logsView = {
       redraw();
     };
     const origin = (line) =>
-      name || !line.component
+      (name && !isProject) || !line.component
         ? h('span.origin', line.node)
         : h('a.origin', { href: link(['logs', line.component], { at }) }, line.component);
     const item = (line) => lazy('li', line.number, [line, day(line.at)], () => logItem(line, origin(line)));

@@ -3,6 +3,7 @@
 // A view has `title`, `command` and `draw`. Each is a function of the route, and `draw` describes all that is seen.
 // The path of a view stands after the `#`, so the node serves one document for all of them.
 
+import { actionDialog } from './actions.js';
 import { cluster, dropUnusedResources, now, redraw, start } from './cluster.js';
 import { componentView } from './component.js';
 import { h, render } from './dom.js';
@@ -10,6 +11,7 @@ import { eventsView, logsView } from './journal.js';
 import { nodesView, queuesView, schedulesView, volumesView } from './lists.js';
 import { nowView } from './now.js';
 import { advice, command, icon, link } from './parts.js';
+import { projectView } from './project.js';
 import { exactClock, parseTime, shell, when } from './words.js';
 
 const TABS = [
@@ -21,6 +23,12 @@ const TABS = [
   ['nodes', 'Nodes', nodesView],
   ['volumes', 'Volumes', volumesView],
 ];
+
+/** The views of one thing, whose name follows. */
+const PAGES = new Map([
+  ['p', projectView],
+  ['c', componentView],
+]);
 
 const element = (selector) => document.querySelector(selector);
 
@@ -42,7 +50,7 @@ function currentRoute() {
   // `yesterday` means another day tomorrow.
   if (query.at && address !== location.hash) history.replaceState(null, '', address);
   const tab = TABS.find(([name]) => name === parts[0]) ?? TABS[0];
-  const view = parts[0] === 'c' && parts[1] ? componentView : tab[2];
+  const view = (parts[1] && PAGES.get(parts[0])) || tab[2];
   return { parts, name: parts[1], query, at, address, tab, view };
 }
 
@@ -65,6 +73,7 @@ function draw() {
     route && h('div.view', { key: route.parts.join('/'), class: cluster.isSilent && 'stale' }, route.view.draw(route)),
   ]);
   render(element('footer'), route && footer(route));
+  render(element('dialog.action'), actionDialog());
   lastTitle = route?.view.title(route) ?? lastTitle;
   showStateInTab();
   dropUnusedResources();
@@ -112,7 +121,7 @@ function footer(route) {
     h('span.label', 'CLI equivalent'),
     command(route.view.command(route)),
     h('span.send', 'Share this view', command(shell('maelctl', 'ui', route.address.slice(1)))),
-    h('button.plain', { 'aria-label': 'Keyboard shortcuts', onclick: () => element('dialog').showModal() }, '?'),
+    h('button.plain', { 'aria-label': 'Keyboard shortcuts', onclick: () => element('.shortcuts').showModal() }, '?'),
   ];
 }
 
@@ -138,7 +147,7 @@ function switchTheme() {
 }
 
 function focusRow(step) {
-  const links = [...document.querySelectorAll('.row .name')];
+  const links = [...document.querySelectorAll('.row .name, .heading .name, .services .name')];
   links[Math.max(0, links.indexOf(document.activeElement) + step)]?.focus();
 }
 
@@ -148,14 +157,14 @@ const KEYS = {
   j: () => focusRow(1),
   k: () => focusRow(-1),
   c: () => element('footer .command button')?.click(),
-  '?': () => element('dialog').showModal(),
+  '?': () => element('.shortcuts').showModal(),
   ...Object.fromEntries(TABS.map(([name], index) => [index + 1, () => (location.hash = `#/${name}`)])),
 };
 
 document.addEventListener('keydown', (event) => {
   if (event.target.matches('input')) {
     if (event.key === 'Escape') element('main').focus({ preventScroll: true });
-  } else if (KEYS[event.key] && !(event.ctrlKey || event.metaKey || event.altKey || element('dialog').open)) {
+  } else if (KEYS[event.key] && !(event.ctrlKey || event.metaKey || event.altKey || element('dialog[open]'))) {
     event.preventDefault();
     KEYS[event.key]();
   }

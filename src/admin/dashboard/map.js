@@ -1,17 +1,20 @@
 // The map: components are rows, nodes are columns, instances stand where they run, and requests flow to them.
 //
 // Rows are grouped by project. They keep their place, so that one hits the row that one aims at. Only a problem or a
-// failed release moves a row or a project to the top.
+// failed release moves a row or a project to the top. With many projects, each is one row.
 
 import { cluster, named, redraw } from './cluster.js';
 import { h, lazy } from './dom.js';
-import { command, componentLink, icon, meter } from './parts.js';
+import { command, componentLink, icon, meter, projectLink, siteLink } from './parts.js';
+import { failureOutcome, isTroubled } from './project.js';
 import { ago, bytes, counted, duration, errorShare, isFailing, percent, rate, shell, when, whole } from './words.js';
 
 /** With more nodes a column has no room for words. */
 const LABELLED_NODES = 8;
 /** With more components than fit on a screen, the busy ones come first. */
 const ALPHABETICAL_COMPONENTS = 30;
+/** With more projects, their components would not fit on a screen. */
+const EXPANDED_PROJECTS = 5;
 /** More rows than these would take longer than 100 ms to draw on a slow machine. */
 const PAGE_ROWS = 50;
 
@@ -46,32 +49,39 @@ export function map() {
   if (!order) sortBy(all.length > ALPHABETICAL_COMPONENTS ? 'Req/s' : 'Component');
   const value = (component) => order.values.get(component.name) ?? 0;
   const found = all.filter(matches).sort((a, b) => b.isIll - a.isIll || value(b) - value(a));
-  const rows = groupedRows(found, value);
+  const projectCount = Object.keys(cluster.overview.projects).length;
+  const isCollapsed = projectCount > EXPANDED_PROJECTS;
+  const rows = groupedRows(all, found, value, isCollapsed);
   const pages = Math.ceil(rows.length / PAGE_ROWS);
   page = Math.max(0, Math.min(page, pages - 1));
   const places = new Map(nodes.map((node, lane) => [node.name, { ...node, lane }]));
   const shown = rows.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS);
   const part = found.length < all.length && `${whole(found.length)} of `;
-  const find = { id: 'find', type: 'search', placeholder: 'Search', 'aria-label': 'Search components', value: filter };
+  const projects = isCollapsed && !part && `${counted(projectCount, 'project')} with `;
+  const describe = (item) =>
+    item.members
+      ? lazy('div', `project ${item.name}`, projectFacts(item, places), row)
+      : lazy('div', item.name, rowFacts(item, places), row);
+  const find = { id: 'find', type: 'search', placeholder: 'Search', 'aria-label': 'Search projects and components', value: filter };
   const lanes = nodes.map((node) => h('i', { class: node.state !== 'alive' && 'down' }));
   return h(
     'section.map',
-    { class: nodes.length > LABELLED_NODES && 'crowded', style: { '--lanes': nodes.length } },
+    { class: [nodes.length > LABELLED_NODES && 'crowded', isCollapsed && 'collapsed'], style: { '--lanes': nodes.length } },
     h(
       'div.bar',
-      h('h2', part, `${counted(all.length, 'component')} on ${counted(nodes.length, 'node')}`),
+      h('h2', part, projects, `${counted(all.length, 'component')} on ${counted(nodes.length, 'node')}`),
       pages > 1 && pager(pages),
       h('input', { ...find, oninput: (event) => setFilter(event.target.value) }),
     ),
     h(
       'div',
       { role: 'table', 'aria-label': 'Components and their instances' },
-      head(nodes),
+      head(nodes, isCollapsed),
       h(
         'div.rows',
         { role: 'rowgroup' },
         h('div.ground', { 'aria-hidden': true }, h('div.lanes', lanes)),
-        shown.map((item) => item.heading ?? lazy('div', item.name, rowFacts(item, places), row)),
+        shown.map((item) => item.heading ?? describe(item)),
       ),
     ),
     legend(),
@@ -86,13 +96,18 @@ function components() {
   return named(components).map(({ name, project }) => ({ name, project, isIll: isIll(name), ids: idsOf.get(name) ?? [] }));
 }
 
-/** Each project's heading and components, and then the components outside a project. `found` is sorted. */
-function groupedRows(found, value) {
+/** Each project, as one row or as a heading with its components, and then the other components. `found` is sorted. */
+function groupedRows(all, found, value, isCollapsed) {
   const membersOf = Map.groupBy(found, (component) => component.project);
+  const allMembersOf = Map.groupBy(all, (component) => component.project);
   const projects = named(cluster.overview.projects)
     .map((project) => ({ ...project, members: membersOf.get(project.name) ?? [] }))
     .filter(({ name, members }) => members.length > 0 || name.includes(searchText()));
-  const urgency = ({ members, latest }) => (members.some((member) => member.isIll) ? 2 : latest.problem ? 1 : 0);
+  const urgency = (project) => (isProjectIll(project) ? 2 : project.latest.problem || isTroubled(project.status) ? 1 : 0);
+  const rowsOf = (project) =>
+    isCollapsed
+      ? { ...project, members: allMembersOf.get(project.name) ?? [] }
+      : [{ heading: projectHeading(project) }, ...project.members];
   const highest = ({ members }) => Math.max(0, ...members.map(value));
   projects.sort((a, b) => urgency(b) - urgency(a) || highest(b) - highest(a));
   const outside = membersOf.get(undefined) ?? [];
@@ -100,18 +115,20 @@ function groupedRows(found, value) {
   const divider = h('div.heading', { role: 'row' }, h('span.soft', { role: 'cell' }, 'Outside a project'));
   return [
     ...outside.filter((component) => component.isIll),
-    ...projects.flatMap((project) => [{ heading: projectHeading(project) }, ...project.members]),
+    ...projects.flatMap(rowsOf),
     ...(projects.length > 0 && others.length > 0 ? [{ heading: divider }] : []),
     ...others,
   ];
 }
 
+const isProjectIll = ({ members, status, latest }) =>
+  members.some((member) => member.isIll) || status === 'down' || latest.halted;
+
 /** The release that a project runs, what became of a later one, and the command that tells more. */
 function projectHeading({ name, current, latest, failover }) {
   const { number, began, in_progress, problem, failed } = latest;
-  const outcome = in_progress ? 'is being rolled back' : 'was rolled back';
   const news = problem
-    ? h('b.bad', icon('bad'), ` Release ${number} (${ago(began)}) failed and ${outcome}`)
+    ? h('b.bad', icon('bad'), ` Release ${number} (${ago(began)}) failed and ${failureOutcome(latest)}`)
     : in_progress && h('b.news', `Release ${number} is in progress (started ${ago(began)})`);
   const next = failed
     ? shell('maelctl', 'logs', failed)
@@ -123,7 +140,7 @@ function projectHeading({ name, current, latest, failover }) {
     h(
       'div',
       { role: 'cell' },
-      h('h3', name),
+      h('h3', projectLink(name)),
       current && h('span.soft', `release ${current.number}, ${ago(current.began)}`),
       news,
       failover && h(failover.ready ? 'span.soft' : 'b.news', `Failover: ${failover.text}`),
@@ -153,19 +170,19 @@ function pager(pages) {
   return h('div.pager', button(-1, 'Previous page', '‹'), `page ${page + 1} of ${pages}`, button(1, 'Next page', '›'));
 }
 
-function head(nodes) {
-  const sorter = (column, selector) => {
+function head(nodes, isCollapsed) {
+  const sorter = (column, selector, label = column) => {
     const onclick = () => {
       sortBy(column);
       redraw();
     };
-    const button = h('button.plain', { onclick, 'aria-pressed': order.column === column, title: 'Sort' }, column);
+    const button = h('button.plain', { onclick, 'aria-pressed': order.column === column, title: 'Sort' }, label);
     return h(selector, { role: 'columnheader' }, button);
   };
   return h(
     'div.head',
     { role: 'row' },
-    sorter('Component', 'span.who'),
+    sorter('Component', 'span.who', isCollapsed ? 'Project' : 'Component'),
     h('span.source', { role: 'columnheader' }, 'Event source'),
     h('div.lanes', { role: 'columnheader' }, nodes.map(nodeHead)),
     sorter('Req/s', 'span.number'),
@@ -198,24 +215,58 @@ function nodeHead({ name, state, mode, memory }) {
 
 /** All that the row of a component shows, rounded as it is shown: the row is drawn only if this changes. */
 function rowFacts({ name, isIll, ids }, places) {
-  const { components, instances, rates, schedules } = cluster.overview;
+  const { components, rates, schedules } = cluster.overview;
   const component = components[name];
-  const { rolling, source, unavailable } = component;
-  const own = ids.map((id) => ({ id, ...instances[id] })).filter((instance) => places.has(instance.node));
+  const { rolling, source, urls, unavailable } = component;
+  const groups = groupsByNode(ids, places);
   const ownSchedules = Object.values(schedules).filter((schedule) => schedule.component === name);
-  const { requests = 0, p95_ms, waiting } = rates[name] ?? {};
-  const errors = errorShare(rates[name]);
+  const waiting = rates[name]?.waiting;
   return {
     name,
-    rolling,
     isIll,
     unavailable,
-    waiting,
+    news: rolling ? `${rolling[0]}/${rolling[1]} updated` : waiting > 0 && `${whole(waiting)} queued`,
+    url: urls?.[0],
     source: source ? (source[0] === 'sqs' ? `queue ${source[1]}` : source[1]) : '',
-    rest: own.length === 0 && whyNoInstance(component, ownSchedules),
-    groups: groupsByNode(component, own, places),
+    rest: groups.length === 0 && whyNoInstance(component, ownSchedules),
+    groups,
+    ...trafficFacts(rates[name]),
+  };
+}
+
+/** The same for a project: the instances and requests of all its components, and the slowest one's latency. */
+function projectFacts(project, places) {
+  const { name, status, latest, failover, members } = project;
+  const { components, rates } = cluster.overview;
+  const groups = groupsByNode(members.flatMap((member) => member.ids), places);
+  const all = (field) => members.map((member) => rates[member.name]?.[field] ?? 0);
+  const sum = (field) => all(field).reduce((total, value) => total + value, 0);
+  const release = latest.problem ? 'failed' : latest.in_progress && 'in progress';
+  const notes = [
+    isTroubled(status) && status,
+    release && `release ${latest.number} ${release}`,
+    failover?.ready === false && 'failover not ready',
+  ];
+  return {
+    name,
+    isProject: true,
+    isIll: isProjectIll(project),
+    unavailable: status === 'down',
+    note: notes.filter(Boolean).join(', '),
+    isNoteBad: isTroubled(status) || Boolean(latest.problem),
+    url: members.flatMap((member) => components[member.name].urls ?? [])[0],
+    rest: groups.length === 0 && (status === 'running' ? 'scaled to zero' : status),
+    groups,
+    ...trafficFacts({ requests: sum('requests'), errors: sum('errors'), p95_ms: Math.max(0, ...all('p95_ms')) }),
+  };
+}
+
+function trafficFacts(rates) {
+  const { requests = 0, p95_ms } = rates ?? {};
+  const errors = errorShare(rates);
+  return {
     gaps: [requests, requests * errors].map(dotGap),
-    isFailing: isFailing(rates[name]),
+    isFailing: isFailing(rates),
     numbers: requests ? [rate(requests), percent(errors), p95_ms ? duration(p95_ms) : ''] : ['', '', ''],
   };
 }
@@ -231,10 +282,12 @@ export function whyNoInstance(component, schedules = []) {
   if (component.asleep) return 'asleep';
   if (component.kind === 'worker') return 'not running';
   if (next < Infinity) return `next run ${when(next)}`;
-  return 'scaled to zero';
+  return component.kind === 'job' ? 'runs on demand' : 'scaled to zero';
 }
 
-function groupsByNode(component, instances, places) {
+function groupsByNode(ids, places) {
+  const { components, instances: all } = cluster.overview;
+  const instances = ids.map((id) => ({ id, ...all[id] })).filter((instance) => places.has(instance.node));
   const isLeaving = ({ state, mode }) => state !== 'alive' || mode === 'draining';
   const origin = instances.map((instance) => places.get(instance.node)).find(isLeaving);
   instances.sort((a, b) => a.started - b.started);
@@ -243,7 +296,7 @@ function groupsByNode(component, instances, places) {
     const pill = (instance) => ({
       id: instance.id,
       state: state === 'down' ? 'lost' : instance.state,
-      isOld: instance.revision !== component.revision,
+      isOld: instance.revision !== components[instance.component].revision,
       busy: Math.ceil(instance.busy * 5) / 5,
       // 22 pixels for 4 MiB, and 4 more for each doubling.
       width: 14 + 4 * Math.round(Math.log2(Math.max(4, (instance.memory ?? 0) / 2 ** 20))),
@@ -254,23 +307,23 @@ function groupsByNode(component, instances, places) {
 }
 
 function row(facts) {
-  const { name, isIll, unavailable, source, groups, numbers, rolling, waiting } = facts;
+  const { name, isProject, isIll, unavailable, note, news, url, source, groups, numbers } = facts;
   const cell = { role: 'cell' };
   const isAwake = groups.some((group) => group.pills.some((pill) => pill.state !== 'frozen'));
   const inWords = groups
     .map(({ node, pills }) => `${pills.map((pill) => pill.state).join(', ')} on ${node}`)
     .join('; ');
-  const news = rolling ? `${rolling[0]}/${rolling[1]} updated` : waiting > 0 && `${whole(waiting)} queued`;
+  const nameLink = isProject ? projectLink(name) : componentLink(name);
   return h(
     'div.row',
     {
       role: 'row',
       class: [isIll && 'ill', unavailable && 'unavailable', !isAwake && 'resting'],
       title: inWords,
-      'data-component': name,
+      [isProject ? 'data-project' : 'data-component']: name,
     },
-    h('span.who', cell, isIll && icon('bad', 'Problem:'), componentLink(name)),
-    h('span.source', { ...cell, class: news && 'news' }, news || source),
+    h('span.who', cell, isIll && icon('bad', 'Problem:'), nameLink, note && h('small', { class: facts.isNoteBad && 'bad' }, note)),
+    h('span.source', { ...cell, class: news && 'news' }, news || (url ? siteLink(url) : source)),
     h(
       'span.lanes',
       cell,

@@ -1,6 +1,6 @@
 // The parts that several views have: links, commands, problems, events, log lines, tables and fields.
 
-import { redraw } from './cluster.js';
+import { cluster, redraw } from './cluster.js';
 import { h } from './dom.js';
 import { ago, clock, day, exactClock, parseTime, utcMinute, when } from './words.js';
 
@@ -13,6 +13,15 @@ export function link(parts, { at, ...more } = {}) {
 }
 
 export const componentLink = (name, at) => h('a.name', { href: link(['c', name], { at }) }, name);
+
+export const projectLink = (name) => h('a.name', { href: link(['p', name]) }, name);
+
+/** A link to an application. It must not learn the address of this page, which contains a key. */
+export function siteLink(url) {
+  if (!URL.canParse(url)) return url;
+  const { href, hostname, pathname } = new URL(url);
+  return h('a.site', { href, target: '_blank', rel: 'noreferrer' }, hostname, pathname !== '/' && pathname);
+}
 
 /** The view that shows the time when a problem began. */
 export const problemLink = (problem) =>
@@ -52,6 +61,7 @@ export function problemCard(problem, heading) {
   const { release, component, what } = problem;
   const commands = release ? [...problem.commands, [release.rollback, `roll back ${release.name}`]] : problem.commands;
   const view = what === 'volume' ? ['volumes'] : component ? ['c', component] : ['nodes'];
+  const project = cluster.overview.components[component]?.project;
   return h(
     'div.problem',
     { key: problem.key, 'data-problem': problem.key },
@@ -60,6 +70,9 @@ export function problemCard(problem, heading) {
       h(heading, icon('bad', 'Problem:'), h('a', { href: link(view) }, problem.title)),
       h('p', 'Since ', h('b', when(problem.since)), ` (${ago(problem.since)}). ${problem.text}`),
       release && h('p', 'Last deployed: ', h('b', release.name), `, ${when(release.at)}.`),
+      project &&
+        location.hash !== link(['p', project]) &&
+        h('p', h('a.more', { href: link(['p', project]) }, `Open project ${project}`)),
     ),
     commands.length > 0 && advice(commands),
   );

@@ -160,6 +160,8 @@ function strips(steps, span) {
     return [draw(steps, span, (step) => (value(step) / most) * 0.75, tone), label];
   };
   const latency = (step) => (step.requests ? `${duration(step.p50_ms)} / ${duration(step.p95_ms)}` : '–');
+  // Memory is sampled, so a new instance has none yet.
+  const memory = (step) => (step.memory ? bytes(step.memory) : '–');
   const coldStart = (step) => (step.cold_start_ms ?? []).reduce((sum, ms) => sum + ms, 0);
   const coldStarts = (step) =>
     whole(step.cold_starts) + (step.cold_starts && coldStart(step) ? ` (avg ${duration(coldStart(step))})` : '');
@@ -171,7 +173,7 @@ function strips(steps, span) {
     ['Connections', 'low', scaled(area, (step) => step.in_flight, whole, 2, 'quiet'), (step) => whole(step.in_flight)],
     ['Instances', 'low', scaled(area, (step) => step.instances, whole, 2, 'quiet'), (step) => whole(step.instances)],
     ['CPU', 'low', scaled(area, (step) => step.cpu, cores, 0.01, 'quiet'), (step) => cores(step.cpu)],
-    ['Memory', 'low', scaled(area, (step) => step.memory, bytes, 1, 'quiet'), (step) => bytes(step.memory)],
+    ['Memory', 'low', scaled(area, (step) => step.memory, bytes, 1, 'quiet'), memory],
   ];
 }
 

@@ -1,0 +1,196 @@
+// One project: where it is, what it does, its services, releases, recovery points and logs.
+
+import { actionButton, actionButtons } from './actions.js';
+import { cluster, fetchJson, fetchLines, named, now, resource } from './cluster.js';
+import { h } from './dom.js';
+import {
+  command,
+  componentLink,
+  emptyView,
+  icon,
+  link,
+  loaded,
+  logItem,
+  problemCard,
+  section,
+  siteLink,
+  table,
+  titleBar,
+} from './parts.js';
+import { ago, bytes, duration, errorShare, isFailing, percent, rate, shell, when } from './words.js';
+
+const LOG_LINES = 14;
+/** `maelctl volume show` lists the older ones. */
+const RECOVERY_POINTS = 10;
+
+export const RELEASE_STATES = { rolling: 'in progress', 'going-back': 'rolling back', done: 'done', failed: 'failed' };
+
+export const projectView = {
+  title: ({ name }) => name,
+  command: ({ name }) => shell('maelctl', 'project', 'show', name),
+  draw({ name }) {
+    const project = cluster.overview.projects[name];
+    if (!project) {
+      return [titleBar(name), emptyView('Project not found', 'It may have been removed.', 'maelctl project ls')];
+    }
+    const { status, latest, current } = project;
+    const members = membersOf(name);
+    const path = `projects/${encodeURIComponent(name)}`;
+    const details = resource(path, 2000, (signal) => fetchJson(path, {}, signal));
+    const history = loadReleases(name);
+    const problems = cluster.problems.filter((problem) => members.some((member) => member.name === problem.component));
+    const verbs = members.length === 0 ? [] : [
+      (status === 'asleep' || members.some((member) => member.stopped)) && 'start',
+      status !== 'stopped' && 'stop',
+      status !== 'stopped' && 'restart',
+      (latest.in_progress || history.value?.some(isRestorable)) && 'rollback',
+    ];
+    return [
+      titleBar(name, current ? `project · release ${current.number}` : 'project', actionButtons('project', name, verbs)),
+      problems.map((problem) => problemCard(problem, 'h2')),
+      latest.problem && failure(latest, details.value),
+      facts(project, members, details),
+      services(members, latest, details.value),
+      h(
+        'div.halves',
+        h('div', releaseList(history, 'Releases', ['project', name]), recoveryPoints(details.value)),
+        h('div', log(name)),
+      ),
+    ];
+  },
+};
+
+const membersOf = (name) => named(cluster.overview.components).filter((component) => component.project === name);
+
+/** The components whose logs belong to a project. A rollback may have removed the one that failed. */
+export function logSources(name) {
+  const names = [...membersOf(name).map((member) => member.name), cluster.overview.projects[name].latest.failed];
+  return [...new Set(names.filter(Boolean))];
+}
+
+/** What became of a release that failed. */
+export const failureOutcome = ({ halted, in_progress }) =>
+  halted ? 'was left in place' : in_progress ? 'is being rolled back' : 'was rolled back';
+
+function failure(latest, details) {
+  const { number, began, problem, failed } = latest;
+  const restore = (text) => h('p', 'To restore the data too, which discards later writes: ', command(text));
+  return h(
+    'div.failure',
+    h('h2.bad', icon('bad'), ` Release ${number} (${ago(began)}) failed and ${failureOutcome(latest)}`),
+    h('p', failed && [h('a.more', { href: link(['logs', failed]) }, failed), ': '], problem),
+    details?.restore_commands?.map(restore),
+  );
+}
+
+function facts({ status, failover }, members, { value: details = {}, error }) {
+  const { last_used_by, last_used_at, sleeps_at, expires_at, waiting } = details;
+  const urls = members.flatMap((member) => member.urls ?? []);
+  const awakeMs = Date.parse(sleeps_at) - now();
+  const sleeps = status !== 'asleep' && awakeMs > 0 && `, sleeps in ${duration(awakeMs)} without use`;
+  const all = {
+    Links: urls.length > 0 && urls.map((url) => h('p', siteLink(url))),
+    State: [h('b', { class: isTroubled(status) && 'bad', 'data-status': status }, status), sleeps],
+    'Last use': last_used_at && `${last_used_by}, ${ago(Date.parse(last_used_at))}`,
+    Waiting: waiting?.map((reason) => h('p', reason)),
+    Failover: failover?.text ?? 'off',
+    Expires: expires_at && when(Date.parse(expires_at)),
+  };
+  const items = Object.entries(all).filter(([, value]) => value);
+  return [
+    h(
+      'dl.facts',
+      items.map(([key, value]) => [h('dt', { key }, key), h('dd', { key }, value)]),
+    ),
+    error && h('p.note.bad', `Failed to load details: ${error}`),
+  ];
+}
+
+export const isTroubled = (status) => status === 'down' || status === 'degraded';
+
+function services(members, latest, details) {
+  const { instances, rates } = cluster.overview;
+  const cells = ({ name, completed, unavailable, source }) => {
+    const own = Object.values(instances).filter((instance) => instance.component === name);
+    const memory = own.reduce((sum, instance) => sum + (instance.memory ?? 0), 0);
+    // A release in progress may run a job again.
+    const state = completed && !latest.in_progress ? 'completed' : details?.components[name];
+    return [
+      componentLink(name),
+      h('p.reason', { class: unavailable && 'bad', 'data-service': name }, state),
+      source && h('span.soft', source[1]),
+      [...new Set(own.map((instance) => instance.node))].sort().join(', '),
+      memory > 0 && bytes(memory),
+      rates[name] && rate(rates[name].requests),
+      rates[name] && h('span', { class: isFailing(rates[name]) && 'bad' }, percent(errorShare(rates[name]))),
+    ];
+  };
+  const columns = ['Service', 'State', 'Event source', 'Nodes', '>Memory', '>Req/s', '>Errors'];
+  return members.length > 0 && h('div.services', table('Services', columns, members.map(cells)));
+}
+
+/** The releases of a project, or of a component outside any project, newest first. */
+export function loadReleases(name) {
+  const { projects, components } = cluster.overview;
+  const path = `projects/${encodeURIComponent(name)}/releases`;
+  const latest = JSON.stringify(projects[name]?.latest ?? components[name].revision);
+  return resource(`${path} ${latest}`, 10_000, async (signal) => {
+    const { items } = await fetchJson(path, {}, signal);
+    return items.map((release) => ({ ...release, at: Date.parse(release.began_at) }));
+  });
+}
+
+const isRestorable = ({ state, current }) => state === 'done' && !current;
+
+/** With `owner`, which is a kind and a name, earlier releases can be restored. */
+export function releaseList(history, title, owner) {
+  const item = (release) => {
+    const { number, at, state, current, undo_to, commit, author, problem, changes } = release;
+    const origin = [undo_to && `rollback to release ${undo_to}`, commit && `commit ${commit}`, author && `by ${author}`];
+    const words = [current && 'current', (!current || problem) && RELEASE_STATES[state]];
+    return h(
+      'li.entry',
+      { key: number, 'data-release': number },
+      h('span.soft', when(at)),
+      h(
+        'div',
+        owner && isRestorable(release) && actionButton(...owner, 'rollback', number),
+        h('b', `release ${number} `),
+        h('span', { class: problem && 'bad' }, words.filter(Boolean).join(', ')),
+        h('span.soft', origin.filter(Boolean).map((text) => `, ${text}`)),
+        problem && h('p.soft', problem),
+        changes.map((change) => h('p', h('code', change))),
+      ),
+    );
+  };
+  return section(title, null, loaded(history, 'No releases found.', (value) => h('ul.entries', value.map(item))));
+}
+
+function recoveryPoints(details) {
+  if (!details?.volumes) return null;
+  const points = resource(`snapshots ${details.volumes}`, 10_000, async (signal) => {
+    // The caller may not see a volume that belongs to another project.
+    const lists = await Promise.allSettled(details.volumes.map((volume) => fetchJson('snapshots', { volume }, signal)));
+    if (lists.every((list) => list.reason)) throw lists[0].reason;
+    const snapshots = lists.flatMap((list) => list.value?.items ?? []);
+    snapshots.sort((a, b) => Date.parse(b.taken) - Date.parse(a.taken));
+    return [...Map.groupBy(snapshots, (snapshot) => snapshot.id).values()].slice(0, RECOVERY_POINTS);
+  });
+  const cells = (point) => {
+    const [{ id, taken, release, trigger }] = point;
+    const volumes = point.map((snapshot) => snapshot.volume).join(', ');
+    return [when(Date.parse(taken)), h('code', id), release, trigger, h('span.soft', volumes)];
+  };
+  const columns = ['Taken', 'ID', 'Release', 'Trigger', 'Volumes'];
+  const show = (value) => table('Recovery points', columns, value.map(cells));
+  return section('Recovery points', '#/volumes', loaded(points, 'No recovery points yet.', show));
+}
+
+function log(name) {
+  const components = logSources(name).join(',');
+  if (!components) return null;
+  const query = { components, tail: LOG_LINES };
+  const lines = resource(`log ${components}`, 5000, (signal) => fetchLines('logs', query, signal));
+  const item = (line) => logItem(line, h('span.origin', line.component?.replace(`${name}-`, '')));
+  return section('Logs', link(['logs', name]), loaded(lines, 'No logs found.', (value) => h('ol.log', value.map(item))));
+}
