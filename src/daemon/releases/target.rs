@@ -239,6 +239,19 @@ pub(crate) fn keep_current_secrets(
     kept
 }
 
+/// Keeps the restarts since a release out of the rollback to it, which would otherwise replace
+/// services that have not changed.
+pub(crate) fn keep_restart_labels(definitions: &Definitions, target: &mut ProjectState) {
+    for (name, wanted) in &mut target.components {
+        if let Some(current) = definitions.component(name)
+            && let Some(time) = current.value.labels.get(RESTART_LABEL)
+            && Wall::parse(time).is_some()
+        {
+            wanted.doc["labels"][RESTART_LABEL] = time.as_str().into();
+        }
+    }
+}
+
 /// The number of the release that an undo restores, and its state.
 pub(crate) fn undo_target(
     definitions: &Definitions,

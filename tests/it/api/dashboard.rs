@@ -253,6 +253,20 @@ fn a_rollback_names_its_target_and_is_refused_after_another_release() {
 }
 
 #[test]
+fn a_rollback_does_not_undo_a_restart() {
+    let node = &Daemon::start("process");
+    deploy(node, "shop", "1");
+    deploy(node, "shop", "2");
+    let ui = Ui::start(command(&address(node), &["ui", "--no-open"]));
+    assert_has(&ui.act("POST", "/project/shop/restart"), &["exit code 0"]);
+    for to in ["previous", "1"] {
+        let changes = &ui.rollback_plan("shop", to)["changes"];
+        assert_eq!(changes[0]["fields"], json!(["env.VERSION"]));
+    }
+    assert_eq!(ui.rollback_plan("shop", "2")["changes"], json!([]));
+}
+
+#[test]
 fn the_overview_has_the_releases_of_the_projects_that_the_caller_may_see() {
     let node = &Daemon::start("process");
     let laptop = Workstation::new();
