@@ -395,8 +395,10 @@ impl Monitor {
         let release = &definitions.history(&owner)?.release;
         let owner = owner.as_str();
         // A release that fails is rolled back automatically, and going back further would revert one
-        // that worked.
-        (release.stage == Stage::Done && release.parent.is_some()).then(|| ReleaseSummary {
+        // that worked. The same goes for a rollback, which a problem outlasts for a while.
+        let is_suspect =
+            release.stage == Stage::Done && release.parent.is_some() && release.undo_to.is_none();
+        is_suspect.then(|| ReleaseSummary {
             name: format!("release {} of {label}{owner}", release.number),
             at: release.began.0,
             rollback: format!("maelctl rollback {owner}"),
