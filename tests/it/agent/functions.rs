@@ -166,7 +166,7 @@ fn a_chalice_application_works_unchanged() {
     let python = crate::support::sample::tools_dir().join("chalice/bin/python");
     let service = json!({
         "command": [python, "-B", "-m", "awslambdaric", "chalice_app.app"],
-        "working_dir": concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/functions"),
+        "working_dir": maelstrom_testing::root().join("tests/support/functions"),
         "x-maelstrom": {"kind": "function", "events": "1.0", "http": [
             "/", "GET /todos/{todo_id}", {"method": "PUT", "path": "/todos/{todo_id}", "cors": ["*"]},
         ]},
@@ -454,7 +454,7 @@ fn get(daemon: &Daemon, name: &str, path: &str) -> (String, Vec<u8>) {
 fn the_runtime_clients_of_aws_work_unchanged() {
     let clients = crate::support::sample::tools_dir();
     let (daemon, api) = start("process");
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/functions");
+    let directory = maelstrom_testing::root().join("tests/support/functions");
     let python = clients.join("lambda-python/bin/python");
     let python = json!([python, "-m", "awslambdaric", "app.handler"]);
     put(
