@@ -351,7 +351,7 @@ volumes: {{data: {{}}}}"
     // Volumes move first.
     machines.docker(1, "network create --subnet 10.6.0.0/16 six");
     machines.docker(1, "network create --subnet 10.5.0.0/16 five");
-    let drain = || laptop.expect(6, node, "node drain n0 --yes");
+    let drain = || laptop.expect(9, node, "node drain n0 --yes --wait");
     assert_has(&drain(), &["Docker network six on node n1"]);
     assert_eq!(running(), before);
     machines.docker(1, "network rm six");
