@@ -113,8 +113,9 @@ fn short_lived_revision_is_a_valid_rollback_target() {
     cluster.until("the first definition serves again", || {
         // Requests keep the rollout in progress for its bake time.
         cluster.nodes[0].get("api.localhost");
-        let view = rollout(&cluster.nodes[1]);
-        view["state"] == "rolled-back" && view["ready"] == 1
+        // Until it has been replaced, an instance of the new version may serve once more.
+        let view = rollout(&cluster.nodes[2]);
+        view["state"] == "rolled-back" && view["ready"] == 1 && view["old"] == 0
     });
     let env = cluster.nodes[2].ask("api.localhost", "/env").1;
     assert!(env.contains("MARK=1"), "{env}");
