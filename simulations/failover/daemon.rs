@@ -17,6 +17,9 @@ use super::{Data, LEASE, NO_STOP, TICK, Weather, World};
 /// Ticks after which a round of a restore, or a move, gives up.
 const STEP_TIMEOUT: u64 = 15;
 
+/// Ticks in which a majority acknowledges an offer on a healthy network.
+const ROUND: u64 = 3;
+
 /// The most actions of the state machine in one tick.
 const ACTIONS_MAX: usize = 6;
 
@@ -181,8 +184,15 @@ impl World {
         };
         // A start waits for a majority: of the withdrawal after a reboot, and of the offer that
         // may overtake it.
-        if daemon.blocked > 6 && self.weather == Weather::Ordinary {
+        if daemon.blocked > 2 * ROUND && self.weather == Weather::Ordinary {
             self.fail(NO_STOP, &format!("host {host} cannot start it"));
+        }
+    }
+
+    /// A start that is already waiting takes one more round if its offer has to be replaced.
+    pub(super) fn expect_new_offer(&mut self) {
+        for daemon in self.hosts.iter_mut().filter_map(|it| it.daemon.as_mut()) {
+            daemon.blocked = daemon.blocked.saturating_sub(ROUND);
         }
     }
 

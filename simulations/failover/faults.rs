@@ -4,7 +4,7 @@ use maelstrom_base::time::Mono;
 use maelstrom_deploy::release::Stage;
 use maelstrom_registry::rows::nodes;
 
-use super::host::{id, index, project};
+use super::host::{id, index, project, volumes};
 use super::{DETECTION, Data, FAILS_OVER, LEASE, RECOVERS, Weather, World};
 
 /// Ticks between two ordinary operations, in which the home notices one and withdraws its offer.
@@ -89,9 +89,11 @@ impl World {
     fn release(&mut self, host: usize, lease: Option<u64>) {
         self.note(host, "release");
         self.hosts[host].release(Stage::Rolling, lease);
+        self.expect_new_offer();
         let duration = self.below(LEASE);
         self.run_for(duration);
         self.hosts[host].release(Stage::Done, lease);
+        self.expect_new_offer();
     }
 
     fn restore_by_hand(&mut self, host: usize) {
@@ -278,9 +280,11 @@ impl World {
             if self.run_until(2 * LEASE, |world| !world.running().is_empty()) {
                 return;
             }
+            // A node can be lost while only some rows of its takeover have left it.
             let moves = &self.hosts[target].definitions.volume_moves;
-            let holder = moves.get("shop_data").map_or(0, |it| index(it.holder()));
-            if self.hosts[holder].is_destroyed {
+            let holder = |volume| moves.get(volume).map_or(0, |it| index(it.holder()));
+            let is_lost = |volume| self.hosts[holder(volume)].is_destroyed;
+            if volumes().iter().map(String::as_str).any(is_lost) {
                 self.restore_by_hand(target);
             }
         }
