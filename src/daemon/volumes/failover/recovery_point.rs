@@ -44,8 +44,13 @@ pub(super) async fn take(
     manager: Arc<VolumeManager>,
     project: ProjectName,
 ) -> Result<RecoveryPoint, String> {
+    let epochs = manager.facts(&project, None).epochs;
     let mut result = Box::pin(try_take(&manager, &project)).await;
     if let Err(reason) = &mut result {
+        // The error would describe volumes or epochs that the project no longer has.
+        if manager.facts(&project, None).epochs != epochs {
+            return Err("its volumes have just changed".to_owned());
+        }
         reason.truncate(reason.floor_char_boundary(TEXT_MAX));
     }
     result

@@ -323,9 +323,17 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    async fn fail(&mut self, names: Vec<String>, error: SnapshotError) {
+    /// Whether the volume's epoch has risen during the attempt, so that no node accepts its snapshot.
+    /// That is no fault of the volume: failover also raises the epoch of data that stays in place.
+    fn is_overtaken(&self, volume: &str) -> bool {
+        let current = super::epoch(&self.manager.context.catalog.read(), volume);
+        let origin = self.origins.get(volume);
+        origin.is_some_and(|origin| origin.epoch < current)
+    }
+
+    async fn report_failure(&self, names: &[String], error: &SnapshotError) {
         let context = &self.manager.context;
-        for volume in &names {
+        for volume in names {
             volumes::note(
                 context,
                 volume,
@@ -336,7 +344,13 @@ impl<'a> Attempt<'a> {
         // Recording the failure of a pre-release snapshot would let a plain retry of the release
         // proceed without one, since its plan would show the volume as unprotected.
         if matches!(self.trigger, Trigger::Scheduled | Trigger::Manual) {
-            record_attempt(context, names.clone(), Err(&error)).await;
+            record_attempt(context, names.to_vec(), Err(error)).await;
+        }
+    }
+
+    async fn fail(&mut self, names: Vec<String>, error: SnapshotError) {
+        if !names.iter().any(|volume| self.is_overtaken(volume)) {
+            self.report_failure(&names, &error).await;
         }
         if names.iter().any(|volume| self.required.contains(volume)) {
             self.error.get_or_insert(error);

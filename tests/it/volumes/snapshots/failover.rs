@@ -136,3 +136,34 @@ fn restarts_failing_snapshots_and_lost_peers_neither_stop_nor_move_a_project() {
     keeps_running(&fleet);
     assert_eq!(fleet.read(home, "shop-db"), "changed");
 }
+
+/// The home outbids the old claim for the new volume, which overtakes the snapshot under way.
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_volume_that_is_added_after_a_failover_reports_no_failure() {
+    let mut fleet = Fleet::start("added", 3);
+    deployed(&fleet, "--failover 1m");
+    let lost = fleet.await_ready("shop-db");
+    fleet.await_failover("loses at most 1m");
+    fleet.power_off(lost);
+    let via = (lost + 1) % 3;
+    std::thread::sleep(Duration::from_mins(1));
+    fleet.until("the project has failed over", || {
+        fleet.run(via, "events").1.contains("with recovery point")
+    });
+    fleet.boot_all();
+    fleet.await_failover("loses at most 1m");
+
+    let mut shop = file("shop");
+    shop["volumes"]["cache"] = json!({});
+    shop["services"]["web"]["volumes"] = json!(["files:/data", "cache:/cache"]);
+    let (code, text) = deploy(&fleet, &shop, "");
+    assert_eq!(code, 0, "{text}\n{}", fleet.logs());
+    consistently(Duration::from_secs(30), "no fault is reported", || {
+        let text = fleet.run(via, "project show shop").1;
+        !text.contains("snapshots fail") && !text.contains("--allow-empty")
+    });
+    fleet.await_failover("loses at most 1m");
+    let events = fleet.ok(via, "events");
+    assert!(!events.contains("snapshot failed"), "{events}");
+}
