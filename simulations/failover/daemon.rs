@@ -57,6 +57,13 @@ struct Restore {
     due: u64,
 }
 
+impl Daemon {
+    pub fn is_about_to_commit(&self) -> bool {
+        let restore = self.restore.as_ref();
+        restore.is_some_and(|it| it.steps == [Step::Commit])
+    }
+}
+
 impl World {
     pub(super) fn boot(&mut self, host: usize) {
         let machine = &mut self.hosts[host];

@@ -4,6 +4,7 @@ use maelstrom_base::time::Mono;
 use maelstrom_deploy::release::Stage;
 use maelstrom_registry::rows::nodes;
 
+use super::daemon::Daemon;
 use super::host::{id, index, project, volumes};
 use super::{DETECTION, Data, FAILS_OVER, LEASE, RECOVERS, Weather, World};
 
@@ -158,7 +159,7 @@ impl World {
         let other = self.any_host();
         let host = if self.below(3) > 0 { home } else { other };
         let is_up = self.hosts[host].is_responsive(self.tick);
-        match self.below(23) {
+        match self.below(24) {
             0 => self.kill_daemon(host),
             1 => self.power_off(host),
             2 => self.stop_daemon(host),
@@ -173,11 +174,8 @@ impl World {
                 self.note(host, "congested");
             }
             10 => {
-                let until = self.tick + self.below(2 * LEASE);
-                if let Some(daemon) = &mut self.hosts[host].daemon {
-                    daemon.stalled_until = until;
-                    self.note(host, "stalled");
-                }
+                let ticks = self.below(2 * LEASE);
+                self.stall(host, ticks);
             }
             11 => self.upload_max = [None, Some(3), Some(LEASE / 2)][self.below(3) as usize],
             12 if is_up => {
@@ -206,7 +204,33 @@ impl World {
                 self.note(other, "left behind");
                 self.run_for(2 * LEASE);
             }
+            19 => self.delay_takeover(home),
             _ => self.reconnect(),
+        }
+    }
+
+    /// Lets a takeover commit only after the home has returned, on a host that cannot know that.
+    fn delay_takeover(&mut self, home: usize) {
+        let committing = |world: &Self| {
+            let mut daemons = world.hosts.iter().map(|host| host.daemon.as_ref());
+            daemons.position(|it| it.is_some_and(Daemon::is_about_to_commit))
+        };
+        self.reconnect();
+        self.isolate(home);
+        self.run_until(3 * LEASE, |world| committing(world).is_some());
+        let Some(host) = committing(self) else {
+            return;
+        };
+        self.stall(host, LEASE);
+        self.reconnect();
+        self.isolate(host);
+        self.run_for(2 * LEASE);
+    }
+
+    fn stall(&mut self, host: usize, ticks: u64) {
+        if let Some(daemon) = &mut self.hosts[host].daemon {
+            daemon.stalled_until = self.tick + ticks;
+            self.note(host, "stalled");
         }
     }
 
@@ -275,11 +299,13 @@ impl World {
         self.run_for(3 * LEASE);
         // After two rival takeovers, the binding can name the loser until the winner corrects it.
         let is_target = |it: &usize| !self.hosts[*it].is_destroyed && self.home_seen_by(*it) != *it;
-        let target = (0..self.hosts.len()).find(is_target).expect("a host");
+        let target = (0..self.hosts.len()).find(is_target);
         for _ in 0..4 {
             if self.run_until(2 * LEASE, |world| !world.running().is_empty()) {
                 return;
             }
+            // Each of the remaining hosts can take itself for the home.
+            let Some(target) = target else { continue };
             // A node can be lost while only some rows of its takeover have left it.
             let moves = &self.hosts[target].definitions.volume_moves;
             let holder = |volume| moves.get(volume).map_or(0, |it| index(it.holder()));
