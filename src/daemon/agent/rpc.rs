@@ -7,16 +7,20 @@ use maelstrom_activation::ActivationInput;
 use maelstrom_admin::api::{InstanceView, rfc3339};
 use maelstrom_base::id::{ComponentName, InstanceId, ProjectName};
 use maelstrom_base::time::millis;
+use maelstrom_model::Component;
+use maelstrom_model::component::Workload;
 use maelstrom_node::ClusterView;
 use maelstrom_node::sleep::LastUse;
 use maelstrom_node::status::ComponentCounters;
 use maelstrom_runtime::delivery::TerminationSignal;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::Agent;
 use super::deliveries::{JobLocation, JobSearch};
 use super::task::Message;
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::context::Context;
 
 /// Lists the node's instances of one component, or of all.
 #[derive(Debug, Serialize, Deserialize)]
@@ -129,5 +133,27 @@ impl Rpc for GetLastUse {
         let now = agent.context.clock.now();
         let last_use = agent.inspect(move |node| node.last_use(&self.0, now));
         last_use.await.ok_or(RpcError::Stopping)
+    }
+}
+
+/// Makes the image of a component's definition available on the node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PullImage(pub(crate) ComponentName, pub(crate) Value);
+
+impl Rpc for PullImage {
+    const METHOD: &'static str = "pull_image";
+    /// A large image on a slow link is not a failure, and a stalled pull has its own timeout.
+    const TIMEOUT: Duration = Duration::from_hours(1);
+    type Response = ();
+    type State = Context;
+
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        let component = Component::parse_stored(&self.0, &self.1, &[]).map_err(RpcError::remote)?;
+        let component = context.catalog.with_login(Arc::new(component));
+        let Workload::Image(image) = &component.workload else {
+            return Ok(());
+        };
+        let pulled = context.runtime.pull(image).await;
+        pulled.map_err(|error| RpcError::Remote(error.reason))
     }
 }

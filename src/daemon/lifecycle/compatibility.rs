@@ -84,7 +84,7 @@ fn released_rpcs_are_compatible() {
     check::<agent::host_checks::GetInventory>();
     check::<releases::rpc::GetLockHolder>();
     check::<releases::rpc::HasStopped>();
-    check::<releases::rpc::PullImage>();
+    check::<agent::rpc::PullImage>();
     check::<monitor::doctor::Diagnose>();
     check::<monitor::nodes::DescribeNode>();
     check::<monitor::rpc::GetHistory>();

@@ -2,18 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_catalog::Catalog;
-use maelstrom_model::Component;
-use maelstrom_model::component::Workload;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::agent::Agent;
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::context::Context;
 
 /// Returns the release that locks these components in the node's replica.
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,28 +33,6 @@ impl Rpc for GetLockHolder {
             release: project.release.id,
             has_snapshots: project.release.next_snapshot().is_none(),
         }))
-    }
-}
-
-/// Makes the image of a component's next definition available on the node.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct PullImage(pub(crate) ComponentName, pub(crate) Value);
-
-impl Rpc for PullImage {
-    const METHOD: &'static str = "pull_image";
-    /// A large image on a slow link is not a failure, and a stalled pull has its own timeout.
-    const TIMEOUT: Duration = Duration::from_hours(1);
-    type Response = ();
-    type State = Context;
-
-    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
-        let component = Component::parse_stored(&self.0, &self.1, &[]).map_err(RpcError::remote)?;
-        let component = context.catalog.with_login(Arc::new(component));
-        let Workload::Image(image) = &component.workload else {
-            return Ok(());
-        };
-        let pulled = context.runtime.pull(image).await;
-        pulled.map_err(|error| RpcError::Remote(error.reason))
     }
 }
 

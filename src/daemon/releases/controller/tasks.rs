@@ -22,9 +22,9 @@ use super::{ROW_TIMEOUT, put_component, record};
 use crate::agent::Agent;
 use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
 use crate::agent::rpc::FindJob;
+use crate::agent::rpc::PullImage;
 use crate::cluster::rpc::RpcError;
 use crate::context::Context;
-use crate::releases::rpc::PullImage;
 
 /// Timeout for terminated jobs to exit. Exceeds the ten seconds after which a job is killed.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
