@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use maelstrom_base::id::InstanceId;
 use maelstrom_daemon::config::{RawConfig, default_dir, host_port};
 use maelstrom_daemon::fencing::WatchdogConfig;
 use maelstrom_model::units::parse_duration;
@@ -69,19 +68,13 @@ pub(crate) enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         words: Vec<std::ffi::OsString>,
     },
-    /// Run the fencing watchdog, which kills a strict singleton when its lease expires
+    /// Run the watchdog that kills a strict singleton, or a project with failover, when its lease expires
     #[command(hide = true)]
     Guard {
         #[command(flatten)]
         config: WatchdogConfig,
-        instance: InstanceId,
-    },
-    /// Run the watchdog that kills a project with failover when its lease expires
-    #[command(hide = true)]
-    GuardProject {
-        #[command(flatten)]
-        config: WatchdogConfig,
-        project: maelstrom_base::id::ProjectName,
+        /// File with the deadline
+        file: PathBuf,
     },
     /// Run the watchdog that thaws containers if the daemon dies during a snapshot
     #[command(hide = true)]

@@ -89,14 +89,8 @@ fn main() -> ExitCode {
         Command::StartDetached { words } => maelstrom_daemon::start_detached(&words)
             .map(|id| println!("{id}"))
             .context("cannot execute the new maelstromd binary"),
-        Command::Guard { config, instance } => {
-            maelstrom_daemon::fencing::run_watchdog(&config, &instance, std::io::stdin())
-                .map_err(anyhow::Error::from)
-        }
-        Command::GuardProject { config, project } => {
-            maelstrom_daemon::fencing::run_project_watchdog(&config, &project)
-                .map_err(anyhow::Error::from)
-        }
+        Command::Guard { config, file } => maelstrom_daemon::fencing::run_watchdog(&config, &file)
+            .context("cannot enforce the lease"),
         Command::Thaw { budget, controls } => {
             run_thaw_watchdog(Duration::from_millis(budget), &controls);
             return ExitCode::SUCCESS;

@@ -23,6 +23,7 @@ pub(crate) mod warm_up;
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use maelstrom_activation::ActivationInput;
@@ -45,7 +46,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use self::admission::AdmissionHandle;
 use self::deliveries::JobSearch;
 use self::fencing::leases::LeaseDemand;
-use self::fencing::{FencingWatchdogs, WatchdogConfig};
+use self::fencing::{WatchdogConfig, Watchdogs};
 use self::host_ports::HostPorts;
 use self::parking::RecentlyUsed;
 use self::runtime_events::OpenRuntime;
@@ -85,7 +86,8 @@ pub(crate) struct Agent {
     pub(crate) move_lock: Arc<Mutex<()>>,
     pub(crate) host_ports: HostPorts,
     pub(crate) lease_demand: LeaseDemand,
-    watchdogs: FencingWatchdogs,
+    data_dir: PathBuf,
+    watchdogs: Watchdogs,
     recently_used: RecentlyUsed,
     /// Workers that have listened, but not at their next start.
     listens_on_demand: parking_lot::Mutex<BTreeSet<ComponentName>>,
@@ -126,8 +128,6 @@ impl Agent {
         );
         let runtime = &context.runtime;
         let watchdogs = WatchdogConfig {
-            data_dir: config.data_dir.clone(),
-            runtime: runtime.name().to_owned(),
             docker_host: config.docker_host.clone().unwrap_or_default(),
             node: opened.owner.node,
             cluster: opened.owner.cluster,
@@ -146,7 +146,8 @@ impl Agent {
             move_lock: Arc::default(),
             host_ports: HostPorts::default(),
             lease_demand: LeaseDemand::default(),
-            watchdogs: FencingWatchdogs::new(watchdogs, context.clock),
+            data_dir: config.data_dir.clone(),
+            watchdogs: Watchdogs::new(watchdogs, context.clock),
             listens_on_demand: parking_lot::Mutex::default(),
             recently_used: RecentlyUsed::new(context.clock),
         });
@@ -214,7 +215,7 @@ pub(crate) fn new_node(
     clock: Clock,
     rng: &mut Rng,
 ) -> Result<Node, DaemonError> {
-    let leases = fencing::leases::load(&config.data_dir, clock.mono());
+    let leases = fencing::leases::load(&config.data_dir, &opened.owner, clock.mono());
     let leases = leases.map_err(DaemonError::io("read `leases` in the data directory"))?;
     let runtime = &opened.runtime;
     let total = || memory::memory(0).map_or(u64::MAX, |memory| memory.total);

@@ -69,6 +69,7 @@ pub use inventory::{ExistingNetwork, Inventory};
 pub use parking::ParkedContainers;
 pub use project_networks::{NetworkOwner, ProjectNetworks};
 pub use quiesce::run_thaw_watchdog;
+pub(crate) use termination::kill_container;
 
 use client::{CallError, Client, LONG_TIMEOUT};
 use image::ImageCache;
@@ -618,19 +619,6 @@ impl Runtime for DockerRuntime {
             }
             Ok(())
         })
-    }
-}
-
-impl DockerRuntime {
-    /// The instances whose container has a process, without adopting them.
-    ///
-    /// # Errors
-    /// The engine does not respond.
-    pub async fn running(&self) -> Result<BTreeSet<InstanceId>, RuntimeError> {
-        let listed = events::list(&self.0, &self.0.owner).await;
-        let mut listed = listed.map_err(|error| error.at(Phase::Start))?;
-        listed.retain(events::is_running);
-        Ok(listed.iter().filter_map(events::instance_of).collect())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Per-instance files: file-based settings and service mesh names.
+//! Per-instance files: file-based settings, service mesh names, and the records of [`crate::fence`].
 //!
 //! They live on tmpfs, never on disk, in a directory accessible only to the instance's user. They
 //! are removed with the instance, or by the next daemon after a crash. IO is synchronous because
@@ -35,6 +35,12 @@ const MESH_DIR: &str = "calls";
 
 /// Subdirectory for the socket on which a parked container waits.
 const PARKING_DIR: &str = "gate";
+
+/// File with the ID of an instance's container. Empty with the process runtime.
+const RECORD_FILE: &str = "record";
+
+/// Directory, beside those of the instances, for the deadlines of the node's watchdogs.
+const LEASE_DIR: &str = "leases";
 
 /// The user that needs read access to the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +84,7 @@ fn failed(reason: String) -> RuntimeError {
 impl InstanceFiles {
     /// Selects a writable tmpfs for this node's instance files. Directories are created on first
     /// use.
-    pub(super) fn new(owner: &InstanceOwner) -> Self {
+    pub fn new(owner: &InstanceOwner) -> Self {
         let in_memory =
             |dir: &&str| rustix::fs::statfs(*dir).is_ok_and(|stat| is_memory(stat.f_type));
         let roots = TMPFS_MOUNTS
@@ -219,6 +225,54 @@ impl InstanceFiles {
         Ok(all)
     }
 
+    /// Records an instance that is about to start, so that a watchdog can find it. Call it after
+    /// [`Self::write_files`], which would remove the record.
+    pub(super) fn record(
+        &self,
+        id: &InstanceId,
+        container: Option<&str>,
+    ) -> Result<(), RuntimeError> {
+        // Such a node cannot take a lease either.
+        let Some(root) = &self.root else {
+            return Ok(());
+        };
+
+        let write = || {
+            let _changing = self.changing.lock();
+            let dir = create_subdir(root, id.as_str())?;
+            fs::write(dir.join(RECORD_FILE), container.unwrap_or_default())
+        };
+        write().map_err(|error| {
+            failed(format!(
+                "cannot record the instance in {}: {error}",
+                root.display()
+            ))
+        })
+    }
+
+    /// What [`Self::record`] has written, in any process of this node.
+    pub(super) fn records(&self) -> Vec<(InstanceId, Option<String>)> {
+        let read = |(id, dir): (InstanceId, PathBuf)| {
+            let container = fs::read_to_string(dir.join(RECORD_FILE)).ok()?;
+            Some((id, Some(container).filter(|it| !it.is_empty())))
+        };
+        self.instances().filter_map(read).collect()
+    }
+
+    /// Creates and returns the directory for the deadlines of watchdogs.
+    ///
+    /// # Errors
+    /// No tmpfs is available, or it is full.
+    pub fn lease_dir(&self) -> io::Result<PathBuf> {
+        let missing = || {
+            io::Error::other(format!(
+                "no writable tmpfs at {}",
+                TMPFS_MOUNTS.join(" or ")
+            ))
+        };
+        create_subdir(self.root.as_ref().ok_or_else(missing)?, LEASE_DIR)
+    }
+
     /// Returns the directory for the socket of a parked container.
     pub(super) fn parking_dir(&self, id: &InstanceId) -> io::Result<PathBuf> {
         let root = self.root.as_ref().ok_or(io::ErrorKind::Unsupported)?;
@@ -324,6 +378,13 @@ fn create_root(root: &Path) -> io::Result<()> {
         _ => {}
     }
     check_root(root)
+}
+
+fn create_subdir(root: &Path, name: &str) -> io::Result<PathBuf> {
+    create_root(root)?;
+    let dir = root.join(name);
+    fs::create_dir_all(&dir)?;
+    Ok(dir)
 }
 
 fn check_root(root: &Path) -> io::Result<()> {

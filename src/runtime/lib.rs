@@ -34,6 +34,7 @@ pub mod delivery;
 pub mod docker;
 mod error;
 pub mod exec;
+pub mod fence;
 mod files;
 mod freezer;
 pub mod listening;

@@ -15,7 +15,7 @@ pub(super) mod tree;
 mod user;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -50,7 +50,6 @@ pub use file_limit::set_file_limit;
 use record::{InstanceDir, ProcessRecord};
 use signals::GroupLeader;
 use tree::ProcessTree;
-pub use tree::boot_id;
 
 /// Timeout for creating a process and its files: 100 times the usual duration on an SD card, so
 /// only a disk stall exceeds it.
@@ -131,41 +130,6 @@ impl ProcessRuntime {
             detached: CancellationToken::new(),
         })))
     }
-
-    /// Kills an instance that another process of this node started, if it still exists. Touches
-    /// nothing else.
-    ///
-    /// # Errors
-    /// The instance exists and cannot be killed.
-    pub async fn kill(&self, id: &InstanceId) -> Result<(), RuntimeError> {
-        let instance_dir = InstanceDir::of(&self.0.instances, id);
-        if instance_dir.0.exists() {
-            self.0.adopt_one(id, instance_dir)?;
-        }
-        self.0.stop(id, "SIGKILL", Duration::ZERO, false).await
-    }
-}
-
-/// Kills all processes whose environment identifies them as part of this instance, including those
-/// in containers. Blocking.
-pub fn kill(id: &InstanceId, owner: &InstanceOwner) {
-    let tree = ProcessTree {
-        id,
-        owner,
-        group: None,
-        since: 0,
-    };
-    for pid in tree.kill() {
-        tracing::warn!(instance = %id, ?pid, "a process did not exit after SIGKILL");
-    }
-}
-
-/// The instances of `owner` that a process on this machine names in its environment. Blocks.
-pub fn instances(owner: &InstanceOwner) -> BTreeSet<InstanceId> {
-    let all = tree::all().into_iter().filter_map(tree::instance_env);
-    all.filter(|(_, of)| of == owner)
-        .map(|(id, _)| id)
-        .collect()
 }
 
 impl Inner {

@@ -1,52 +1,42 @@
-//! Fencing watchdogs for strict singletons: one process per instance that kills it when its lease
-//! expires.
+//! Watchdogs, which kill the instances of a strict singleton or of a project with failover when its
+//! lease expires. Another node may then start them.
 //!
-//! Instances survive a daemon crash, but a strict singleton must stop by lease expiry, after which
-//! another node may start it. The daemon writes the remaining lease time in milliseconds to the
-//! watchdog's stdin. EOF only means that the daemon is gone; the lease still runs to expiry. A
-//! restarted daemon stops such an instance itself.
+//! Instances outlive the daemon, so each lease has a process of its own. It must also outlive Docker
+//! and the disks: it reads its [`Deadline`] from a file in memory, and kills through the kernel. A
+//! restarted daemon renews a lease by writing that file.
 
 pub(crate) mod leases;
+mod watchdog;
 
-use std::collections::BTreeMap;
-use std::fs::{self, File, TryLockError};
-use std::io::{BufRead as _, BufReader, Read, Write as _};
-use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
-use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::Duration;
+use std::{fs, io};
 
-use maelstrom_base::id::{ClusterId, ComponentName, InstanceId, NodeId};
+use maelstrom_base::id::{ClusterId, ComponentName, InstanceId, NodeId, ProjectName};
 use maelstrom_base::time::Mono;
 use maelstrom_io::clock::Clock;
-use maelstrom_io::disk::try_on_disk;
 use maelstrom_placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
-use maelstrom_runtime::docker::DockerRuntime;
-use maelstrom_runtime::logs::LogStore;
-use maelstrom_runtime::process::{self, ProcessRuntime};
-use maelstrom_runtime::{InstanceOwner, Runtime as _, RuntimeEvent};
+use maelstrom_runtime::{InstanceFiles, InstanceOwner};
+use maelstrom_sys::atomic_file::{self, Durability};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::process::{Child, Command};
 
-use crate::error::DaemonError;
+pub use watchdog::run_watchdog;
 
-pub use leases::run_project_watchdog;
+/// The `maelstromd` subcommand that calls [`run_watchdog`].
+const COMMAND: &str = "guard";
 
-/// The `maelstromd` subcommand that runs a fencing watchdog.
-pub(crate) const COMMAND: &str = "guard";
-
-/// The watchdog's positional arguments, in order. The instance ID or project name follows them.
+/// The positional arguments of a watchdog, in order. The file with its deadline follows them.
 #[derive(Debug, Clone, clap::Args)]
 pub struct WatchdogConfig {
-    pub data_dir: PathBuf,
-    /// The instance's runtime: `docker` or `process`.
-    pub runtime: String,
-    /// Docker's address, or empty for the default.
-    pub docker_host: String,
-    /// The node that owns the instance.
+    /// The node that owns the instances.
     pub node: NodeId,
     pub cluster: ClusterId,
+    /// Docker's address, or empty for the default.
+    pub docker_host: String,
 }
 
 impl WatchdogConfig {
@@ -56,224 +46,189 @@ impl WatchdogConfig {
             cluster: self.cluster,
         }
     }
+}
 
-    fn command(&self, subcommand: &str) -> Command {
-        // `/proc/self/exe` refers to the running binary, even if an upgrade has replaced its file.
-        let mut command = Command::new("/proc/self/exe");
-        command
-            .arg(subcommand)
-            .arg(&self.data_dir)
-            .args([&self.runtime, &self.docker_host])
-            .args([self.node.to_string(), self.cluster.to_string()]);
-        // Use a separate process group, so signals to the daemon's group do not kill the watchdog.
-        command.process_group(0);
-        command
+/// What runs under a lease.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Holder {
+    Project(ProjectName),
+    Singleton(InstanceId),
+}
+
+impl Holder {
+    /// The file with the holder's [`Deadline`].
+    fn path(&self, owner: &InstanceOwner) -> io::Result<PathBuf> {
+        let dir = InstanceFiles::new(owner).lease_dir()?;
+        Ok(dir.join(match self {
+            Self::Project(name) => format!("project.{name}"),
+            Self::Singleton(id) => format!("singleton.{id}"),
+        }))
     }
 }
 
-/// Attempt count and retry delay for the kill, in case Docker is restarting.
-const KILL_RETRY: (u32, Duration) = (600, Duration::from_millis(500));
+/// What a watchdog kills, and when. A reboot removes it, together with the instances.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Deadline {
+    /// The machine's uptime at the end of the lease.
+    expires: Duration,
+    /// One instance, or all instances of these components.
+    instance: Option<InstanceId>,
+    components: BTreeSet<ComponentName>,
+    /// For the next daemon; see [`maelstrom_model::failover::Lease::is_sealed`].
+    is_sealed: bool,
+}
 
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+impl Deadline {
+    /// `None` if the lease was ended.
+    fn read(path: &Path) -> io::Result<Option<Self>> {
+        match read_if_present(path)? {
+            Some(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            None => Ok(None),
+        }
+    }
 
-/// Capacity of the lease update channel. Only the latest update matters.
-const LEASE_CHANNEL_CAPACITY: usize = 4;
+    fn time_left(&self) -> Duration {
+        self.expires.saturating_sub(Clock::uptime())
+    }
 
-/// Capacity of the runtime event channel, whose events are ignored.
-const EVENT_CHANNEL_CAPACITY: usize = 1024;
+    fn covers(&self, id: &InstanceId) -> bool {
+        self.instance.as_ref() == Some(id) || self.components.contains(&id.component())
+    }
+}
 
+fn read_if_present(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The watchdogs that this daemon has armed. No method waits for a disk.
 #[derive(Debug)]
-pub(crate) struct FencingWatchdogs {
+pub(crate) struct Watchdogs {
     config: WatchdogConfig,
     clock: Clock,
-    state: Mutex<WatchdogTable>,
+    armed: Mutex<BTreeMap<Holder, Watchdog>>,
+    /// When the lease of each strict singleton expires.
+    singletons: Mutex<BTreeMap<ComponentName, Mono>>,
 }
 
 #[derive(Debug, Default)]
-struct WatchdogTable {
-    watchdogs: BTreeMap<InstanceId, (Child, ChildStdin)>,
-    /// Per-component deadline at which the instance must begin to stop, unless its lease is
-    /// extended.
-    until: BTreeMap<ComponentName, Mono>,
+struct Watchdog {
+    /// `None` if the lease had already expired when it was armed.
+    process: Option<Child>,
+    expires: Mono,
 }
 
-impl FencingWatchdogs {
+impl Watchdogs {
     pub(crate) fn new(config: WatchdogConfig, clock: Clock) -> Self {
         Self {
             config,
             clock,
-            state: Mutex::default(),
+            armed: Mutex::default(),
+            singletons: Mutex::default(),
         }
     }
 
-    /// Waits until a component has no watchdog, and returns the lock for the next. One that no daemon
-    /// controls would kill the next run of a container, even minutes later if Docker was down.
-    pub(crate) async fn lock(&self, component: &ComponentName) -> std::io::Result<File> {
-        let dir = self.config.data_dir.join("fencing");
-        let path = dir.join(component.as_str());
-        let file = try_on_disk(move || {
-            fs::create_dir_all(dir)?;
-            File::create(path)
-        })
-        .await?;
-        loop {
-            match file.try_lock() {
-                Ok(()) => return Ok(file),
-                Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
-                Err(TryLockError::Error(error)) => return Err(error),
+    /// Arms the watchdog of a strict singleton's instance that is about to start.
+    pub(crate) fn begin(&self, id: &InstanceId) -> io::Result<()> {
+        let singletons = self.singletons.lock();
+        let expires = singletons.get(&id.component()).copied();
+        self.arm_singleton(id.clone(), expires.unwrap_or_default())
+    }
+
+    /// Extends the lease of a strict singleton until `until`, when its instance must begin to stop.
+    pub(crate) fn extend(&self, component: &ComponentName, until: Mono) {
+        let expires = until.after(LEASE_DURATION.saturating_sub(RENEW_DEADLINE));
+        let mut singletons = self.singletons.lock();
+        singletons.insert(component.clone(), expires);
+
+        let holders: Vec<_> = self.armed.lock().keys().cloned().collect();
+        for holder in holders {
+            if let Holder::Singleton(id) = holder
+                && id.component() == *component
+                && let Err(error) = self.arm_singleton(id, expires)
+            {
+                tracing::warn!(%component, %error, "cannot renew the lease of a strict singleton");
             }
         }
     }
 
-    /// Spawns the watchdog for an instance that is about to start. It holds `lock` until it exits.
-    pub(crate) fn begin(&self, id: &InstanceId, lock: Option<File>) -> std::io::Result<()> {
-        let mut command = self.config.command(COMMAND);
-        command
-            .arg(id.to_string())
-            .stdin(Stdio::piped())
-            .stdout(lock.map_or_else(Stdio::null, Stdio::from))
-            .stderr(Stdio::inherit());
-        let mut child = command.spawn()?;
-        let Some(input) = child.stdin.take() else {
-            return Err(std::io::Error::other(
-                "cannot open the stdin pipe of the fencing watchdog",
-            ));
+    /// Disarms the watchdog of an instance that has exited, if it has one.
+    pub(crate) fn end(&self, id: &InstanceId) {
+        let holder = Holder::Singleton(id.clone());
+        if self.armed.lock().contains_key(&holder) {
+            // Otherwise the lease expires, and the watchdog finds nothing to kill.
+            _ = self.disarm(&holder);
+        }
+    }
+
+    /// Lets an instance's lease run out under its watchdog, because an unresponsive runtime may still
+    /// complete a start that was reported as failed.
+    pub(crate) fn leave(&self, id: &InstanceId) {
+        self.armed.lock().remove(&Holder::Singleton(id.clone()));
+    }
+
+    fn arm_singleton(&self, id: InstanceId, expires: Mono) -> io::Result<()> {
+        let deadline = Deadline {
+            expires: self.uptime_at(expires),
+            instance: Some(id.clone()),
+            ..Deadline::default()
         };
-        // Make the pipe non-blocking, so that a stuck watchdog cannot block the daemon.
-        rustix::io::ioctl_fionbio(&input, true)?;
-        let mut state = self.state.lock();
-        let until = state
-            .until
-            .get(&id.component())
-            .copied()
-            .unwrap_or_default();
-        send_time_left(&input, until, self.clock.mono())?;
-        state.watchdogs.insert(id.clone(), (child, input));
+        self.arm(Holder::Singleton(id), &deadline, expires)
+    }
+
+    fn uptime_at(&self, time: Mono) -> Duration {
+        Clock::uptime() + time.since(self.clock.mono())
+    }
+
+    fn arm(&self, holder: Holder, deadline: &Deadline, expires: Mono) -> io::Result<()> {
+        let path = holder.path(&self.config.owner())?;
+        atomic_file::write(&path, &serde_json::to_vec(deadline)?, Durability::Buffered)?;
+        self.supervise(holder, expires)
+    }
+
+    /// Starts a watchdog for a lease that has yet to expire, unless one is sure to enforce it.
+    fn supervise(&self, holder: Holder, expires: Mono) -> io::Result<()> {
+        let now = self.clock.mono();
+        let mut armed = self.armed.lock();
+        let watchdog = armed.entry(holder.clone()).or_default();
+
+        // One that has seen its lease expire exits without reading the next.
+        let is_watching = match &mut watchdog.process {
+            Some(process) => now < watchdog.expires && process.try_wait()?.is_none(),
+            None => false,
+        };
+        if !is_watching && now < expires {
+            watchdog.process = Some(self.spawn(&holder)?);
+        }
+        watchdog.expires = expires;
         Ok(())
     }
 
-    /// Extends the lease of a component until `until`, when its instance must begin to stop.
-    pub(crate) fn extend(&self, component: &ComponentName, until: Mono) {
-        let now = self.clock.mono();
-        let mut state = self.state.lock();
-        state.until.insert(component.clone(), until);
-        for (id, (_, input)) in state
-            .watchdogs
-            .iter()
-            .filter(|(id, _)| id.component() == *component)
-        {
-            if let Err(error) = send_time_left(input, until, now) {
-                tracing::warn!(
-                    instance = %id, %error,
-                    "cannot send the lease renewal to the fencing watchdog of a strict singleton"
-                );
-            }
-        }
+    fn spawn(&self, holder: &Holder) -> io::Result<Child> {
+        let config = &self.config;
+        // `/proc/self/exe` refers to the running binary, even if an upgrade has replaced its file.
+        Command::new("/proc/self/exe")
+            .arg(COMMAND)
+            .args([config.node.to_string(), config.cluster.to_string()])
+            .arg(&config.docker_host)
+            .arg(holder.path(&config.owner())?)
+            // Signals to the daemon's process group must not reach the watchdog.
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .spawn()
     }
 
-    /// Kills the watchdog of an instance that has exited.
-    pub(crate) fn end(&self, id: &InstanceId) {
-        if let Some((mut child, input)) = self.state.lock().watchdogs.remove(id) {
-            drop(input);
-            // Ignore errors, because the watchdog has already exited if it fenced the instance.
-            let _ = child.kill();
-            let _ = child.wait();
+    /// Ends a lease. A watchdog of an earlier daemon exits when it misses the file.
+    fn disarm(&self, holder: &Holder) -> io::Result<()> {
+        if let Some(mut process) = self.armed.lock().remove(holder).and_then(|it| it.process) {
+            _ = process.start_kill();
+        }
+        match fs::remove_file(holder.path(&self.config.owner())?) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
         }
     }
-
-    /// Detaches the watchdog but leaves it armed, because an unresponsive runtime may still
-    /// complete a start that was reported as failed.
-    pub(crate) fn leave(&self, id: &InstanceId) {
-        if let Some((mut child, input)) = self.state.lock().watchdogs.remove(id) {
-            drop(input);
-            std::thread::spawn(move || child.wait());
-        }
-    }
-}
-
-fn send_time_left(mut input: &ChildStdin, until: Mono, now: Mono) -> std::io::Result<()> {
-    let left = until
-        .after(LEASE_DURATION.saturating_sub(RENEW_DEADLINE))
-        .since(now);
-    input.write_all(format!("{}\n", left.as_millis()).as_bytes())
-}
-
-/// Runs the watchdog: blocks until the lease expires, then kills the instance.
-///
-/// # Errors
-/// The instance could not be killed.
-pub fn run_watchdog(
-    config: &WatchdogConfig,
-    id: &InstanceId,
-    daemon: impl Read + Send + 'static,
-) -> Result<(), DaemonError> {
-    let clock = Clock::new();
-    let (sender, receiver) = sync_channel(LEASE_CHANNEL_CAPACITY);
-    std::thread::spawn(move || {
-        for line in BufReader::new(daemon).lines().map_while(Result::ok) {
-            let left = line.parse().map(Duration::from_millis).unwrap_or_default();
-            if sender.send(clock.mono().after(left)).is_err() {
-                return;
-            }
-        }
-    });
-    let mut until = clock.mono().after(LEASE_DURATION);
-    loop {
-        let left = until.since(clock.mono());
-        match receiver.recv_timeout(left) {
-            Ok(later) => until = later,
-            Err(RecvTimeoutError::Timeout) => break,
-            Err(RecvTimeoutError::Disconnected) => {
-                std::thread::sleep(until.since(clock.mono()));
-                break;
-            }
-        }
-    }
-    let failed = DaemonError::io(format!(
-        "kill instance {id}, whose singleton lease has expired"
-    ));
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(&failed)?;
-    let mut last = std::io::Error::other("not attempted");
-    for _ in 0..KILL_RETRY.0 {
-        match runtime.block_on(kill(config, id)) {
-            Ok(()) => return Ok(()),
-            Err(error) => last = error,
-        }
-        std::thread::sleep(KILL_RETRY.1);
-    }
-    Err(failed(last))
-}
-
-async fn kill(config: &WatchdogConfig, id: &InstanceId) -> std::io::Result<()> {
-    let owner = config.owner();
-    if config.runtime != "docker" {
-        let logs = Arc::new(LogStore::open(&config.data_dir)?);
-        let (events, _receiver) = tokio::sync::mpsc::channel(EVENT_CHANNEL_CAPACITY);
-        let opened = ProcessRuntime::open(&config.data_dir, owner, logs, events)
-            .map_err(std::io::Error::other)?;
-        return opened.kill(id).await.map_err(std::io::Error::other);
-    }
-    // Kill the processes directly, in case Docker hangs. Still call Docker afterwards, because only
-    // root sees all processes.
-    let instance = id.clone();
-    let killed = tokio::task::spawn_blocking(move || process::kill(&instance, &owner));
-    killed.await?;
-    let docker = connect(config).await?;
-    docker
-        .stop(id, "SIGKILL", Duration::ZERO)
-        .await
-        .map_err(std::io::Error::other)
-}
-
-async fn connect(config: &WatchdogConfig) -> std::io::Result<DockerRuntime> {
-    let logs = Arc::new(LogStore::open(&config.data_dir)?);
-    let (events, mut receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENT_CHANNEL_CAPACITY);
-    let discard = async move { while receiver.recv().await.is_some() {} };
-    maelstrom_io::telemetry::spawn("runtime events", discard);
-    let host = Some(&*config.docker_host).filter(|host| !host.is_empty());
-    let connected = DockerRuntime::connect(host, &config.data_dir, config.owner(), logs, events);
-    connected.await.map_err(std::io::Error::other)
 }

@@ -287,17 +287,11 @@ impl InstanceTask {
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
         let is_strict = component.singleton == Singleton::Strict;
         let watchdogs = &self.agent.watchdogs;
-        let turn = async {
-            self.await_dependencies(&component).await;
-            if is_strict && component.keeps_container() {
-                return watchdogs.lock(&component.name).await.map(Some);
-            }
-            Ok(None)
-        };
-        let Some(lock) = self.abandoned.run_until_cancelled(turn).await else {
+        let turn = self.await_dependencies(&component);
+        if self.abandoned.run_until_cancelled(turn).await.is_none() {
             // Nothing was started, so the stop that follows must report the end.
             return self.is_end_reported.store(false, Ordering::Relaxed);
-        };
+        }
         if !self.agent.may_mount(&component) || self.agent.has_left(&component) {
             // Report the instance as stopped without starting it. The node task reconciles once it
             // observes the move.
@@ -313,7 +307,7 @@ impl InstanceTask {
             Ok(spec) => spec,
             Err(error) => return self.start_failed(Phase::Start, error.to_string()).await,
         };
-        if is_strict && let Err(error) = lock.and_then(|lock| watchdogs.begin(&self.id, lock)) {
+        if is_strict && let Err(error) = watchdogs.begin(&self.id) {
             return self
                 .start_failed(
                     Phase::Start,

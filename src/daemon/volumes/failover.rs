@@ -281,7 +281,10 @@ impl ProjectTask {
         let context = &manager.context;
         let project = self.project.clone();
         let mut machine = manager.lock_failover(&project).await;
-        let watchdog = manager.agent.keep_watchdog(&project, machine.lease()).await;
+        let watchdog = match machine.lease() {
+            Some(lease) => manager.agent.keep_watchdog(&project, lease),
+            None => Ok(()),
+        };
         if let Some(task) = self.snapshot.take_if(|task| task.is_finished()) {
             machine.handle_snapshot(task.await?, context.clock.mono());
         }

@@ -82,10 +82,12 @@ pub(super) async fn start(
         Some(container) => Some(container.to_owned()),
         None => find_own(&shared, &spec.id).await.ok().flatten(),
     };
+    let mut may_run = false;
     let removed = match &container {
         Some(container) => {
             // If this fails, reconciliation finds the container.
-            _ = kill_unknown(&shared, container).await;
+            let killed = kill_unknown(&shared, container).await;
+            may_run = killed.is_err_and(|error| error.unavailable);
             retention::release(&shared, container).await.is_ok()
         }
         None => true,
@@ -99,7 +101,10 @@ pub(super) async fn start(
     {
         release_with_retries(&shared, &container).await;
     }
-    shared.files.remove(&spec.id);
+    // Docker may yet complete the start, so a watchdog needs the record until the next adoption.
+    if !may_run {
+        shared.files.remove(&spec.id);
+    }
     shared.table.remove(&instance);
 }
 
@@ -596,6 +601,7 @@ async fn start_container(
     // Until the start, Docker would confirm a late event about the end of the previous run.
     let _starting = instance.frozen.lock().await;
     _ = instance.container.set(container.to_owned());
+    shared.files.record(&spec.id, Some(container))?;
     let call = shared.client.call("start", LONG_TIMEOUT, async |docker| {
         docker.start_container(container, None).await
     });

@@ -14,7 +14,7 @@ use maelstrom_base::time::Backoff;
 use maelstrom_model::component::STOP_SIGNAL;
 use maelstrom_model::failure::Phase;
 
-use super::client::{CallError, LONG_TIMEOUT};
+use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::create::container_name;
 use super::events::{instance_of, list};
 use super::instance::Instance;
@@ -146,6 +146,28 @@ async fn stop_unknown(
 pub(super) async fn kill_unknown(shared: &Arc<Shared>, container: &str) -> Result<(), CallError> {
     shared.thaw_unknown(container).await;
     end(shared, None, container, "SIGKILL", Duration::ZERO).await
+}
+
+/// Kills a container from a process without a runtime, if that `is_due` once Docker has responded.
+/// Returns whether it has.
+pub(crate) async fn kill_container(
+    host: &str,
+    container: &str,
+    is_due: impl Fn() -> bool,
+) -> Result<bool, RuntimeError> {
+    let client = Client::connect(Some(host)).await?;
+    if !is_due() {
+        return Ok(false);
+    }
+
+    let call = client.call("kill", SHORT_TIMEOUT, async |docker| {
+        docker.kill_container(container, None).await
+    });
+    match call.await {
+        Ok(()) => Ok(true),
+        Err(error) if error.is_missing() || error.is_conflict() => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Returns the ID of an instance's container. `None` if it does not exist or is not ours.

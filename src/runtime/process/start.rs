@@ -10,7 +10,7 @@ use maelstrom_io::clock::Clock;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::Component;
 use maelstrom_model::blob::Artifact;
-use maelstrom_model::component::{Kind, Workload};
+use maelstrom_model::component::{Kind, Singleton, Workload};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 
 use super::command::{self, CommandRole};
@@ -81,6 +81,10 @@ impl Inner {
             .files
             .write_files(spec, FileAccess::Daemon, MeshNames::of(spec));
         let started = settings_files.and_then(|settings_files| {
+            // No other host process runs under a lease.
+            if component.singleton == Singleton::Strict {
+                self.files.record(&spec.id, None)?;
+            }
             self.spawn(spec, (address, listener), &instance_dir, &settings_files)
         });
         if started.is_err() {

@@ -90,7 +90,7 @@ pub(super) fn out_of_memory_kills() -> u64 {
 }
 
 /// Identifies the current boot, to which pids and start times belong.
-pub fn boot_id() -> String {
+pub(super) fn boot_id() -> String {
     procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
@@ -112,7 +112,7 @@ pub(super) fn instance_env(pid: i32) -> Option<(InstanceId, InstanceOwner)> {
 }
 
 /// All process ids except our own.
-pub(super) fn all() -> Vec<i32> {
+pub(crate) fn all() -> Vec<i32> {
     let own = rustix::process::getpid().as_raw_nonzero().get();
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
@@ -158,33 +158,36 @@ fn has_mark(pid: i32, id: &InstanceId) -> bool {
 
 /// Criteria identifying an instance's processes.
 #[derive(Debug)]
-pub(super) struct ProcessTree<'a> {
-    pub(super) id: &'a InstanceId,
-    pub(super) owner: &'a InstanceOwner,
+pub(crate) struct ProcessTree<'a> {
+    pub(crate) id: &'a InstanceId,
+    pub(crate) owner: &'a InstanceOwner,
     /// The leader's process group. Valid only until the leader is reaped, after which the ID may be
     /// reused.
-    pub(super) group: Option<Pid>,
+    pub(crate) group: Option<Pid>,
     /// The leader's start time in clock ticks since boot, or zero. Older processes are skipped.
-    pub(super) since: u64,
+    pub(crate) since: u64,
 }
 
 impl ProcessTree<'_> {
     /// All live processes in the tree. Blocks for about 10 µs per process on the host.
     pub(super) fn members(&self) -> Vec<Pid> {
-        let is_member = |pid: i32, stat: Stat| {
-            self.group
-                .is_some_and(|group| stat.pgrp == group.as_raw_nonzero().get())
-                || instance_env(pid).is_some_and(|(id, of)| id == *self.id && of == *self.owner)
-                || has_mark(pid, self.id)
-        };
-        let living = all().into_iter().filter(|pid| {
-            stat(*pid).is_some_and(|stat| {
-                !matches!(stat.state, 'Z' | 'X')
-                    && stat.starttime >= self.since
-                    && is_member(*pid, stat)
-            })
-        });
+        let living = all().into_iter().filter(|pid| self.contains(*pid));
         living.filter_map(Pid::from_raw).collect()
+    }
+
+    /// Whether a process is in the tree, and has yet to exit.
+    pub(crate) fn contains(&self, pid: i32) -> bool {
+        let Some(stat) = stat(pid) else {
+            return false;
+        };
+        if matches!(stat.state, 'Z' | 'X') || stat.starttime < self.since {
+            return false;
+        }
+
+        self.group
+            .is_some_and(|group| stat.pgrp == group.as_raw_nonzero().get())
+            || instance_env(pid).is_some_and(|(id, of)| id == *self.id && of == *self.owner)
+            || has_mark(pid, self.id)
     }
 
     /// Kills all members until none is left. Returns those that survived. Blocks.

@@ -56,7 +56,7 @@ impl Inner {
     }
 
     /// Adopts an instance if its process runs, else removes what is left of it.
-    pub(super) fn adopt_one(
+    fn adopt_one(
         self: &Arc<Self>,
         id: &InstanceId,
         instance_dir: InstanceDir,

@@ -1,105 +1,91 @@
-//! The durable leases of projects that may fail over, and the watchdogs that enforce them.
+//! Stores the leases of projects that may fail over.
 //!
-//! A watchdog reads its project's file instead of a pipe, so that a restarted daemon can renew the
-//! lease. It kills the project's instances once the lease has expired, and then exits.
+//! No lease outlasts a reboot, so its expiry is only in the watchdog's [`Deadline`]. The data directory
+//! has what stays the same until the lease is ended. Neither renewing nor ending it needs disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName};
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
 use maelstrom_base::time::{Mono, Wall};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::disk::try_on_disk;
 use maelstrom_model::failover::Lease;
-use maelstrom_runtime::process;
+use maelstrom_runtime::InstanceOwner;
 use maelstrom_sys::atomic_file::{self, Durability};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::{KILL_RETRY, WatchdogConfig, connect, kill};
+use super::{Deadline, Holder, read_if_present};
 use crate::agent::Agent;
-use crate::error::DaemonError;
 
-/// The `maelstromd` subcommand that runs the watchdog of a project.
-const COMMAND: &str = "guard-project";
-
-/// The subdirectory of the data directory that has a file for each project.
+/// The subdirectory of the data directory that has a [`Record`] for each project with a lease.
 const DIR: &str = "leases";
 
-/// Bounds the time until a watchdog notices a shorter lease.
-const READ_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A [`Lease`] in a form that other processes understand.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
-    boot_id: String,
-    /// The machine's uptime at the end of the lease.
-    expires: Duration,
-    is_sealed: bool,
     voters: BTreeSet<NodeId>,
     volumes: BTreeSet<String>,
-    components: BTreeSet<ComponentName>,
-}
-
-impl Record {
-    /// A free project has `null` in its file, so that deleting the data directory frees nothing.
-    fn read(path: &Path) -> io::Result<Option<Self>> {
-        Ok(serde_json::from_slice(&fs::read(path)?)?)
-    }
-
-    fn time_left(&self) -> Duration {
-        if self.boot_id == process::boot_id() {
-            self.expires.saturating_sub(Clock::uptime())
-        } else {
-            Duration::ZERO
-        }
-    }
-}
-
-fn path_of(data_dir: &Path, project: &ProjectName) -> PathBuf {
-    data_dir.join(DIR).join(project.as_str())
-}
-
-/// Takes the lock that a project's watchdog holds, unless one is running.
-fn try_lock(path: &Path) -> io::Result<Option<File>> {
-    let file = File::create(path.with_extension("lock"))?;
-    match file.try_lock() {
-        Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Ok(None),
-        Err(TryLockError::Error(error)) => Err(error),
-    }
 }
 
 /// Reads the leases that the previous daemon held.
-pub(crate) fn load(data_dir: &Path, now: Mono) -> io::Result<BTreeMap<ProjectName, Lease>> {
+pub(crate) fn load(
+    data_dir: &Path,
+    owner: &InstanceOwner,
+    now: Mono,
+) -> io::Result<BTreeMap<ProjectName, Lease>> {
     let mut leases = BTreeMap::new();
     let entries = match fs::read_dir(data_dir.join(DIR)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(leases),
         entries => entries?,
     };
+
     for entry in entries {
         let entry = entry?;
-        // Locks and temporary files have a dot in their name.
-        if let Ok(project) = entry.file_name().to_string_lossy().parse()
-            && let Some(record) = Record::read(&entry.path())?
-        {
-            let lease = Lease {
-                expires: now.after(record.time_left()),
-                is_sealed: record.is_sealed,
-                voters: record.voters,
-                volumes: record.volumes,
-                components: record.components,
-            };
-            leases.insert(project, lease);
-        }
+        // The other files have a dot in their name.
+        let Ok(project) = entry.file_name().to_string_lossy().parse::<ProjectName>() else {
+            continue;
+        };
+
+        let record: Record = serde_json::from_slice(&fs::read(entry.path())?)?;
+        let deadline = Holder::Project(project.clone())
+            .path(owner)
+            .and_then(|path| Deadline::read(&path));
+        // After a reboot, and in any doubt, the lease has expired.
+        let deadline = deadline.ok().flatten().unwrap_or_default();
+
+        let lease = Lease {
+            expires: now.after(deadline.time_left()),
+            is_sealed: deadline.is_sealed,
+            voters: record.voters,
+            volumes: record.volumes,
+            components: deadline.components,
+        };
+        leases.insert(project, lease);
     }
     Ok(leases)
+}
+
+/// Durably gives a file in [`DIR`] this content, or removes it. Writes nothing if that is already so.
+fn store(data_dir: &Path, name: &str, content: Option<Vec<u8>>) -> io::Result<()> {
+    let dir = data_dir.join(DIR);
+    let path = dir.join(name);
+    if read_if_present(&path)? == content {
+        return Ok(());
+    }
+
+    if let Some(bytes) = content {
+        fs::create_dir_all(dir)?;
+        File::open(data_dir)?.sync_all()?;
+        atomic_file::write(&path, &bytes, Durability::Synced)
+    } else {
+        fs::remove_file(path)?;
+        File::open(dir)?.sync_all()
+    }
 }
 
 /// The uses of sleeping projects that need a lease.
@@ -134,31 +120,29 @@ impl LeaseDemand {
 }
 
 impl Agent {
-    /// Makes a project's lease durable, and has its watchdog and the node task obey it.
+    /// Stores a project's lease, and has its watchdog and the node task obey it.
     pub(crate) async fn enforce_lease(
         &self,
         project: &ProjectName,
         lease: Option<Lease>,
     ) -> io::Result<()> {
+        // A deadline needs its record, or the next daemon would not know that it must renew the lease.
+        let holder = Holder::Project(project.clone());
+        if let Some(lease) = &lease {
+            self.store_lease(project, Some(lease)).await?;
+            let deadline = Deadline {
+                expires: self.watchdogs.uptime_at(lease.expires),
+                instance: None,
+                components: lease.components.clone(),
+                is_sealed: lease.is_sealed,
+            };
+            self.watchdogs.arm(holder, &deadline, lease.expires)?;
+        } else {
+            self.watchdogs.disarm(&holder)?;
+            self.store_lease(project, None).await?;
+        }
+
         let clock = self.context.clock;
-        let record = lease.clone().map(|lease| Record {
-            boot_id: process::boot_id(),
-            expires: Clock::uptime() + lease.expires.since(clock.mono()),
-            is_sealed: lease.is_sealed,
-            voters: lease.voters,
-            volumes: lease.volumes,
-            components: lease.components,
-        });
-        let bytes = serde_json::to_vec(&record)?;
-        let data_dir = self.watchdogs.config.data_dir.clone();
-        let path = path_of(&data_dir, project);
-        try_on_disk(move || {
-            fs::create_dir_all(data_dir.join(DIR))?;
-            File::open(&data_dir)?.sync_all()?;
-            atomic_file::write(&path, &bytes, Durability::Synced)
-        })
-        .await?;
-        self.keep_watchdog(project, lease.as_ref()).await?;
         let project = project.clone();
         let applied = self.inspect(move |node| node.set_project_lease(project, lease, clock.now()));
         applied
@@ -166,88 +150,21 @@ impl Agent {
             .ok_or_else(|| io::ErrorKind::Interrupted.into())
     }
 
-    /// Starts the watchdog of a lease that has yet to expire, unless it is running.
-    pub(crate) async fn keep_watchdog(
-        &self,
-        project: &ProjectName,
-        lease: Option<&Lease>,
-    ) -> io::Result<()> {
-        let config = &self.watchdogs.config;
-        if lease.is_none_or(|lease| lease.expires <= self.context.clock.mono()) {
-            return Ok(());
-        }
-        let path = path_of(&config.data_dir, project);
-        if try_on_disk(move || try_lock(&path)).await?.is_none() {
-            return Ok(());
-        }
-        let mut command = tokio::process::Command::from(config.command(COMMAND));
-        command.arg(project.as_str());
-        // tokio reaps the child.
-        command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-        Ok(())
-    }
-}
-
-/// Runs the watchdog of a project until it is free, or its instances are gone after the lease.
-///
-/// # Errors
-/// The lease is unreadable at the start.
-pub fn run_project_watchdog(
-    config: &WatchdogConfig,
-    project: &ProjectName,
-) -> Result<(), DaemonError> {
-    let failed = DaemonError::io(format!("enforce the lease of project {project}"));
-    let path = path_of(&config.data_dir, project);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(&failed)?;
-    while let Some(lock) = try_lock(&path).map_err(&failed)? {
-        let record = Record::read(&path).map_err(&failed)?;
-        runtime.block_on(watch(config, &path, record));
-        drop(lock);
-        // The daemon starts no watchdog for a new lease while it finds the lock held.
-        if !matches!(Record::read(&path), Ok(Some(new)) if !new.time_left().is_zero()) {
-            break;
-        }
-    }
-    Ok(())
-}
-
-async fn watch(config: &WatchdogConfig, path: &Path, mut latest: Option<Record>) {
-    while let Some(record) = &latest {
-        let left = record.time_left();
-        if !left.is_zero() {
-            tokio::time::sleep(left.min(READ_INTERVAL)).await;
-        } else if matches!(kill_all(config, path, record).await, Ok(0)) {
-            return;
-        } else {
-            tokio::time::sleep(KILL_RETRY.1).await;
-        }
-        // A lease that has become unreadable still expires.
-        latest = Record::read(path).unwrap_or(latest);
-    }
-}
-
-/// Kills the instances of an expired lease, and returns how many it has found.
-async fn kill_all(config: &WatchdogConfig, path: &Path, record: &Record) -> io::Result<usize> {
-    let covered = |mut found: BTreeSet<InstanceId>| {
-        // What the daemon has started under a newer lease must stay.
-        let is_expired = Record::read(path).map_or(true, |latest| {
-            latest.is_some_and(|it| it.time_left().is_zero())
+    async fn store_lease(&self, project: &ProjectName, lease: Option<&Lease>) -> io::Result<()> {
+        let record = lease.map(|lease| Record {
+            voters: lease.voters.clone(),
+            volumes: lease.volumes.clone(),
         });
-        found.retain(|id| is_expired && record.components.contains(&id.component()));
-        found
-    };
-    let owner = config.owner();
-    // The processes first, in case Docker hangs.
-    for id in covered(process::instances(&owner)) {
-        process::kill(&id, &owner);
+        let record = record.as_ref().map(serde_json::to_vec).transpose()?;
+
+        let data_dir = self.data_dir.clone();
+        let project = project.clone();
+        try_on_disk(move || store(&data_dir, project.as_str(), record)).await
     }
-    let docker = connect(config).await?;
-    let running = covered(docker.running().await.map_err(io::Error::other)?);
-    for id in &running {
-        kill(config, id).await?;
+
+    /// Starts the watchdog of a lease that has yet to expire, unless it is running.
+    pub(crate) fn keep_watchdog(&self, project: &ProjectName, lease: &Lease) -> io::Result<()> {
+        let holder = Holder::Project(project.clone());
+        self.watchdogs.supervise(holder, lease.expires)
     }
-    Ok(running.len())
 }

@@ -129,8 +129,7 @@ fn restarts_failing_snapshots_and_lost_peers_neither_stop_nor_move_a_project() {
     fleet.power_off(peers[0]);
     fleet.await_failover("no majority");
     fleet.until("the withdrawal is acknowledged", || {
-        let lease = std::fs::read(fleet.data_dir(home).join("leases/shop"));
-        lease.is_ok_and(|bytes| bytes == b"null")
+        !fleet.data_dir(home).join("leases/shop").exists()
     });
     fleet.power_off(peers[1]);
     keeps_running(&fleet);
