@@ -94,7 +94,8 @@ impl VolumeManager {
         )?;
         check_no_foreign_writer(&self.context, &leftovers).await?;
         let group = self.context.catalog.read().moving_group(names.clone());
-        for component in group.components.values() {
+        for component in group.components.into_values() {
+            let component = self.context.catalog.with_login(component);
             if let Workload::Image(image) = &component.workload {
                 let fetch = copier
                     .fetch(image)

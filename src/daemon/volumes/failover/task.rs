@@ -1,0 +1,295 @@
+//! Executes the actions of one project's [`Failover`].
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use maelstrom_base::id::ProjectName;
+use maelstrom_base::time::{Backoff, Mono, Now};
+use maelstrom_io::telemetry;
+use maelstrom_model::failover::{Action, Claim, Facts, Failover, RecoveryPoint, Standby};
+use maelstrom_model::volume_restore::is_majority;
+use maelstrom_observe::events::TEXT_MAX;
+use maelstrom_placement::rendezvous::{Key, ranked};
+use maelstrom_registry::rows::{failovers, volume_moves};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{FailoverController, INTERVAL, recovery_point, standby, status};
+use crate::context::controller::{BoxError, Controller as _};
+use crate::volumes::VolumeManager;
+use crate::volumes::fencing::GetVote;
+use crate::volumes::restore::takeover::Takeover;
+use crate::volumes::snapshots::rpc::{ListRestoreSources, RestoreOptions, StartRestore};
+
+/// Pause between consecutive actions. Short at first, because a wake waits for three of them.
+const ACTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), INTERVAL);
+
+/// Pause between the attempts to take a project over.
+const TAKEOVER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(60));
+
+pub(super) struct ProjectTask {
+    manager: Arc<VolumeManager>,
+    project: ProjectName,
+    snapshot: Option<AbortOnDropHandle<Result<RecoveryPoint, String>>>,
+    standby_check: Option<AbortOnDropHandle<Result<Standby, String>>>,
+    /// The number of consecutive attempts to take the project over.
+    takeovers: u32,
+    next_takeover: Mono,
+}
+
+impl ProjectTask {
+    pub(super) fn new(manager: Arc<VolumeManager>, project: ProjectName) -> Self {
+        Self {
+            manager,
+            project,
+            snapshot: None,
+            standby_check: None,
+            takeovers: 0,
+            next_takeover: Mono::default(),
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        let mut demand = self.manager.agent.lease_demand.changed.subscribe();
+        let mut actions = 0u32;
+        loop {
+            let result = Box::pin(self.step()).await;
+            let pause = if matches!(result, Ok(false)) {
+                actions = 0;
+                INTERVAL
+            } else {
+                actions = actions.saturating_add(1);
+                ACTION_BACKOFF.pause(actions, fastrand::u64(..))
+            };
+
+            if let Err(error) = result
+                && (actions.is_power_of_two() || self.takeovers > 0)
+            {
+                tracing::warn!(%error, "a step of the failover has failed; will retry");
+            }
+            _ = tokio::time::timeout(pause, demand.changed()).await;
+        }
+    }
+
+    /// Executes the state machine's next action. Returns whether it had one.
+    async fn step(&mut self) -> Result<bool, BoxError> {
+        let manager = Arc::clone(&self.manager);
+        let context = &manager.context;
+        let project = self.project.clone();
+        let mut machine = manager.lock_failover(&project).await;
+
+        // A failure is reported last, because the next action may end the lease.
+        let watchdog = match machine.lease() {
+            Some(lease) => manager.agent.keep_watchdog(&project, lease),
+            None => Ok(()),
+        };
+
+        self.collect_results(&mut machine).await?;
+        let is_unable = self.is_unable().await;
+        self.report(is_unable).await;
+
+        // Nothing is awaited from here to the decision, which must rest on current facts.
+        let facts = Facts {
+            is_unable,
+            ..manager.facts(&project, machine.point())
+        };
+        let now = context.clock.now();
+        self.track_loss(&facts, now);
+        self.start_background_work(&mut machine, &facts, now.mono);
+
+        match machine.poll(&facts, now) {
+            None => {
+                self.takeovers = 0;
+                watchdog?;
+                return Ok(false);
+            }
+            Some(Action::Enforce(lease)) => manager.enforce(&project, &mut machine, lease).await?,
+            Some(Action::Publish(offer)) => {
+                tracing::debug!(terms = ?offer.terms, "publishing an offer");
+                let edit = failovers::publish(project, offer);
+                context.registry_writer.edit(edit).await?;
+            }
+            Some(Action::Poll(volumes)) => {
+                let request = GetVote { project, volumes };
+                let votes = context.cluster.gather_all(&request).await.responses;
+                machine.handle_votes(&votes, &facts);
+            }
+            Some(Action::Outbid(claim)) => {
+                let sources = manager.snapshots.restore_sources.lock().upgrade();
+                let is_restoring = sources.is_some_and(|it| !it.is_disjoint(&claim.volumes()));
+                if !is_restoring && is_majority(&facts.live, &claim.voters) {
+                    tracing::info!("another node has tried to take the project over; keeping it");
+                    Takeover::outbid(&manager.agent, project, claim).await?;
+                }
+            }
+            Some(Action::TakeOver(claim)) => {
+                drop(machine);
+                let key = Key::controller(FailoverController::NAME, project.as_str());
+                let leader = ranked(&key, facts.live.clone()).into_iter().next();
+                if leader == Some(context.me.node) && now.mono >= self.next_takeover {
+                    self.take_over(&facts, claim).await?;
+                }
+            }
+            Some(Action::MarkStale(volume)) => {
+                tracing::info!(
+                    volume,
+                    "the copy on this node is only stale, because it is what the failover restored"
+                );
+                let edit = volume_moves::mark_stale(volume, context.me.node);
+                context.registry_writer.edit(edit).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Hands the results of a snapshot and of a check for a standby to the state machine.
+    async fn collect_results(&mut self, machine: &mut Failover) -> Result<(), BoxError> {
+        let clock = self.manager.context.clock;
+        if let Some(task) = self.snapshot.take_if(|task| task.is_finished()) {
+            machine.handle_snapshot(task.await?.map_err(shorten), clock.mono());
+        }
+        if let Some(task) = self.standby_check.take_if(|task| task.is_finished()) {
+            machine.handle_standby(task.await?.map_err(shorten), clock.mono());
+        }
+        Ok(())
+    }
+
+    fn start_background_work(&mut self, machine: &mut Failover, facts: &Facts, now: Mono) {
+        let manager = &self.manager;
+        if manager.failovers.is_stopping.load(Ordering::Relaxed) {
+            self.snapshot = None;
+        }
+
+        if self.snapshot.is_none() && machine.poll_snapshot(facts, now) {
+            let take = recovery_point::take(Arc::clone(manager), self.project.clone());
+            self.snapshot = Some(AbortOnDropHandle::new(telemetry::spawn("snapshot", take)));
+        }
+
+        if self.standby_check.is_none()
+            && let Some(point) = machine.poll_standby_check(facts, now)
+        {
+            let context = Arc::clone(&manager.context);
+            let check = standby::check(context, self.project.clone(), facts.clone(), point.into());
+            self.standby_check = Some(AbortOnDropHandle::new(telemetry::spawn("standby", check)));
+        }
+    }
+
+    /// Computes [`Facts::is_unable`].
+    async fn is_unable(&self) -> bool {
+        let context = &self.manager.context;
+        let is_runtime_lost = {
+            let status = context.view.status();
+            let own = status.nodes.get(&context.me.node);
+            own.is_some_and(|info| info.is_runtime_lost)
+        };
+        if !is_runtime_lost {
+            return false;
+        }
+
+        let facts = self.manager.facts(&self.project, None);
+        !facts.held.is_empty() && !self.manager.agent.has_processes(facts.components).await
+    }
+
+    /// Tells the other nodes whether this one needs a takeover: as its home, or for a waiting use.
+    async fn report(&self, is_unable: bool) {
+        let context = &self.manager.context;
+        let project = self.project.clone();
+        let is_awaited = context.takeovers.is_awaited(&project, context.clock.mono());
+
+        let reported = context
+            .view
+            .status()
+            .nodes
+            .get(&context.me.node)
+            .map(|info| {
+                (
+                    info.unable.contains(&project),
+                    info.awaited.contains(&project),
+                )
+            });
+        if reported == Some((is_unable, is_awaited)) {
+            return;
+        }
+
+        tracing::info!(is_unable, is_awaited, "the need for a takeover has changed");
+        let update = self.manager.agent.update_info(move |info| {
+            set_membership(&mut info.unable, &project, is_unable);
+            set_membership(&mut info.awaited, &project, is_awaited);
+        });
+        update.await;
+    }
+
+    /// Notes since when the project's home has been lost, for [`status`].
+    fn track_loss(&self, facts: &Facts, now: Now) {
+        let mut lost_since = self.manager.context.takeovers.lost_since.lock();
+        match &facts.state.offer {
+            Some(offer) if !facts.live.contains(&offer.id.home) => {
+                lost_since.entry(self.project.clone()).or_insert(now.wall);
+            }
+            Some(_) | None => _ = lost_since.remove(&self.project),
+        }
+    }
+
+    /// Starts the restore on the node that a manual one would choose, among those with the images.
+    async fn take_over(&mut self, facts: &Facts, claim: Claim) -> Result<(), BoxError> {
+        let context = Arc::clone(&self.manager.context);
+        let Some((point, _)) = claim.offer.as_ref().and_then(|it| it.terms.offered()) else {
+            return Ok(());
+        };
+        let running = context.cluster.gather_all(&ListRestoreSources).await;
+        let running = running.responses;
+        if running.values().any(|it| !it.is_disjoint(&claim.volumes())) {
+            return Ok(());
+        }
+
+        // A node restores one project at a time, and waiting for that is no failure.
+        let planned = standby::prepare(&context, &self.project, facts, point).await;
+        let is_busy = |node| running.get(node).is_some_and(|it| !it.is_empty());
+        let must_wait = planned.as_ref().is_ok_and(|(node, _)| is_busy(node));
+        self.takeovers = if must_wait {
+            1
+        } else {
+            self.takeovers.saturating_add(1)
+        };
+        let pause = TAKEOVER_BACKOFF.pause(self.takeovers, fastrand::u64(..));
+        self.next_takeover = context.clock.mono().after(pause);
+
+        let (node, step) = planned.inspect_err(|reason| {
+            if self.takeovers.is_power_of_two() {
+                status::note_failure(&context, &self.project, reason);
+            }
+        })?;
+        if must_wait {
+            return Ok(());
+        }
+
+        tracing::info!(
+            node = step.node,
+            point,
+            is_awaited = facts.is_awaited,
+            "starting a takeover, because the project's node is lost"
+        );
+        let options = RestoreOptions {
+            failover: Some((self.project.clone(), claim)),
+            ..RestoreOptions::default()
+        };
+        let request = StartRestore { step, options };
+        context.cluster.call(node, &request).await??;
+        Ok(())
+    }
+}
+
+/// Makes a reason fit into an offer.
+fn shorten(mut reason: String) -> String {
+    reason.truncate(reason.floor_char_boundary(TEXT_MAX));
+    reason
+}
+
+fn set_membership(set: &mut BTreeSet<ProjectName>, project: &ProjectName, is_member: bool) {
+    if is_member {
+        set.insert(project.clone());
+    } else {
+        set.remove(project);
+    }
+}
