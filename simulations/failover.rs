@@ -31,6 +31,8 @@ const ONE_WRITER: &str = "the project has one writer";
 const BOUNDED_LOSS: &str = "no more is lost than the offer said";
 const NO_STOP: &str = "ordinary operations neither stop nor move the project";
 const FAILS_OVER: &str = "a project that is ready survives its node without a command";
+const MOVES_ON_USE: &str = "a sleeping project that is needed does not wait for its lease";
+const NO_HIDDEN_WRITES: &str = "a copy that counts as merely stale has no writes of its own";
 const RECOVERS: &str = "the project runs again once the network heals";
 
 type Violation = (&'static str, String);
@@ -40,7 +42,7 @@ type Coverage = BTreeMap<&'static str, u64>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Weather {
-    /// Restarts, releases, moves, bad snapshots, and peers that fail one after another.
+    /// Restarts, releases, moves, bad snapshots, a hung Docker, a full disk, and peers that fail one after another.
     Ordinary,
     /// The same, and then the home is lost.
     Loss,
@@ -259,6 +261,7 @@ pub fn property_of(mutant: maelstrom_base::mutants::Mutant) -> Option<&'static s
         | Mutant::NewerOfferIgnored
         | Mutant::StartsAtCommit => ONE_WRITER,
         Mutant::SealedButFree | Mutant::SealedAfterWake | Mutant::LeaseFromUpload => BOUNDED_LOSS,
+        Mutant::AnyPointIsStale => NO_HIDDEN_WRITES,
         Mutant::NeverOutbids => RECOVERS,
         Mutant::NeverWithdraws | Mutant::OffersWithoutStandbys => NO_STOP,
         _ => return None,
@@ -285,6 +288,7 @@ mod tests {
         for what in [
             "timed takeover",
             "sealed takeover",
+            "marked stale",
             "outbid",
             "moved",
             "lease expired",

@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
-use maelstrom_model::failover::{Action, Claim, Facts, Failover, RecoveryPoint, Terms, Vote};
+use maelstrom_model::failover::{
+    Action, Claim, Facts, Failover, RecoveryPoint, Standby, Terms, Vote,
+};
 use maelstrom_model::volume_move::{Stage, VolumeAccess};
 use maelstrom_model::volume_restore::{Step, VolumeRestore, is_majority};
 use maelstrom_registry::recovery::Recovery;
 use maelstrom_registry::rows::{failovers, volume_moves, volume_restores};
 
 use super::host::{component, id, index, project, volumes};
-use super::{Data, LEASE, NO_STOP, TICK, Weather, World};
+use super::{Data, LEASE, NO_HIDDEN_WRITES, NO_STOP, TICK, Weather, World};
 
 /// Ticks after which a round of a restore, or a move, gives up.
 const STEP_TIMEOUT: u64 = 15;
@@ -91,6 +93,7 @@ impl World {
     pub(super) fn run_daemon(&mut self, host: usize) {
         self.run_instances(host);
         self.run_snapshots(host);
+        self.check_standby(host);
         self.run_move(host);
         self.run_restore(host);
         for _ in 0..ACTIONS_MAX {
@@ -105,8 +108,15 @@ impl World {
 
     fn facts(&mut self, host: usize) -> Facts {
         let mut facts = self.hosts[host].stored_facts();
+        facts.is_unable = self.hosts[host].is_unable();
+        facts.is_awaited = self.is_used;
+
         let daemon = self.hosts[host].daemon.as_ref().expect("a daemon");
         facts.live = daemon.heard.keys().copied().collect();
+        facts.eligible = facts.live.clone();
+        facts
+            .eligible
+            .retain(|node| !self.hosts[index(*node)].is_docker_down);
         facts.sleep = daemon.sleep;
         facts.is_point_stored = daemon
             .failover
@@ -134,6 +144,12 @@ impl World {
         };
         self.trace(host, || format!("{action:?}"));
         match action {
+            Action::Enforce(Some(_)) if self.hosts[host].is_disk_full => {
+                self.note(host, "lease not stored");
+                self.expect_new_offer();
+                let failover = &mut self.daemon(host).failover;
+                failover.handle_enforce_failed("its disk is full".to_owned());
+            }
             Action::Enforce(lease) => self.hosts[host].enforce(lease),
             Action::Publish(offer) => {
                 return self.hosts[host].edit(failovers::publish(project(), offer));
@@ -151,6 +167,14 @@ impl World {
             Action::TakeOver(claim) => {
                 self.take_over(host, claim, &facts);
                 return false;
+            }
+            Action::MarkStale(volume) => {
+                let restored = self.points[&facts.diverged[&volume]].0;
+                if self.hosts[host].data.writes > restored.writes {
+                    self.fail(NO_HIDDEN_WRITES, &format!("host {host} has some"));
+                }
+                self.note(host, "marked stale");
+                return self.hosts[host].edit(volume_moves::mark_stale(volume, id(host)));
             }
         }
         true
@@ -178,8 +202,10 @@ impl World {
             .as_ref()
             .is_none_or(|it| it.allows_running(now.mono));
         let may_start = machine.is_running || is_majority(&daemon.synced, &members);
-        machine.is_running = is_wanted && has_lease && may_start;
-        daemon.sleep = if self.is_used {
+        if !machine.is_docker_down {
+            machine.is_running = is_wanted && has_lease && may_start;
+        }
+        daemon.sleep = if self.is_used || machine.is_running {
             None
         } else {
             daemon.sleep.or(Some(now.wall))
@@ -209,7 +235,8 @@ impl World {
         if let Some(upload) = self.daemon(host).upload.take_if(|it| it.done_at <= tick) {
             let peers = (0..self.hosts.len()).filter(|it| *it != host && self.reaches(host, *it));
             let replicas: BTreeSet<_> = peers.take(2).map(id).collect();
-            let result = if replicas.is_empty() || self.upload_max.is_none() {
+            let has_failed = self.upload_max.is_none() || self.hosts[host].is_docker_down;
+            let result = if replicas.is_empty() || has_failed {
                 Err("its snapshots fail".to_owned())
             } else {
                 let id = upload.point.id.clone();
@@ -239,6 +266,25 @@ impl World {
         }
     }
 
+    fn check_standby(&mut self, host: usize) {
+        let facts = self.facts(host);
+        let now = self.hosts[host].now(self.tick).mono;
+        let failover = &self.daemon(host).failover;
+        if failover.poll_standby_check(&facts, now).is_none() {
+            return;
+        }
+
+        let node = facts.eligible.iter().find(|node| **node != id(host));
+        let result = match node {
+            Some(node) if !self.misfortune(10) => Ok(Standby {
+                node: *node,
+                images: facts.images,
+            }),
+            Some(_) | None => Err("no node can get its images".to_owned()),
+        };
+        self.daemon(host).failover.handle_standby(result, now);
+    }
+
     /// Any standby may ask any other, because elections and plans can disagree.
     fn take_over(&mut self, host: usize, claim: Claim, facts: &Facts) {
         let terms = &claim.offer.as_ref().expect("an offer").terms;
@@ -254,7 +300,7 @@ impl World {
             }),
             ..data
         };
-        let live: Vec<_> = facts.live.iter().copied().map(index).collect();
+        let live: Vec<_> = facts.eligible.iter().copied().map(index).collect();
         let target = live[self.below(live.len() as u64) as usize];
         let is_restoring = |peer: &usize| {
             let daemon = self.hosts[*peer].daemon.as_ref();
@@ -317,6 +363,12 @@ impl World {
             return;
         };
         let step = restore.steps[0];
+        if restore.claim.is_none() && step == Step::Confirm && self.must_wait_for_lease(host) {
+            restore.due = tick;
+            self.daemon(host).restore = Some(restore);
+            return;
+        }
+
         let is_complete = match step {
             Step::Propose | Step::Confirm => self.run_round(host, &mut restore),
             Step::Pause => {
@@ -335,6 +387,17 @@ impl World {
             restore.due = tick + self.below(delay);
         }
         self.daemon(host).restore = Some(restore);
+    }
+
+    /// Whether an operator's restore must wait, because the lost home may still run the project.
+    fn must_wait_for_lease(&mut self, host: usize) -> bool {
+        let facts = Facts {
+            is_awaited: true,
+            ..self.facts(host)
+        };
+        let now = self.hosts[host].now(self.tick).mono;
+        let wait = self.daemon(host).failover.poll_wait(&facts, now);
+        wait.is_some_and(|wait| !wait.is_zero())
     }
 
     /// Returns whether the round is complete, or `None` if the restore has failed.

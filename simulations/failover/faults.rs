@@ -2,17 +2,21 @@
 
 use maelstrom_base::time::Mono;
 use maelstrom_deploy::release::Stage;
+use maelstrom_model::failover::Terms;
 use maelstrom_registry::rows::nodes;
 
 use super::daemon::Daemon;
 use super::host::{id, index, project, volumes};
-use super::{DETECTION, Data, FAILS_OVER, LEASE, RECOVERS, Weather, World};
+use super::{DETECTION, Data, FAILS_OVER, LEASE, MOVES_ON_USE, RECOVERS, Weather, World};
 
 /// Ticks between two ordinary operations, in which the home notices one and withdraws its offer.
 const PAUSE: u64 = DETECTION + 5;
 
 /// Ticks for which a daemon that stops waits for the acknowledgment of its withdrawal.
 const WITHDRAWAL_TIMEOUT: u64 = 5;
+
+/// Ticks in which a sleeping project moves for a use: ten seconds, and the rounds of its restore.
+const SEALED_TAKEOVER: u64 = DETECTION + 5 + 14;
 
 impl World {
     pub(super) fn play(&mut self) {
@@ -71,6 +75,12 @@ impl World {
         machine.enforce(lease);
     }
 
+    fn lose_docker(&mut self, host: usize, keeps_instances: bool) {
+        self.note(host, "Docker down");
+        self.hosts[host].is_docker_down = true;
+        self.hosts[host].is_running &= keeps_instances;
+    }
+
     fn stop_daemon(&mut self, host: usize) {
         if let Some(daemon) = &mut self.hosts[host].daemon {
             daemon.is_stopping = true;
@@ -111,7 +121,7 @@ impl World {
         let home = self.home();
         let other = self.any_host();
         let long = self.below(3 * LEASE);
-        match self.below(10) {
+        match self.below(12) {
             0 => {
                 self.stop_daemon(home);
                 self.run_for(long);
@@ -122,8 +132,14 @@ impl World {
                 self.run_for(long);
             }
             2 => {
+                // A use would move it, if it is asleep.
+                let sleeps = std::mem::take(&mut self.sleeps);
+                self.is_used &= !sleeps;
                 self.power_off(home);
                 self.run_for(long / 3);
+                self.boot(home);
+                self.run_for(PAUSE);
+                self.sleeps = sleeps;
             }
             3 => self.kill_daemon(home),
             4 => self.release(other, Some(LEASE)),
@@ -147,6 +163,16 @@ impl World {
                 self.restore_by_hand(home);
                 self.run_for(PAUSE);
             }
+            9 if self.hosts[home].is_running => {
+                self.lose_docker(home, true);
+                self.run_for(long);
+                self.hosts[home].is_docker_down = false;
+            }
+            10 => {
+                self.hosts[home].is_disk_full = true;
+                self.run_for(long);
+                self.hosts[home].is_disk_full = false;
+            }
             _ => self.add_host(Some(other)),
         }
         for host in 0..self.hosts.len() {
@@ -159,7 +185,7 @@ impl World {
         let other = self.any_host();
         let host = if self.below(3) > 0 { home } else { other };
         let is_up = self.hosts[host].is_responsive(self.tick);
-        match self.below(24) {
+        match self.below(27) {
             0 => self.kill_daemon(host),
             1 => self.power_off(host),
             2 => self.stop_daemon(host),
@@ -205,6 +231,11 @@ impl World {
                 self.run_for(2 * LEASE);
             }
             19 => self.delay_takeover(home),
+            20 => {
+                let keeps_instances = self.below(2) == 0;
+                self.lose_docker(host, keeps_instances);
+            }
+            21 => self.hosts[host].is_disk_full = true,
             _ => self.reconnect(),
         }
     }
@@ -256,6 +287,8 @@ impl World {
         self.cuts.clear();
         self.congested.clear();
         for host in 0..self.hosts.len() {
+            self.hosts[host].is_docker_down = false;
+            self.hosts[host].is_disk_full = false;
             self.boot(host);
         }
     }
@@ -274,18 +307,45 @@ impl World {
         if !self.run_until(5 * LEASE, is_ready) {
             return self.fail(FAILS_OVER, "it never becomes ready");
         }
+
         let home = self.home();
-        match self.below(3) {
+        let offer = self.hosts[home].definitions.failovers.get(&project()).offer;
+        let is_sealed = offer.is_some_and(|it| matches!(it.terms, Terms::Sealed { .. }));
+        let fault = self.below(6);
+        match fault {
             0 => self.power_off(home),
             1 => self.kill_daemon(home),
+            2 => self.lose_docker(home, false),
             _ => self.isolate(home),
         }
         self.sleeps = false;
         self.is_used = self.below(2) == 0;
+
+        // What an impatient operator may do, on either side of a partition.
+        let other = (home + 1) % self.hosts.len();
+        if fault == 3 {
+            self.run_for(DETECTION + 1);
+            self.restore_by_hand(other);
+        } else if fault == 4 {
+            for peer in (0..self.hosts.len()).filter(|peer| *peer != home) {
+                self.hosts[home].edit(nodes::remove(id(peer), peer.to_string()));
+            }
+        }
+
+        let has_moved = |world: &Self| world.running().iter().any(|it| *it != home);
+        if is_sealed && self.is_used && !self.run_until(SEALED_TAKEOVER, has_moved) {
+            self.fail(MOVES_ON_USE, "no other host runs it");
+        }
         self.run_for(LEASE);
         self.is_used = true;
-        if !self.run_until(LEASE, |world| world.running().iter().any(|it| *it != home)) {
+        if !self.run_until(LEASE, has_moved) {
             self.fail(FAILS_OVER, "no other host runs it");
+        }
+
+        // A node that has removed its peers cannot rejoin them.
+        if fault == 4 {
+            self.power_off(home);
+            self.hosts[home].is_destroyed = true;
         }
     }
 

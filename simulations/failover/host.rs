@@ -58,6 +58,10 @@ pub struct Host {
     pub lease: Option<Lease>,
     pub data: Data,
     pub is_running: bool,
+    /// While it is, instances neither start nor stop, except through the watchdog.
+    pub is_docker_down: bool,
+    /// While it is, a lease can only be ended.
+    pub is_disk_full: bool,
     pub is_destroyed: bool,
     pub daemon: Option<Daemon>,
 }
@@ -90,9 +94,13 @@ impl Host {
             self.definitions.failover_facts(&project(), self.id, lease)
         });
         Facts {
-            members: &self.members - &facts.removed,
+            members: &self.members - &self.definitions.nodes.removed(),
             ..facts.clone()
         }
+    }
+
+    pub fn is_unable(&mut self) -> bool {
+        self.is_docker_down && !self.is_running && !self.stored_facts().held.is_empty()
     }
 
     /// Returns whether the edit was accepted.
@@ -188,6 +196,8 @@ impl World {
             lease: None,
             data: Data::default(),
             is_running: false,
+            is_docker_down: false,
+            is_disk_full: false,
             is_destroyed: false,
             daemon: None,
         });
@@ -218,8 +228,13 @@ impl World {
             }
             let is_synced =
                 peer == host || (!self.congested.contains(&peer) && self.fetch(host, peer));
+            let is_unable = self.hosts[peer].is_unable();
             let daemon = self.hosts[host].daemon.as_mut().expect("a daemon");
-            daemon.heard.insert(id(peer), tick);
+            if is_unable {
+                daemon.heard.remove(&id(peer));
+            } else {
+                daemon.heard.insert(id(peer), tick);
+            }
             daemon.synced.extend(is_synced.then_some(id(peer)));
         }
         let daemon = self.hosts[host].daemon.as_mut().expect("a daemon");

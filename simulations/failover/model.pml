@@ -2,7 +2,8 @@
  *
  * A node has three rows, which travel one by one, at any time or never: the OFFER, the highest CLAIM, and the restore
  * EPOCH, whose remainder by 3 is the node that holds the data. There is no failure detector, so any standby may claim at
- * any time. Crashes, sleeps, snapshots and time are unbounded; offers and claims are bounded.
+ * any time, and needs no wait for a sealed offer.
+ * Crashes, sleeps, snapshots and time are unbounded; offers and claims are bounded.
  *
  * The simulator covers what is left out: clock drift, membership changes, lost disks, several volumes, moves, manual
  * restores, releases, and when to withdraw. */
@@ -107,7 +108,7 @@ inline adopt(i) {
 #define may_offer(i) (home(i) && n[i].step <= PUBLISHED && offers < OFFERS)
 #define may_outbid(i) (home(i) && !uncontested(i, i) && M != never_outbids)
 #define may_take(i) (!home(i) && n[i].terms != WITHDRAWN && n[i].offer_epoch == n[i].epoch \
-    && n[i].offer % 3 == n[i].epoch % 3 && n[i].waited >= L - (M == wait_too_short))
+    && n[i].offer % 3 == n[i].epoch % 3 && (n[i].terms == SEALED || n[i].waited >= L - (M == wait_too_short)))
 #define acknowledges(j, i) (n[i].step == PUBLISHED && n[j].offer == n[i].offer && n[j].epoch == n[i].epoch \
     && uncontested(i, j) && uncontested(i, i))
 #define agrees(j, i) (n[j].claim == n[i].mine && n[j].epoch <= n[i].epoch \

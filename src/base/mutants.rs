@@ -100,6 +100,8 @@ pub enum Mutant {
     NeverWithdraws,
     /// The home keeps its offer when the other live nodes are no majority.
     OffersWithoutStandbys,
+    /// A former home calls its sealed copy stale, whichever recovery point was restored.
+    AnyPointIsStale,
 
     // Mutants that violate recovery.
     /// New nodes wait to be admitted by a voter even after all voters were removed.

@@ -5,6 +5,7 @@ pub(crate) mod controller;
 pub(crate) mod event_archive;
 pub(crate) mod event_log;
 pub(crate) mod http_client;
+pub(crate) mod takeovers;
 
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ use maelstrom_runtime::Runtime;
 use crate::cluster::Cluster;
 use binding_resolver::BindingResolver;
 use event_log::EventLog;
+use takeovers::Takeovers;
 
 /// The handles that all features share. State that belongs to one feature stays in its folder.
 #[derive(Debug)]
@@ -39,6 +41,7 @@ pub(crate) struct Context {
     pub(crate) registry_writer: RegistryWriter,
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) takeovers: Takeovers,
 }
 
 impl Context {

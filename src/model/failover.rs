@@ -10,10 +10,12 @@
 //! 2. A stricter offer binds the home before it is published. A looser one frees it only once a majority
 //!    has it and has seen no later [`Claim`].
 //! 3. A standby waits out the lease, from both the loss of the home and its own first sight of the offer.
-//!    It then restores exactly that point, and gives up if any node has a newer offer.
+//!    It then restores exactly that point, and gives up if any node has a newer offer. A sealed offer is
+//!    safe to take at once, so a use of the project cuts that wait short.
 //! 4. The new home starts the project only once its first offer is acknowledged as in rule 2.
 //! 5. A home that meets a claim outbids it, with a restore in place that copies nothing.
-//! 6. The home withdraws its offer whenever it may be unable to renew it.
+//! 6. The home withdraws its offer whenever it may be unable to renew it, or no standby could take it up.
+//!    But if it cannot run the project either, it leaves the offer as it is and counts as lost.
 //!
 //! There are no heartbeats, and no clocks are compared. Their rates may differ by a tenth.
 //!
@@ -33,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use crate::volume_restore::VolumeEpochs;
 
 pub use claim::Claim;
-pub use machine::{Action, Facts, Failover, RecoveryPoint};
+pub use machine::{Action, Facts, Failover, RecoveryPoint, Standby};
 
 /// The allowed lease durations.
 pub const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_mins(1)..=Duration::from_hours(1);
@@ -56,7 +58,7 @@ pub struct Offer {
     /// The restore epoch of each volume. Any restore voids the offer.
     pub epochs: BTreeMap<String, u64>,
     /// The nodes whose majority decides. They change only while the home holds no lease, so that
-    /// nodes that join one side of a partition cannot give it a second majority.
+    /// adding or removing nodes on one side of a partition cannot give it a second majority.
     pub voters: BTreeSet<NodeId>,
     /// Since when failover has been ready, or has not been. Only for display.
     pub since: Wall,
@@ -123,6 +125,8 @@ pub struct Lease {
     pub expires: Mono,
     /// Whether nothing may start, whatever the time.
     pub is_sealed: bool,
+    /// The recovery point that this node's copy is known to equal, because nothing has run since.
+    pub sealed_point: Option<String>,
     /// See [`Offer::voters`].
     pub voters: BTreeSet<NodeId>,
     pub volumes: BTreeSet<String>,

@@ -33,6 +33,10 @@ pub struct VolumeMove {
     /// The stale nodes that a restore could not fence, so that they may have continued to write.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub diverged: BTreeSet<NodeId>,
+    /// The recovery point with which this epoch began, if by a failover. A copy that still equals it
+    /// has not diverged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_point: Option<String>,
 }
 
 /// Stages of a move, in chronological order.
@@ -130,6 +134,7 @@ impl VolumeMove {
             } else {
                 former.into_iter().collect()
             },
+            failover_point: None,
         };
         if let Some(last) = last {
             next.fence(last);
@@ -185,6 +190,7 @@ impl VolumeMove {
                 problem: None,
                 stale: last.map(|last| last.stale.clone()).unwrap_or_default(),
                 diverged: last.map(|last| last.diverged.clone()).unwrap_or_default(),
+                failover_point: last.and_then(|last| last.failover_point.clone()),
             }),
         }
     }

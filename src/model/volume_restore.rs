@@ -103,8 +103,9 @@ pub struct VolumeRestore {
     acks: BTreeSet<NodeId>,
     /// The nodes that responded to the last poll.
     reachable: BTreeSet<NodeId>,
-    /// Whether no operator has agreed to give up the owner's copy, which is therefore always kept.
-    is_unattended: bool,
+    /// The recovery point of a failover. No operator has agreed to give up the owner's copy, so that
+    /// counts as diverged.
+    failover_point: Option<String>,
 }
 
 impl VolumeRestore {
@@ -130,13 +131,13 @@ impl VolumeRestore {
             is_committed: false,
             acks: BTreeSet::new(),
             reachable: BTreeSet::new(),
-            is_unattended: false,
+            failover_point: None,
         }
     }
 
-    pub(crate) fn unattended(self) -> Self {
+    pub(crate) fn taking_over(self, failover_point: Option<String>) -> Self {
         Self {
-            is_unattended: true,
+            failover_point,
             ..self
         }
     }
@@ -270,14 +271,12 @@ impl VolumeRestore {
         if last.is_some_and(|last| last.epoch > base) {
             return Err(ProtocolError::Superseded(volume.to_owned()));
         }
-        let is_reachable = self.reachable.contains(&from) && !self.is_unattended;
-        Ok(VolumeMove::restored(
-            last,
-            self.epoch,
-            from,
-            self.node,
-            is_reachable,
-        ))
+
+        let is_reachable = self.reachable.contains(&from) && self.failover_point.is_none();
+        Ok(VolumeMove {
+            failover_point: self.failover_point.clone(),
+            ..VolumeMove::restored(last, self.epoch, from, self.node, is_reachable)
+        })
     }
 
     /// Notes that the restore is durable in the local replica.

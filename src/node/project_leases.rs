@@ -2,12 +2,14 @@
 //!
 //! [`maelstrom_model::failover`] decides on the lease. The node only obeys it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use maelstrom_base::id::ProjectName;
+use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::Component;
 use maelstrom_model::failover::{Lease, LeaseFence};
+use maelstrom_model::volume_restore::is_majority;
 
 use super::Node;
 
@@ -37,19 +39,20 @@ impl Node {
         let leases = self.view.leases();
         let closed = leases
             .iter()
-            .filter(|(_, lease)| !allows_running(lease, now.mono))
-            .map(|(project, _)| project);
-        let members = 1 + self.known.others.len() + self.known.stopped.len();
-        let fence = if (1 + self.membership.alive_count()) * 2 > members {
-            LeaseFence::Renewing
-        } else {
-            LeaseFence::Expired
+            .filter(|(_, lease)| !allows_running(lease, now.mono));
+        // One lease stands for all, because a change of members ends each of them.
+        let fence = match closed.clone().next() {
+            Some((_, lease)) if !self.has_majority_of(&lease.voters) => LeaseFence::Expired,
+            Some(_) | None => LeaseFence::Renewing,
         };
+
+        let closed = closed.map(|(project, _)| project);
         let (known, known_fence) = &self.closed_leases;
         if closed.clone().eq(known) && (known.is_empty() || fence == *known_fence) {
             return;
         }
         self.closed_leases = (closed.cloned().collect(), fence);
+
         let outdated: Vec<_> = self
             .instances
             .iter()
@@ -60,6 +63,11 @@ impl Node {
         for name in outdated {
             self.define(&name, now);
         }
+    }
+
+    fn has_majority_of(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let peers = self.membership.live_members().map(|it| it.peer.node);
+        is_majority(&peers.chain([self.me]).collect(), voters)
     }
 
     pub(super) fn lease_fence(&self, component: &Component) -> LeaseFence {

@@ -69,6 +69,12 @@ pub struct NodeInfo {
     /// The disk has failed, but the node still serves event sources as a last resort.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_disk: bool,
+    /// The projects with failover that this node should run, but cannot.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unable: BTreeSet<ProjectName>,
+    /// The sleeping projects whose takeover a use is waiting for on this node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub awaited: BTreeSet<ProjectName>,
     /// Bytes that can be allocated to instances.
     pub memory: u64,
     pub labels: BTreeMap<String, String>,
@@ -872,7 +878,10 @@ pub(super) fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
     Some(Node {
         name: node_info.name.parse().ok()?,
         presence: NodeLiveness::Alive,
-        mode: if node_info.draining {
+        mode: if node_info.is_runtime_lost && node_info.keeps_bound {
+            // A drain keeps only what a node could start, and must not end what runs without Docker.
+            NodeMode::Cordoned
+        } else if node_info.draining {
             NodeMode::Draining
         } else if node_info.is_runtime_lost {
             node_info.mode.max(NodeMode::Cordoned)
@@ -1039,6 +1048,19 @@ mod tests {
         assert_eq!(takers(&db), [false, true]);
         let labelled = parse(serde_json::json!({"command": "db", "constraints": ["disk=ssd"]}));
         assert_eq!(takers(&labelled), [false, false]);
+    }
+
+    #[test]
+    fn a_full_disk_does_not_drain_what_runs_without_its_runtime() {
+        let mut status = status(1..=1);
+        let node_info = status.nodes.get_mut(&NodeId(1)).expect("a node");
+        node_info.mode = NodeMode::Draining;
+        node_info.draining = true;
+        node_info.keeps_bound = true;
+        node_info.is_runtime_lost = true;
+
+        let node = node_of(NodeId(1), node_info).expect("a node");
+        assert_eq!(node.mode, NodeMode::Cordoned);
     }
 
     #[test]

@@ -128,6 +128,13 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Like [`Self::restart_slot`], for a use of a sleeping project whose node does not respond. Asks
+    /// for another node to take the project over. `None` if none can.
+    fn takeover_slot(&self, component: &Component) -> Option<SemaphorePermit<'_>> {
+        let _ = component;
+        None
+    }
+
     /// Whether `node` is down or has left, other than for a restart in place.
     fn is_lost(&self, node: NodeId) -> bool {
         let _ = node;

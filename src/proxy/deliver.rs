@@ -243,9 +243,7 @@ impl<'a> Delivery<'a> {
                         tokio::time::sleep(delay).await;
                     }
                     Some(DispatchAction::Fail(failure)) => {
-                        if !self.wait_for_restart(&failure).await {
-                            return Err(self.explain(failure));
-                        }
+                        self.wait_for_restart(failure).await?;
                         // Only an event of cluster scope fails this way.
                         *dispatch = DispatchState::default();
                     }
@@ -270,18 +268,31 @@ impl<'a> Delivery<'a> {
         Ok(DeliveryOutcome::Redirect(self.forwarding.take()))
     }
 
-    /// Waits one retry interval if the failure may be due to a restarting peer or a volume
-    /// handover. Returns whether to dispatch the event again.
-    async fn wait_for_restart(&mut self, failure: &Failure) -> bool {
+    /// Waits one retry interval if the failure may be due to a restarting peer or a volume handover,
+    /// or if a takeover can end it. On success, the event is dispatched again.
+    async fn wait_for_restart(&mut self, failure: Failure) -> Result<(), Failure> {
+        let admission = self.admission;
         let may_retry = matches!(failure, Failure::Nowhere { .. })
             && self.failed.is_empty()
-            && self.start_by > self.admission.now().after(RESTART_RETRY_INTERVAL);
-        if may_retry && let Some(_slot) = self.admission.restart_slot(self.component) {
-            tokio::time::sleep(RESTART_RETRY_INTERVAL).await;
-            self.waited += RESTART_RETRY_INTERVAL;
-            return true;
+            && self.start_by > admission.now().after(RESTART_RETRY_INTERVAL);
+        if !may_retry {
+            return Err(self.explain(failure));
         }
-        false
+
+        let mut slot = None;
+        if matches!(self.purpose, Purpose::Use(_)) {
+            slot = admission.takeover_slot(self.component);
+        }
+        if slot.is_some() && self.is_navigation && self.waited >= NAVIGATION_PATIENCE {
+            return Err(Failure::Waking);
+        }
+        let Some(_slot) = slot.or_else(|| admission.restart_slot(self.component)) else {
+            return Err(self.explain(failure));
+        };
+
+        tokio::time::sleep(RESTART_RETRY_INTERVAL).await;
+        self.waited += RESTART_RETRY_INTERVAL;
+        Ok(())
     }
 
     fn better_peer(&self) -> Option<NodeId> {

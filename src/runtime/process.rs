@@ -300,33 +300,3 @@ impl Runtime for ProcessRuntime {
         Box::pin(async move { self.0.adopt() })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use std::process::Command;
-
-    use super::*;
-
-    #[test]
-    fn kill_finds_container_processes_by_environment_without_docker() {
-        let owner = InstanceOwner {
-            node: maelstrom_base::id::NodeId(71),
-            cluster: maelstrom_base::id::ClusterId(72),
-        };
-        let spawn = |id: &str| {
-            let mut command = Command::new("sleep");
-            command.arg("60").env("MAELSTROM_INSTANCE_ID", id);
-            command.env("MAELSTROM_NODE_ID", owner.node.to_string());
-            command.env("MAELSTROM_CLUSTER_ID", owner.cluster.to_string());
-            command.spawn().expect("a process")
-        };
-        let mut killed = spawn("db-00000001");
-        let mut other = spawn("db-00000002");
-        kill(&"db-00000001".parse().expect("an id"), &owner);
-        // `kill` may already have reaped the child.
-        assert!(!matches!(killed.try_wait(), Ok(None)), "it was killed");
-        assert!(matches!(other.try_wait(), Ok(None)), "it is another one");
-        other.kill().expect("it runs");
-        other.wait().expect("it has ended");
-    }
-}

@@ -222,6 +222,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
+        self.signal("CONT");
         self.clear();
         self.stop();
     }

@@ -252,6 +252,13 @@ impl Admission for AdmissionHandle {
         self.restart_waiters.try_acquire().ok()
     }
 
+    fn takeover_slot(&self, component: &Component) -> Option<SemaphorePermit<'_>> {
+        if !self.context.request_takeover(component.sleeps_with()?) {
+            return None;
+        }
+        self.restart_waiters.try_acquire().ok()
+    }
+
     fn is_lost(&self, node: NodeId) -> bool {
         let cluster = &self.context.cluster;
         self.view.is_lost(node, self.clock.now())

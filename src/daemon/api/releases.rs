@@ -157,7 +157,7 @@ impl ApiContext {
                 let nodes = self.cluster.members.load().known.members(self.me.node);
                 planner.check_failover(name, &target, &components, nodes.len())?;
             }
-            planner.plan_failover(&mut plan, name, &target);
+            planner.plan_failover(&mut plan, name, &target, &components);
         }
         let snapshots = planner.plan_snapshots(&mut plan, &mut target, query.no_snapshot);
         check_planned_nodes(self, &mut plan, &snapshots)?;

@@ -105,6 +105,7 @@ impl Daemon {
             registry_writer: registry.writer.clone(),
             event_log: Arc::new(EventLog::new(me, config.name.as_str(), &opened.logs)),
             runtime: Arc::clone(&opened.runtime),
+            takeovers: Default::default(),
         });
         let (agent, inbox) = Agent::start(&config, &context, opened, &shutdown);
         let sources = Sources::start(&agent, rng.next_u64(), &shutdown);

@@ -291,25 +291,33 @@ impl Monitor {
             );
             problems.push(own(ProblemKind::Fenced, text));
         }
-        let members = self.context.cluster.members.load().known.members(me);
-        let has_majority = is_majority(&self.context.cluster.live_nodes(), &members);
+
+        // The voters of a lease include those that were removed since, which may only be cut off.
+        let live = self.context.cluster.live_nodes();
         let leases = self.context.view.leases();
-        if !has_majority && !leases.is_empty() {
-            let projects: Vec<_> = leases.keys().map(|it| it.as_str()).collect();
+        let fenced: Vec<_> = leases
+            .iter()
+            .filter(|(_, lease)| !is_majority(&live, &lease.voters))
+            .map(|(project, _)| project.as_str())
+            .collect();
+        if !fenced.is_empty() {
             let text = format!(
                 "Without a majority, the node stops the projects that may fail over, and cannot wake \
-                 them: {}. Start the other nodes. If they are permanently lost, run `maelctl node \
-                 unfence {node}`.",
-                projects.join(", ")
+                 them: {}. Start the other nodes. If they are lost, make sure that they are powered \
+                 off, or those projects run twice, and run `maelctl node unfence {node}`.",
+                fenced.join(", ")
             );
             problems.push(own(ProblemKind::Fenced, text));
         }
+
+        // A copy that is still under a lease may yet turn out to be merely stale.
         let diverged: Vec<_> = volumes
             .into_iter()
             .flatten()
             .filter(|volume| {
                 let last = definitions.volume_moves.get(volume);
                 last.is_some_and(|last| last.diverged.contains(&me))
+                    && !leases.values().any(|lease| lease.volumes.contains(volume))
             })
             .collect();
         if let Some(first) = diverged.first() {

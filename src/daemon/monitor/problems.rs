@@ -131,10 +131,10 @@ impl Monitor {
         reported.extend(self.offsite_problem(now));
         reported.extend(self.schedule_problems(now));
         reported.extend(self.dead_letters());
-        reported.extend(failover::status::problems(&self.context, now));
         reported.extend(self.certificate_problems(now));
         reported.extend(volumes.iter().filter_map(|volume| volume.problem(now)));
         let mut pending = self.lost_uploads();
+        pending.extend(failover::status::problems(&self.context, now));
         for (name, (since, fault)) in &faults {
             let text = if *fault == Fault::Missing {
                 "The component does not exist but is referenced by an event source. Deploy the component or remove the event source.".to_owned()
@@ -206,10 +206,10 @@ impl Monitor {
             view.text = format!("{limit} {}", view.text);
         }
         let needs_force = takeover::is_degraded_pair(&self.context);
-        let lost = self.lost_volumes(problem, volumes);
-        let pending = failover::status::describe_pending(&self.context, &lost);
-        let (recovery, command) = status::recovery(&lost, now, needs_force);
-        view.text.extend([pending, recovery]);
+        let mut lost = self.lost_volumes(problem, volumes);
+        let pending = failover::status::take_pending(&self.context, &mut lost);
+        let (recovery, command) = status::recovery(&lost, pending.is_none(), now, needs_force);
+        view.text.extend(pending.into_iter().chain([recovery]));
         if let Some(command) = command {
             let purpose = "restore volumes on another node (loses writes since the snapshot)";
             // The first command stays a read-only one, because alerts recommend it.

@@ -3,7 +3,9 @@
 //! Each project has a task, so that one that waits for a slow peer lets no other lease expire.
 
 mod recovery_point;
+mod standby;
 pub(crate) mod status;
+mod task;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,35 +14,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use maelstrom_base::id::ProjectName;
-use maelstrom_base::time::{Backoff, Mono, Wall};
+use maelstrom_base::time::Wall;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
-use maelstrom_model::failover::{Action, Claim, Facts, Failover, Lease, RecoveryPoint};
-use maelstrom_model::volume_restore::is_majority;
+use maelstrom_model::failover::{Claim, Facts, Failover, Lease, RecoveryPoint};
+use maelstrom_model::units::format_duration;
+use maelstrom_model::volume_restore::{ProtocolError, is_majority};
 use maelstrom_node::sleep::SleepPhase;
-use maelstrom_placement::rendezvous::{Key, ranked};
-use maelstrom_registry::rows::failovers;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use super::fencing::{self, GetVote};
-use super::restore::takeover::Takeover;
 use super::snapshots::controller::SETTLE_TIME;
-use super::snapshots::rpc::{ListRestoreSources, RestoreOptions, StartRestore};
-use super::{VolumeManager, snapshots};
-use crate::context::Context;
+use super::snapshots::operation::Progress;
+use super::{VolumeManager, fencing, snapshots};
 use crate::context::controller::{BoxError, Controller};
+use task::ProjectTask;
 
 /// Interval at which a project's facts are gathered from memory.
 const INTERVAL: Duration = Duration::from_secs(1);
-
-/// Pause between consecutive actions. Short at first, because a wake waits for three of them.
-const ACTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), INTERVAL);
-
-/// Pause between the attempts to take a project over.
-const TAKEOVER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(60));
 
 /// Time for which a shutdown or a move waits for a majority to acknowledge a withdrawal.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -84,9 +77,77 @@ impl VolumeManager {
         machine: &mut Failover,
         lease: Option<Lease>,
     ) -> io::Result<()> {
-        self.agent.enforce_lease(project, lease.clone()).await?;
-        machine.handle_enforced(lease);
+        let Err(error) = self.agent.enforce_lease(project, lease.clone()).await else {
+            machine.handle_enforced(lease);
+            return Ok(());
+        };
+
+        // What was stored of a first lease would stop the project, because nothing renews it.
+        if machine.lease().is_none() {
+            _ = self.agent.enforce_lease(project, None).await;
+        }
+        machine.handle_enforce_failed(format!("its node cannot store the lease: {error}"));
+        Err(error)
+    }
+
+    fn projects_using(&self, volumes: &BTreeSet<String>) -> BTreeSet<ProjectName> {
+        let definitions = self.context.catalog.read();
+        let projects = volumes
+            .iter()
+            .filter_map(|it| definitions.project_using(it));
+        projects.cloned().collect()
+    }
+
+    /// Waits, as a takeover would, until a lost node can no longer run the projects of `volumes`.
+    ///
+    /// # Errors
+    /// The node may be renewing its lease, or has returned meanwhile with newer data.
+    pub(super) async fn await_lost_leases(
+        &self,
+        volumes: &BTreeSet<String>,
+        progress: &Progress,
+    ) -> Result<(), ProtocolError> {
+        for project in self.projects_using(volumes) {
+            let Some(mut wait) = self.lease_wait(&project).await? else {
+                continue;
+            };
+
+            if !wait.is_zero() {
+                let time = format_duration(Duration::from_secs(wait.as_secs() + 1));
+                let phase = format!(
+                    "waiting {time} for the lease of project {project}, which its old node may still be running (if that is powered off, `--force` skips this)"
+                );
+                progress.phase(phase, None);
+            }
+            while !wait.is_zero() {
+                tokio::time::sleep(wait.min(INTERVAL)).await;
+                let left = self.lease_wait(&project).await?;
+                wait = left.ok_or(ProtocolError::OfferReplaced)?;
+            }
+        }
         Ok(())
+    }
+
+    async fn lease_wait(&self, project: &ProjectName) -> Result<Option<Duration>, ProtocolError> {
+        let mut machine = self.lock_failover(project).await;
+        let facts = Facts {
+            is_awaited: true,
+            ..self.facts(project, None)
+        };
+        let wait = machine.poll_wait(&facts, self.context.clock.mono());
+
+        let Some(offer) = facts.state.offer.filter(|_| wait.is_some()) else {
+            return Ok(None);
+        };
+        // The offer came with a backup of another cluster.
+        if offer.voters.is_disjoint(&facts.members) {
+            return Ok(None);
+        }
+        // Voters that were removed here may only be cut off, and still be renewing the lease.
+        if !is_majority(&facts.live, &offer.voters) {
+            return Err(ProtocolError::NoQuorum(offer.voters.len()));
+        }
+        Ok(wait)
     }
 
     /// Keeps the projects of `volumes` from starting here until a majority has acknowledged their
@@ -96,8 +157,7 @@ impl VolumeManager {
         volumes: &BTreeSet<String>,
         failover: Option<&(ProjectName, Claim)>,
     ) -> io::Result<Vec<OwnedMutexGuard<Failover>>> {
-        let using = |volume| self.context.catalog.read().project_using(volume).cloned();
-        let mut projects: BTreeSet<_> = volumes.iter().filter_map(using).collect();
+        let mut projects = self.projects_using(volumes);
         projects.extend(failover.map(|(project, _)| project.clone()));
         let claim = failover.map(|(_, claim)| claim);
         let mut machines = Vec::new();
@@ -153,17 +213,11 @@ impl VolumeManager {
         let leases = context.view.leases();
         let lease = leases.get(project);
         let mut facts = context.catalog.read().failover_facts(project, me, lease);
-        facts.members = context.cluster.members.load().known.members(me);
-        facts.live = context.cluster.live_nodes();
-        // Such a node can neither renew its lease nor acknowledge an offer.
-        let has_disk = |node: &_| {
-            let status = context.view.status();
-            status.nodes.get(node).is_none_or(|info| !info.lacks_disk)
-        };
-        facts.live.retain(has_disk);
+        context.add_node_facts(project, &mut facts);
         if facts.held.is_empty() {
             return facts;
         }
+
         if self.failovers.is_stopping.load(Ordering::Relaxed) {
             facts.obstacle = Some("its node was shut down or is being upgraded".to_owned());
         } else if fencing::is_fenced(context) {
@@ -174,6 +228,7 @@ impl VolumeManager {
             let suspended = volumes.find(|it| snapshots::is_suspended(&definitions, it));
             facts.obstacle = suspended.map(|it| format!("volume {it} has exceeded `max_freeze`"));
         }
+
         facts.is_point_stored = point.is_some_and(|it| self.is_stored(&it.id, &facts));
         facts.sleep = self.sleep(project, &facts);
         facts
@@ -226,13 +281,7 @@ impl Controller for FailoverController {
             task.await?;
         }
         state.get_or_insert_with(|| {
-            let task = ProjectTask {
-                manager: Arc::clone(&self.0),
-                project: project.clone(),
-                snapshot: None,
-                takeovers: 0,
-                next_takeover: Mono::default(),
-            };
+            let task = ProjectTask::new(Arc::clone(&self.0), project.clone());
             let span = tracing::info_span!("failover", %project);
             AbortOnDropHandle::new(telemetry::spawn("failover", task.run().instrument(span)))
         });
@@ -241,139 +290,5 @@ impl Controller for FailoverController {
 
     async fn wait(&mut self) {
         tokio::time::sleep(INTERVAL).await;
-    }
-}
-
-struct ProjectTask {
-    manager: Arc<VolumeManager>,
-    project: ProjectName,
-    snapshot: Option<AbortOnDropHandle<Result<RecoveryPoint, String>>>,
-    /// The number of consecutive attempts to take the project over.
-    takeovers: u32,
-    next_takeover: Mono,
-}
-
-impl ProjectTask {
-    async fn run(mut self) {
-        let mut demand = self.manager.agent.lease_demand.changed.subscribe();
-        let mut actions = 0u32;
-        loop {
-            let result = Box::pin(self.step()).await;
-            let pause = if matches!(result, Ok(false)) {
-                actions = 0;
-                INTERVAL
-            } else {
-                actions = actions.saturating_add(1);
-                ACTION_BACKOFF.pause(actions, fastrand::u64(..))
-            };
-            if let Err(error) = result
-                && (actions.is_power_of_two() || self.takeovers > 0)
-            {
-                tracing::warn!(%error, "a step of the failover has failed; will retry");
-            }
-            _ = tokio::time::timeout(pause, demand.changed()).await;
-        }
-    }
-
-    /// Executes the state machine's next action. Returns whether it had one.
-    async fn step(&mut self) -> Result<bool, BoxError> {
-        let manager = Arc::clone(&self.manager);
-        let context = &manager.context;
-        let project = self.project.clone();
-        let mut machine = manager.lock_failover(&project).await;
-        let watchdog = match machine.lease() {
-            Some(lease) => manager.agent.keep_watchdog(&project, lease),
-            None => Ok(()),
-        };
-        if let Some(task) = self.snapshot.take_if(|task| task.is_finished()) {
-            machine.handle_snapshot(task.await?, context.clock.mono());
-        }
-        if manager.failovers.is_stopping.load(Ordering::Relaxed) {
-            self.snapshot = None;
-        }
-        let facts = manager.facts(&project, machine.point());
-        let now = context.clock.now();
-        if self.snapshot.is_none() && machine.poll_snapshot(&facts, now.mono) {
-            let take = recovery_point::take(Arc::clone(&manager), project.clone());
-            self.snapshot = Some(AbortOnDropHandle::new(telemetry::spawn("snapshot", take)));
-        }
-        match machine.poll(&facts, now) {
-            None => {
-                self.takeovers = 0;
-                watchdog?;
-                return Ok(false);
-            }
-            Some(Action::Enforce(lease)) => manager.enforce(&project, &mut machine, lease).await?,
-            Some(Action::Publish(offer)) => {
-                tracing::debug!(terms = ?offer.terms, "publishing an offer");
-                let edit = failovers::publish(project, offer);
-                context.registry_writer.edit(edit).await?;
-            }
-            Some(Action::Poll(volumes)) => {
-                let request = GetVote { project, volumes };
-                let votes = context.cluster.gather_all(&request).await.responses;
-                machine.handle_votes(&votes, &facts);
-            }
-            Some(Action::Outbid(claim)) => {
-                let sources = manager.snapshots.restore_sources.lock().upgrade();
-                let is_restoring = sources.is_some_and(|it| !it.is_disjoint(&claim.volumes()));
-                if !is_restoring && is_majority(&facts.live, &claim.voters) {
-                    tracing::info!("another node has tried to take the project over; keeping it");
-                    Takeover::outbid(&manager.agent, project, claim).await?;
-                }
-            }
-            Some(Action::TakeOver(claim)) => {
-                drop(machine);
-                let key = Key::controller(FailoverController::NAME, project.as_str());
-                let leader = ranked(&key, facts.live).into_iter().next();
-                if leader == Some(context.me.node) && now.mono >= self.next_takeover {
-                    self.take_over(context, claim).await?;
-                }
-            }
-        }
-        Ok(true)
-    }
-
-    /// Starts the restore on the node that a manual one would choose.
-    async fn take_over(&mut self, context: &Context, claim: Claim) -> Result<(), BoxError> {
-        let Some(offer) = &claim.offer else {
-            return Ok(());
-        };
-        let running = context
-            .cluster
-            .gather_all(&ListRestoreSources)
-            .await
-            .responses;
-        if running.values().any(|it| !it.is_disjoint(&claim.volumes())) {
-            return Ok(());
-        }
-        let point = offer.terms.offered().map_or("", |(point, _)| point);
-        let planned = recovery_point::plan(context, offer.id.home, &claim.volumes(), point).await;
-        // A node restores one project at a time, and waiting for that is no failure.
-        let is_busy = |node| running.get(node).is_some_and(|it| !it.is_empty());
-        let must_wait = planned.as_ref().is_ok_and(|(node, _)| is_busy(node));
-        self.takeovers = if must_wait {
-            1
-        } else {
-            self.takeovers.saturating_add(1)
-        };
-        let pause = TAKEOVER_BACKOFF.pause(self.takeovers, fastrand::u64(..));
-        self.next_takeover = context.clock.mono().after(pause);
-        let (node, step) = planned.inspect_err(|reason| {
-            if self.takeovers.is_power_of_two() {
-                status::note_failure(context, &self.project, reason);
-            }
-        })?;
-        if !must_wait {
-            let options = RestoreOptions {
-                failover: Some((self.project.clone(), claim)),
-                ..RestoreOptions::default()
-            };
-            context
-                .cluster
-                .call(node, &StartRestore { step, options })
-                .await??;
-        }
-        Ok(())
     }
 }

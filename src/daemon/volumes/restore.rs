@@ -34,7 +34,7 @@ use super::moves::source::check_no_foreign_writer;
 use super::snapshots::operation::Progress;
 use super::snapshots::rpc::StartRestore;
 use super::snapshots::{self, SnapshotError, VolumeLock, capture};
-use super::{VolumeManager, check_not_diverged, note};
+use super::{VolumeManager, check_not_diverged, failover, note};
 use crate::agent::task::Message;
 use crate::context::Context;
 use crate::deadline::{STEP_TIMEOUT, within};
@@ -181,6 +181,9 @@ pub(crate) fn start(
         for volume in &request.step.volumes {
             record_event(&manager.context, volume, result.as_ref().err());
         }
+        if let (Some((project, _)), Err(error)) = (&request.options.failover, &result) {
+            failover::status::note_failure(&manager.context, project, &error.to_string());
+        }
         result
     })
 }
@@ -255,6 +258,11 @@ async fn execute(
     if is_moving {
         check_destination(context, &group, me).await?;
     }
+    if is_moving && !options.force && options.failover.is_none() {
+        let waited = manager.await_lost_leases(names, progress).await;
+        waited.map_err(TakeoverError::Protocol)?;
+    }
+
     let mut snapshots = Vec::new();
     let mut recovery = Recovery {
         clones: step.project_clones(),
@@ -273,12 +281,15 @@ async fn execute(
     let mut takeover = Takeover::begin(&manager.agent, &nodes, names, recovery, options).await?;
     let components = components(&context.catalog.read(), names, me);
     for component in &components {
+        let component = context.catalog.with_login(Arc::clone(component));
         if let Workload::Image(image) = &component.workload {
             let fetch = async { copier.fetch(image).await.map_err(MoveError::Copy) };
             let fetched = within(STEP_TIMEOUT, "pulling the image", fetch).await;
             match fetched.map_err(|cause| RestoreError::Image(component.name.clone(), cause)) {
-                // Only a restored project can be given another image.
-                Err(error) if !mounts_any(component, names) => progress.warn(error.to_string()),
+                // Only a restored project can be given another image, and only by an operator.
+                Err(error) if !mounts_any(&component, names) && options.failover.is_none() => {
+                    progress.warn(error.to_string());
+                }
                 result => result?,
             }
         }
@@ -339,7 +350,7 @@ async fn execute(
     if let Some((project, claim)) = &options.failover
         && let Some(offer) = &claim.offer
     {
-        super::failover::status::note_takeover(context, project, offer, step);
+        failover::status::note_takeover(context, project, offer, step);
     }
     for component in components {
         let reset = Message::Input(component.name.clone(), ActivationInput::ResetBackoff);

@@ -258,8 +258,10 @@ pub(crate) fn restore_advice(needs_force: bool) -> (&'static str, &'static str) 
 
 /// Describes how to recover the volumes of a lost node. Returns the text and, if any volume has a
 /// snapshot, the restore command. The command comes first, because notifications are truncated.
+/// Unless `is_all`, the node has further volumes, which the command must leave alone.
 pub(crate) fn recovery(
     lost: &[&VolumeStatus],
+    is_all: bool,
     now: Wall,
     needs_force: bool,
 ) -> (String, Option<String>) {
@@ -281,7 +283,7 @@ pub(crate) fn recovery(
         None
     } else {
         lost.first().map(|first| {
-            if without.is_empty() {
+            if is_all && without.is_empty() {
                 format!("maelctl volume restore --from {}{flag}", first.node_name)
             } else if caches.is_empty() {
                 format!("maelctl volume restore {}{flag}", names.join(" "))
@@ -413,11 +415,13 @@ mod tests {
             snapshot: None,
             ..volume()
         };
-        let (text, _) = recovery(&[&data], NOW, false);
+        let (text, _) = recovery(&[&data], true, NOW, false);
         assert!(
             text.ends_with("`maelctl volume restore --from n1`. Snapshot age by volume: data 12m.")
         );
-        let (text, command) = recovery(&[&cache, &data], NOW, false);
+        let (_, command) = recovery(&[&data], false, NOW, false);
+        assert_eq!(command.as_deref(), Some("maelctl volume restore data"));
+        let (text, command) = recovery(&[&cache, &data], true, NOW, false);
         assert_eq!(command.as_deref(), Some("maelctl volume restore data"));
         assert!(text.ends_with("with no reachable snapshot: cache."));
         let by_choice = VolumeStatus {
@@ -426,12 +430,12 @@ mod tests {
             is_cache: true,
             ..volume()
         };
-        let (_, command) = recovery(&[&cache, &data, &by_choice], NOW, false);
+        let (_, command) = recovery(&[&cache, &data, &by_choice], true, NOW, false);
         assert_eq!(
             command.as_deref(),
             Some("maelctl volume restore data tmp --allow-empty")
         );
-        assert_eq!(recovery(&[&cache], NOW, false).1, None);
-        assert_eq!(recovery(&[], NOW, false), (String::new(), None));
+        assert_eq!(recovery(&[&cache], true, NOW, false).1, None);
+        assert_eq!(recovery(&[], true, NOW, false), (String::new(), None));
     }
 }

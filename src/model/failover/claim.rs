@@ -46,7 +46,10 @@ impl Claim {
         for epochs in base.values_mut() {
             epochs.proposed = epochs.proposed.max(own.claim);
         }
-        Ok(VolumeRestore::new(node, base, owners, false).unattended())
+
+        let offered = self.offer.as_ref().and_then(|offer| offer.terms.offered());
+        let point = offered.map(|(point, _)| point.to_owned());
+        Ok(VolumeRestore::new(node, base, owners, false).taking_over(point))
     }
 
     /// Like [`VolumeRestore::handle_poll`].

@@ -10,17 +10,21 @@ use maelstrom_base::time::{Mono, Now, Wall};
 use super::{Claim, FailoverState, Lease, NODES_MIN, Offer, OfferId, Terms, Vote};
 use crate::volume_restore::is_majority;
 
-// These times are multiples of the lease, so five minutes give 2 min, 1 min, 1 min, 1 h and 5.5 min.
+#[cfg(test)]
+mod tests;
+
+// These times are multiples of the lease, so five minutes give 2 min, 1 min, 1 min and 5.5 min.
 /// Between two snapshots. If one takes as long again, the lease is still renewed in time.
 const SNAPSHOT_INTERVAL: f64 = 0.4;
-/// After a failed snapshot, and between the snapshots of a project that often falls asleep.
+/// After a failed snapshot or check, and between the snapshots of a project that often falls asleep.
 const RETRY_INTERVAL: f64 = 0.2;
 /// What remains of a lease that the home withdraws for lack of a newer recovery point.
 const WITHDRAWAL_MARGIN: f64 = 0.2;
-/// Between two checks that a sealed recovery point could still be restored.
-const SEALED_INTERVAL: f64 = 12.0;
 /// A standby's wait, which allows for a clock that runs faster than the home's.
 const STANDBY_WAIT: f64 = 1.1;
+
+/// A standby's wait for a sleeping project that is needed. It lets a daemon or Docker restart.
+const SEALED_WAIT: Duration = Duration::from_secs(10);
 
 /// What a node knows about a project and the cluster.
 #[derive(Debug, Clone, Default)]
@@ -35,10 +39,19 @@ pub struct Facts {
     pub epochs: BTreeMap<String, u64>,
     /// The volumes in `epochs` whose current data is on this node.
     pub held: BTreeSet<String>,
+    /// The volumes whose copy on this node counts as diverged, with the point that a failover restored.
+    pub diverged: BTreeMap<String, String>,
+    /// The images of the project's services.
+    pub images: BTreeSet<String>,
     pub members: BTreeSet<NodeId>,
-    pub removed: BTreeSet<NodeId>,
-    /// The nodes that are up and can write to their disk, including this one.
+    /// The nodes that are up and can write to their disk, including this one, but not an unable home.
     pub live: BTreeSet<NodeId>,
+    /// The live nodes that accept new work.
+    pub eligible: BTreeSet<NodeId>,
+    /// Whether this node is the home, but its container engine is down and nothing of the project runs.
+    pub is_unable: bool,
+    /// Whether a use that would wake the project is waiting on any node.
+    pub is_awaited: bool,
     /// Any further reason why the project must not fail over now, such as a release.
     pub obstacle: Option<String>,
     /// Whether live peers still store [`Failover::point`].
@@ -53,7 +66,28 @@ impl Facts {
         epochs.retain(|volume, _| volumes.contains(volume));
         epochs
     }
+
+    /// Why no node could take up `offer` now, however long it has waited.
+    pub fn takeover_obstacle(&self, offer: &Offer) -> Option<&'static str> {
+        let mut standbys = self.live.clone();
+        standbys.remove(&offer.id.home);
+
+        if !is_majority(&standbys, &offer.voters) {
+            Some("the remaining nodes are no majority")
+        } else if standbys.is_disjoint(&self.eligible) {
+            Some(NO_ELIGIBLE_NODE)
+        } else {
+            None
+        }
+    }
+
+    /// Whether the home must leave its offer as it is, so that the lease runs out (rule 6).
+    fn is_giving_up(&self) -> bool {
+        self.is_unable && self.lease.is_some() && self.obstacle.is_none()
+    }
 }
+
+const NO_ELIGIBLE_NODE: &str = "all other nodes are cordoned, draining or without Docker";
 
 /// A snapshot of all of a project's volumes that another node could restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +98,13 @@ pub struct RecoveryPoint {
     /// The volumes' restore epochs and [`Facts::sleep`] at that time.
     pub epochs: BTreeMap<String, u64>,
     pub sleep: Option<Wall>,
+}
+
+/// A node that was found to have room for the project, and these of its [`Facts::images`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Standby {
+    pub node: NodeId,
+    pub images: BTreeSet<String>,
 }
 
 /// What the driver does next. After a failure, it polls again with new facts.
@@ -79,6 +120,8 @@ pub enum Action {
     Outbid(Claim),
     /// Have a node restore the offered point, after [`Failover::takeover_lease`] is enforced there.
     TakeOver(Claim),
+    /// Record that this node's copy of a volume is merely stale, and has not diverged.
+    MarkStale(String),
 }
 
 /// This process's latest offer.
@@ -96,14 +139,15 @@ pub struct Failover {
     me: NodeId,
     lease: Option<Lease>,
     published: Option<Published>,
-    /// The latest recovery point, or why there is none.
-    point: Result<RecoveryPoint, String>,
+    point: Option<RecoveryPoint>,
+    /// Why there is no newer point.
+    failure: Option<String>,
     last_snapshot: Option<Mono>,
+    /// The result of the last check for a standby, and when it arrived.
+    standby: Option<(Result<Standby, String>, Mono)>,
     /// Since when this standby has seen an offer without its home.
     waiting: Option<(OfferId, Mono)>,
 }
-
-const NO_POINT: &str = "it is waiting for a snapshot";
 
 impl Failover {
     /// `lease` is the one that was last enforced on this node.
@@ -112,8 +156,10 @@ impl Failover {
             me,
             lease,
             published: None,
-            point: Err(NO_POINT.to_owned()),
+            point: None,
+            failure: None,
             last_snapshot: None,
+            standby: None,
             waiting: None,
         }
     }
@@ -123,7 +169,7 @@ impl Failover {
     }
 
     pub fn point(&self) -> Option<&RecoveryPoint> {
-        self.point.as_ref().ok()
+        self.point.as_ref()
     }
 
     /// Returns the next action, or `None` until the facts change or time passes.
@@ -157,7 +203,7 @@ impl Failover {
         };
         let agreeing = votes.iter().filter(|(_, vote)| agrees(vote));
         let agreeing = agreeing.map(|(node, _)| *node).collect();
-        let mut voters = &offer.voters - &facts.removed;
+        let mut voters = offer.voters.clone();
         if mutants::is(Mutant::LiveNodesVote) {
             voters.clone_from(&facts.live);
         }
@@ -170,10 +216,11 @@ impl Failover {
             return false;
         };
         let interval = match self.usable_point(facts) {
-            Ok(point) if point.is_unchanged(facts) => SEALED_INTERVAL,
-            Ok(_) if facts.sleep.is_none() => SNAPSHOT_INTERVAL,
-            Ok(_) | Err(_) => RETRY_INTERVAL,
+            Some(point) if point.is_unchanged(facts) => return false,
+            Some(_) if facts.sleep.is_none() && self.failure.is_none() => SNAPSHOT_INTERVAL,
+            Some(_) | None => RETRY_INTERVAL,
         };
+
         // The time of a wake stands in for that of a sealed point, however old its snapshot is.
         let last = self.last_snapshot.max(self.point().map(|it| it.taken));
         let is_due = last.is_none_or(|last| now.since(last) >= lease.mul_f64(interval));
@@ -183,14 +230,76 @@ impl Failover {
         is_due
     }
 
-    /// Takes a new recovery point, or the reason why none could be stored or restored.
-    pub fn handle_snapshot(&mut self, mut result: Result<RecoveryPoint, String>, now: Mono) {
-        if mutants::is(Mutant::LeaseFromUpload)
-            && let Ok(point) = &mut result
-        {
-            point.taken = now;
+    /// Takes a new recovery point, or the reason why none could be stored. The last one then stays on
+    /// offer while it is recent enough, because what has failed may be the home itself.
+    pub fn handle_snapshot(&mut self, result: Result<RecoveryPoint, String>, now: Mono) {
+        match result {
+            Ok(mut point) => {
+                if mutants::is(Mutant::LeaseFromUpload) {
+                    point.taken = now;
+                }
+                self.point = Some(point);
+                self.failure = None;
+            }
+            Err(reason) => self.failure = Some(reason),
         }
-        self.point = result;
+    }
+
+    /// Handles a failure of [`Action::Enforce`]. A home that cannot renew its lease then withdraws.
+    pub fn handle_enforce_failed(&mut self, reason: String) {
+        self.point = None;
+        self.failure = Some(reason);
+    }
+
+    /// Returns a recovery point if the driver should now look for a node that could restore it, and
+    /// pass the result to [`Self::handle_standby`]. Must not be called while it is looking.
+    pub fn poll_standby_check(&self, facts: &Facts, now: Mono) -> Option<&str> {
+        let lease = self.check_conditions(facts).ok()?;
+        let point = self.usable_point(facts)?;
+
+        let is_due = match &self.standby {
+            Some((Ok(standby), at)) => !standby.still_fits(facts) || now.since(*at) >= lease,
+            Some((Err(_), at)) => now.since(*at) >= lease.mul_f64(RETRY_INTERVAL),
+            None => true,
+        };
+        is_due.then_some(&point.id)
+    }
+
+    /// Takes the node that could take the project over, or the reason why there is none.
+    pub fn handle_standby(&mut self, result: Result<Standby, String>, now: Mono) {
+        self.standby = Some((result, now));
+    }
+
+    /// Returns how long any restore must still wait, because the lost home may be running the project.
+    /// `None` unless the home is lost and has an offer.
+    pub fn poll_wait(&mut self, facts: &Facts, now: Mono) -> Option<Duration> {
+        let waiting = self.waiting.take();
+        let offer = facts.state.offer.as_ref()?;
+        let (_, lease) = offer.terms.offered()?;
+        if facts.epochs_of(&facts.volumes) != offer.epochs || facts.live.contains(&offer.id.home) {
+            return None;
+        }
+
+        let mut since = match waiting {
+            Some((id, since)) if id == offer.id => since,
+            _ => now,
+        };
+        if mutants::is(Mutant::WaitNotRestarted) {
+            since = waiting.map_or(now, |(_, since)| since);
+        }
+        self.waiting = Some((offer.id, since));
+
+        // Without a use, a sleeping project waits like any other, or a reboot would move them all.
+        let mut wait = match offer.terms {
+            Terms::Sealed { .. } if facts.is_awaited => SEALED_WAIT,
+            Terms::Sealed { .. } | Terms::Timed { .. } | Terms::Withdrawn(_) => {
+                lease.mul_f64(STANDBY_WAIT)
+            }
+        };
+        if mutants::is(Mutant::WaitTooShort) {
+            wait = lease / 2;
+        }
+        Some(since.after(wait).since(now))
     }
 
     /// The lease that a node must enforce before it commits a restore from another node (rule 4).
@@ -215,6 +324,7 @@ impl Failover {
         Some(Lease {
             expires: Mono(0),
             is_sealed: true,
+            sealed_point: None,
             voters: voters.clone(),
             volumes: facts.volumes.clone(),
             components: facts.components.clone(),
@@ -223,38 +333,35 @@ impl Failover {
 
     fn poll_standby(&mut self, facts: &Facts, now: Mono) -> Option<Action> {
         self.published = None;
-        self.point = Err(NO_POINT.to_owned());
+        self.point = None;
+        self.failure = None;
         self.last_snapshot = None;
-        if self.lease.is_some() {
+        self.standby = None;
+
+        // A former home ends its lease last, because that is the proof that its copy is unchanged.
+        if let Some(lease) = &self.lease {
+            for (volume, point) in &facts.diverged {
+                let mut is_unchanged = lease.sealed_point.as_ref() == Some(point);
+                if mutants::is(Mutant::AnyPointIsStale) {
+                    is_unchanged = lease.is_sealed;
+                }
+                if is_unchanged {
+                    return Some(Action::MarkStale(volume.clone()));
+                }
+            }
             return Some(Action::Enforce(None));
         }
-        let waiting = self.waiting.take();
+
+        let wait = self.poll_wait(facts, now)?;
         let offer = facts.state.offer.as_ref()?;
-        let (_, lease) = offer.terms.offered()?;
-        let is_current = facts.epochs_of(&facts.volumes) == offer.epochs;
-        if facts.lease.is_none() || !is_current || facts.live.contains(&offer.id.home) {
+        if !wait.is_zero() || facts.lease.is_none() || facts.takeover_obstacle(offer).is_some() {
             return None;
         }
-        let mut since = match waiting {
-            Some((id, since)) if id == offer.id => since,
-            _ => now,
-        };
-        if mutants::is(Mutant::WaitNotRestarted) {
-            since = waiting.map_or(now, |(_, since)| since);
-        }
-        self.waiting = Some((offer.id, since));
-        let mut wait = lease.mul_f64(STANDBY_WAIT);
-        if mutants::is(Mutant::WaitTooShort) {
-            wait = lease / 2;
-        }
-        let is_due = now.since(since) >= wait && is_majority(&facts.live, &offer.voters);
-        is_due.then(|| {
-            Action::TakeOver(Claim {
-                offer: Some(offer.clone()),
-                epochs: offer.epochs.clone(),
-                voters: offer.voters.clone(),
-            })
-        })
+        Some(Action::TakeOver(Claim {
+            offer: Some(offer.clone()),
+            epochs: offer.epochs.clone(),
+            voters: offer.voters.clone(),
+        }))
     }
 
     fn poll_home(&mut self, facts: &Facts, now: Now) -> Option<Action> {
@@ -262,12 +369,18 @@ impl Failover {
         if self.lease.is_none() && !facts.volumes.is_subset(&facts.held) {
             return None;
         }
+        if facts.is_giving_up() {
+            return None;
+        }
+
+        // A stricter offer binds this node before it is published.
         self.handle_wake(facts, now.mono);
         let (terms, expires) = self.terms(facts, now.mono);
         let stricter = self.stricter_lease(&terms, expires, facts);
         if stricter != self.lease {
             return Some(Action::Enforce(stricter));
         }
+
         let offer = self.offer(terms, facts, now.wall);
         let is_published = self.published.as_ref().is_some_and(|last| {
             facts.state.offer.as_ref() == Some(&last.offer)
@@ -282,6 +395,7 @@ impl Failover {
             });
             return Some(Action::Publish(offer));
         }
+
         // Without a lease, a majority matters only as the condition for the next offer.
         if self.lease.is_none() && self.check_conditions(facts).is_err() {
             return None;
@@ -297,13 +411,14 @@ impl Failover {
                 Action::Outbid(Claim {
                     offer: None,
                     epochs: offer.epochs,
-                    voters: &offer.voters - &facts.removed,
+                    voters: offer.voters,
                 })
             });
         }
         if !is_acknowledged {
             return Some(Action::Poll(volumes));
         }
+
         let granted = self.granted_lease(&offer.terms, expires);
         (granted != self.lease).then_some(Action::Enforce(granted))
     }
@@ -319,7 +434,7 @@ impl Failover {
     fn handle_wake(&mut self, facts: &Facts, now: Mono) {
         let offered = self.published.as_ref().map(|last| &last.offer.terms);
         if let Some(Terms::Sealed { point: sealed, .. }) = offered
-            && let Ok(point) = &mut self.point
+            && let Some(point) = &mut self.point
             && point.id == *sealed
             && point.sleep.is_some()
             && !point.is_unchanged(facts)
@@ -335,6 +450,9 @@ impl Failover {
         if let Some(obstacle) = &facts.obstacle {
             return Err(obstacle.clone());
         }
+        if facts.is_unable {
+            return Err("Docker is down on its node".to_owned());
+        }
         if facts.volumes.is_empty() || !facts.volumes.is_subset(&facts.held) {
             return Err("its data is not on one node".to_owned());
         }
@@ -344,20 +462,31 @@ impl Failover {
         if mutants::is(Mutant::OffersWithoutStandbys) {
             return Ok(lease);
         }
+
         let mut others = facts.live.clone();
         others.remove(&self.me);
         if !is_majority(&others, &facts.members) {
             return Err("losing its node would leave no majority".to_owned());
         }
+        if others.is_disjoint(&facts.eligible) {
+            return Err(NO_ELIGIBLE_NODE.to_owned());
+        }
         Ok(lease)
     }
 
-    fn usable_point(&self, facts: &Facts) -> Result<&RecoveryPoint, String> {
-        let point = self.point.as_ref().map_err(Clone::clone)?;
-        if facts.is_point_stored && point.epochs == facts.epochs_of(&facts.volumes) {
-            Ok(point)
-        } else {
-            Err(NO_POINT.to_owned())
+    fn usable_point(&self, facts: &Facts) -> Option<&RecoveryPoint> {
+        let epochs = facts.epochs_of(&facts.volumes);
+        self.point()
+            .filter(|point| facts.is_point_stored && point.epochs == epochs)
+    }
+
+    fn check_standby(&self, facts: &Facts) -> Result<(), String> {
+        match &self.standby {
+            Some((Ok(standby), _)) if standby.still_fits(facts) => Ok(()),
+            Some((Err(reason), _)) => Err(reason.clone()),
+            Some((Ok(_), _)) | None => {
+                Err("it is waiting for another node to get its images".to_owned())
+            }
         }
     }
 
@@ -369,7 +498,12 @@ impl Failover {
 
     fn try_terms(&self, facts: &Facts, now: Mono) -> Result<(Terms, Option<Mono>), String> {
         let lease = self.check_conditions(facts)?;
-        let usable = self.usable_point(facts)?;
+        let failure_or = |reason| self.failure.as_deref().unwrap_or(reason).to_owned();
+        let Some(usable) = self.usable_point(facts) else {
+            return Err(failure_or("it is waiting for a snapshot"));
+        };
+        self.check_standby(facts)?;
+
         let may_offer = match &self.lease {
             Some(held) => (&held.voters, &held.volumes) == (&facts.members, &facts.volumes),
             // A home that cannot get a majority now could not withdraw either.
@@ -378,6 +512,7 @@ impl Failover {
         if !may_offer {
             return Err("it is waiting for a majority of the nodes".to_owned());
         }
+
         let point = usable.id.clone();
         if usable.is_unchanged(facts) {
             return Ok((Terms::Sealed { point, lease }, None));
@@ -387,7 +522,7 @@ impl Failover {
             return Ok((Terms::Timed { point, lease }, Some(expires)));
         }
         if expires.since(now) < lease.mul_f64(WITHDRAWAL_MARGIN) {
-            return Err("its snapshots take too long".to_owned());
+            return Err(failure_or("its snapshots take too long"));
         }
         Ok((Terms::Timed { point, lease }, Some(expires)))
     }
@@ -397,6 +532,7 @@ impl Failover {
         let new = terms.offered().map(|_| Lease {
             expires: expires.unwrap_or_default(),
             is_sealed: false,
+            sealed_point: None,
             voters: facts.members.clone(),
             volumes: facts.volumes.clone(),
             components: BTreeSet::new(),
@@ -413,11 +549,14 @@ impl Failover {
 
     /// The lease once a majority has acknowledged `terms`.
     fn granted_lease(&self, terms: &Terms, expires: Option<Mono>) -> Option<Lease> {
-        terms.offered()?;
+        let (point, _) = terms.offered()?;
         let mut lease = self.lease.clone()?;
         if let Some(expires) = expires {
             lease.expires = expires;
             lease.is_sealed = false;
+            lease.sealed_point = None;
+        } else {
+            lease.sealed_point = Some(point.to_owned());
         }
         Some(lease)
     }
@@ -452,6 +591,12 @@ impl RecoveryPoint {
             return facts.sleep.is_some();
         }
         self.sleep.is_some() && self.sleep == facts.sleep
+    }
+}
+
+impl Standby {
+    fn still_fits(&self, facts: &Facts) -> bool {
+        facts.eligible.contains(&self.node) && self.images == facts.images
     }
 }
 

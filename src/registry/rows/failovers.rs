@@ -3,12 +3,13 @@
 //! [`maelstrom_model::failover`] describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_crdt::{Kind, Register};
 use maelstrom_model::Component;
-use maelstrom_model::component::ONE_OFF_LABEL;
+use maelstrom_model::component::{ONE_OFF_LABEL, Workload};
 use maelstrom_model::failover::{Facts, FailoverState, Lease, Offer, Vote};
 use maelstrom_model::volume_restore::VolumeRestore;
 
@@ -86,7 +87,20 @@ impl Definitions {
         let mut named = group.volumes.clone();
         named.extend(lease.iter().flat_map(|it| it.volumes.clone()));
         let epochs = volume_restores::epochs(self, &named).into_iter();
+        let diverged = named.iter().filter_map(|volume| {
+            let last = self.volume_moves.get(volume)?;
+            let point = last.failover_point.clone()?;
+            last.diverged.contains(&me).then(|| (volume.clone(), point))
+        });
+        let diverged = diverged.collect();
         named.retain(|volume| self.is_held_by(volume, me));
+
+        let images = self
+            .project_components(project)
+            .filter_map(|it| match &it.workload {
+                Workload::Image(image) => Some(image.resolved_reference()),
+                Workload::Command(_) => None,
+            });
         Facts {
             lease: self.failover_lease(project),
             state,
@@ -95,9 +109,17 @@ impl Definitions {
             components: group.components.into_keys().collect(),
             epochs: epochs.map(|(name, it)| (name, it.committed)).collect(),
             held: named,
-            removed: self.nodes.removed(),
+            diverged,
+            images: images.collect(),
             ..Facts::default()
         }
+    }
+
+    /// The components that the current release of a project has defined.
+    pub fn project_components(&self, name: &ProjectName) -> impl Iterator<Item = &Arc<Component>> {
+        let project = self.projects.get(name).into_iter();
+        let members = project.flat_map(|it| &it.members.components);
+        members.filter_map(|member| Some(&self.component(member)?.value))
     }
 
     /// Bindings only count without a move or restore, because concurrent ones can leave them wrong for
@@ -131,8 +153,7 @@ impl Definitions {
                 return Some(format!("volume {volume} is shared with {other}"));
             }
         }
-        let mut components = members.iter().filter_map(|name| self.component(name));
-        components.find_map(|entry| obstacle(&entry.value))
+        self.project_components(name).find_map(|it| obstacle(it))
     }
 }
 

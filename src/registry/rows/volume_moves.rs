@@ -181,6 +181,17 @@ pub fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String) -> Ed
     })
 }
 
+/// Records that the stale copy of `volume` on the local node `me` has no writes of its own. If a
+/// concurrent move wins over this, the copy counts as diverged again.
+pub fn mark_stale(volume: String, me: NodeId) -> Edit {
+    Edit::new(move |definitions, _| {
+        let last = definitions.volume_moves.get(&volume);
+        let mut next = last.ok_or(EditError::Conflict)?.clone();
+        next.diverged.remove(&me);
+        Ok(EditOutcome::of([write(&volume, &next)?]))
+    })
+}
+
 /// Returns an edit that marks abandoned moves as failed: those started by the local node `me` (the
 /// caller ensures that none is running) and those from removed nodes. It also corrects stale
 /// bindings written concurrently with a move to `me`. Returns `None` if nothing needs repair.

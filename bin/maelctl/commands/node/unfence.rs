@@ -21,6 +21,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    context.print_status(
+        "warning: if the other nodes are only cut off, volumes and projects with failover may now be in use twice",
+    );
     let node = context.client.unfence_node(&args.name).await?;
     context.show(&node, &node.name, format!("node {} unfenced", node.name))
 }

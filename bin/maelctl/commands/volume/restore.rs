@@ -74,7 +74,7 @@ pub(crate) struct Args {
     /// Name or ID of the target node (default: the volume's node if it is available)
     #[arg(long, value_name = "NODE", add = names::nodes())]
     on: Option<String>,
-    /// Proceed even if a majority of the nodes is not reachable
+    /// Proceed without a majority of the nodes, and without waiting for the old node to stop a project with failover
     #[arg(long)]
     force: bool,
     /// Replace existing data without taking a snapshot of it first

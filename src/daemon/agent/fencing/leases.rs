@@ -15,6 +15,7 @@ use maelstrom_io::clock::Clock;
 use maelstrom_io::disk::try_on_disk;
 use maelstrom_model::failover::Lease;
 use maelstrom_runtime::InstanceOwner;
+use maelstrom_runtime::fence::RecordedInstance;
 use maelstrom_sys::atomic_file::{self, Durability};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,9 @@ use crate::agent::Agent;
 
 /// The subdirectory of the data directory that has a [`Record`] for each project with a lease.
 const DIR: &str = "leases";
+
+/// Ends the name of the file beside it that has [`Lease::sealed_point`]. A wake only removes that file.
+const SEALED_SUFFIX: &str = ".sealed";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
@@ -57,10 +61,12 @@ pub(crate) fn load(
             .and_then(|path| Deadline::read(&path));
         // After a reboot, and in any doubt, the lease has expired.
         let deadline = deadline.ok().flatten().unwrap_or_default();
+        let sealed = data_dir.join(DIR).join(format!("{project}{SEALED_SUFFIX}"));
 
         let lease = Lease {
             expires: now.after(deadline.time_left()),
             is_sealed: deadline.is_sealed,
+            sealed_point: fs::read_to_string(sealed).ok(),
             voters: record.voters,
             volumes: record.volumes,
             components: deadline.components,
@@ -156,10 +162,27 @@ impl Agent {
             volumes: lease.volumes.clone(),
         });
         let record = record.as_ref().map(serde_json::to_vec).transpose()?;
+        let point = lease.and_then(|lease| lease.sealed_point.clone());
 
         let data_dir = self.data_dir.clone();
         let project = project.clone();
-        try_on_disk(move || store(&data_dir, project.as_str(), record)).await
+        try_on_disk(move || {
+            let sealed = format!("{project}{SEALED_SUFFIX}");
+            store(&data_dir, &sealed, point.map(String::into_bytes))?;
+            store(&data_dir, project.as_str(), record)
+        })
+        .await
+    }
+
+    /// Whether any of these components has a process on this node. Needs no container engine.
+    pub(crate) async fn has_processes(&self, components: BTreeSet<ComponentName>) -> bool {
+        let owner = self.watchdogs.config.owner();
+        let search = tokio::task::spawn_blocking(move || {
+            let mut instances = RecordedInstance::all(owner);
+            instances.retain(|instance| components.contains(&instance.id.component()));
+            instances.iter().any(|it| !it.processes().is_empty())
+        });
+        search.await.unwrap_or(true)
     }
 
     /// Starts the watchdog of a lease that has yet to expire, unless it is running.

@@ -40,16 +40,28 @@ impl ReleasePlanner<'_> {
         })
     }
 
-    /// Adds a change of the setting to the plan.
+    /// Adds a change of the setting to the plan, and warns about what a failover leaves behind.
     pub(crate) fn plan_failover(
         &self,
         plan: &mut ProjectPlan,
         project: &ProjectName,
         target: &ProjectState,
+        components: &[Component],
     ) {
-        if target.is_removal()
-            || target.failover_lease == self.catalog.read().failover_lease(project)
-        {
+        if target.is_removal() {
+            return;
+        }
+
+        let mounts = components.iter().flat_map(Component::data_mounts);
+        let paths: BTreeSet<_> = mounts.map(|mount| mount.source.as_str()).collect();
+        if target.failover_lease.is_some() && !paths.is_empty() {
+            plan.warnings.push(format!(
+                "failover does not copy host paths, so each node needs its own {}",
+                Vec::from_iter(paths).join(", ")
+            ));
+        }
+
+        if target.failover_lease == self.catalog.read().failover_lease(project) {
             return;
         }
         let effect = match target.failover_lease {

@@ -1,17 +1,12 @@
-//! Takes the recovery points that a home offers, and plans their restore.
+//! Takes the recovery points that a home offers.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom_admin::api::{RestoreSelector, RestoreStep};
-use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_base::id::ProjectName;
 use maelstrom_model::failover::{Facts, RecoveryPoint};
 use maelstrom_model::snapshot::{Location, Trigger};
-use maelstrom_observe::events::TEXT_MAX;
 use maelstrom_registry::rows::Definitions;
 
-use crate::context::Context;
-use crate::volumes::restore::plan::survey_and_plan;
 use crate::volumes::snapshots::operation::Progress;
 use crate::volumes::{VolumeManager, snapshots};
 
@@ -38,20 +33,17 @@ impl VolumeManager {
     }
 }
 
-/// Takes a snapshot of a project, and checks that a restore without this node could be planned.
-/// The error is short enough for an offer.
+/// Takes a snapshot of a project, and checks that it has reached another node.
 pub(super) async fn take(
     manager: Arc<VolumeManager>,
     project: ProjectName,
 ) -> Result<RecoveryPoint, String> {
     let epochs = manager.facts(&project, None).epochs;
-    let mut result = Box::pin(try_take(&manager, &project)).await;
-    if let Err(reason) = &mut result {
-        // The error would describe volumes or epochs that the project no longer has.
-        if manager.facts(&project, None).epochs != epochs {
-            return Err("its volumes have just changed".to_owned());
-        }
-        reason.truncate(reason.floor_char_boundary(TEXT_MAX));
+    let result = Box::pin(try_take(&manager, &project)).await;
+
+    // The error would describe volumes or epochs that the project no longer has.
+    if result.is_err() && manager.facts(&project, None).epochs != epochs {
+        return Err("its volumes have just changed".to_owned());
     }
     result
 }
@@ -61,54 +53,28 @@ async fn try_take(manager: &VolumeManager, project: &ProjectName) -> Result<Reco
     let volumes = manager.facts(project, None).volumes;
     let lock = manager.snapshots.lock(volumes.clone()).await;
     let turn = manager.failovers.snapshots.acquire().await;
+
     let taken = context.clock.mono();
     let mut facts = manager.facts(project, None);
     facts.epochs.retain(|volume, _| volumes.contains(volume));
+
     let mut required = volumes.clone();
     required.retain(|volume| has_data(&context.catalog.read(), volume));
     let progress = Progress::default();
     let created = snapshots::create(manager, &lock, &required, Trigger::Scheduled, &progress).await;
     created.map_err(|error| format!("its snapshots fail: {error}"))?;
     drop((turn, lock));
+
     let id = progress
         .snapshot()
         .ok_or("none of its volumes exists yet")?;
     if !manager.is_stored(&id, &manager.facts(project, None)) {
         return Err("its snapshots reach no other node".to_owned());
     }
-    plan(context, context.me.node, &volumes, &id).await?;
     Ok(RecoveryPoint {
         id,
         taken,
         epochs: facts.epochs,
         sleep: facts.sleep,
     })
-}
-
-/// Plans the restore of exactly this recovery point on one node other than `home`.
-pub(super) async fn plan(
-    context: &Context,
-    home: NodeId,
-    volumes: &BTreeSet<String>,
-    point: &str,
-) -> Result<(NodeId, RestoreStep), String> {
-    let selector = RestoreSelector {
-        volumes: volumes.iter().cloned().collect(),
-        at: Some(point.to_owned()),
-        // Together with `at`, this covers only the volumes that have no snapshot at all.
-        allow_empty: true,
-        ..RestoreSelector::default()
-    };
-    let planned = survey_and_plan(context, &selector, None, Some(home)).await;
-    let mut plan = planned.map_err(|error| error.to_string())?;
-    if let Some(reason) = plan.skipped.pop() {
-        return Err(reason);
-    }
-    let step = plan.steps.pop().filter(|step| {
-        let restored = step.volumes.iter().map(|volume| volume.name.clone());
-        restored.collect::<BTreeSet<_>>() == *volumes
-    });
-    let step = step.ok_or("no other node has room for all of its volumes")?;
-    let node = step.node_id.parse().map_err(|_| "the plan names no node")?;
-    Ok((node, step))
 }

@@ -1,16 +1,19 @@
-//! Tells whether a project could fail over now. All of it comes from replicated state, so it is also
+//! Tells whether a project could fail over now. It asks no other node, so that is also
 //! known while the project's node is down.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use maelstrom_admin::api::{FailoverView, RestoreStep, VolumeContent};
 use maelstrom_base::id::ProjectName;
 use maelstrom_base::time::Wall;
+use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
-use maelstrom_model::failover::{Offer, Terms};
+use maelstrom_model::failover::{Facts, Offer, Terms};
 use maelstrom_model::units::format_duration;
-use maelstrom_observe::events::Subject;
+use maelstrom_model::volume_restore::is_majority;
+use maelstrom_observe::events::{Filter, Subject};
 
 use crate::context::Context;
 use crate::volumes::status::{VolumeStatus, outage};
@@ -19,13 +22,43 @@ use crate::volumes::status::{VolumeStatus, outage};
 pub(crate) const SPLIT_DATA: &str = "its data is on several nodes (see `maelctl volume ls`, and \
     bring it together with `maelctl volume move`)";
 
-/// `None` unless failover is turned on.
-pub(crate) fn view(context: &Context, project: &ProjectName) -> Option<FailoverView> {
-    Some(describe(context, project)?.0)
+/// Begins the event of a takeover that has failed.
+const FAILURE_PREFIX: &str = "cannot fail over: ";
+
+/// The number of leases after which a takeover is overdue, even if no attempt has failed.
+const OVERDUE_LEASES: u32 = 2;
+
+/// The state of a project's failover.
+struct Report {
+    /// Whether the project survives the loss of its node without a command.
+    is_ready: bool,
+    text: String,
+    /// Since when that has been otherwise, if an operator must act.
+    problem_since: Option<Wall>,
 }
 
-/// Also returns since when the project has been unable to fail over, if its node is up.
-fn describe(context: &Context, project: &ProjectName) -> Option<(FailoverView, Option<Wall>)> {
+impl Report {
+    fn ready(text: String) -> Self {
+        Self {
+            is_ready: true,
+            text,
+            problem_since: None,
+        }
+    }
+}
+
+/// `None` unless failover is turned on.
+pub(crate) fn view(context: &Context, project: &ProjectName) -> Option<FailoverView> {
+    let lease = context.catalog.read().failover_lease(project)?;
+    let report = describe(context, project, Clock::wall())?;
+    Some(FailoverView {
+        lease_seconds: lease.as_secs(),
+        ready: report.is_ready,
+        text: report.text,
+    })
+}
+
+fn describe(context: &Context, project: &ProjectName, now: Wall) -> Option<Report> {
     let (lease, nodes, offer, released) = {
         let definitions = context.catalog.read();
         let lease = definitions.failover_lease(project)?;
@@ -34,69 +67,140 @@ fn describe(context: &Context, project: &ProjectName) -> Option<(FailoverView, O
         let offer = definitions.failovers.get(project).offer;
         (lease, group.nodes(), offer, released)
     };
-    let view = |ready, text| FailoverView {
-        lease_seconds: lease.as_secs(),
-        ready,
-        text,
+    let not_ready = |reason: &str, since: Option<Wall>| Report {
+        is_ready: false,
+        text: format!("not ready, because {reason}"),
+        problem_since: since.filter(|since| now.since(*since) > lease),
     };
-    let not_ready = |reason: &str| view(false, format!("not ready, because {reason}"));
-    let time = format_duration(lease);
+
     let Some(home) = nodes.first().copied() else {
-        let text = "not needed, because the project has no volumes".to_owned();
-        return Some((view(true, text), None));
+        let text = "not needed, because the project has no volumes";
+        return Some(Report::ready(text.to_owned()));
     };
     if nodes.len() > 1 {
-        return Some((not_ready(SPLIT_DATA), Some(released)));
+        return Some(not_ready(SPLIT_DATA, Some(released)));
     }
+
+    // The problem of a node that is down already says how to restore what has no offer.
     let is_down = outage(context, home).is_some();
     // The offer of a former home is replaced within seconds.
     let since = (offer.is_none() && !is_down).then_some(released);
     let Some(offer) = offer.filter(|offer| offer.id.home == home) else {
-        return Some((not_ready("it is waiting for a snapshot"), since));
+        return Some(not_ready("it is waiting for a snapshot", since));
     };
-    let text = match &offer.terms {
-        Terms::Withdrawn(reason) => {
-            return Some((not_ready(reason), (!is_down).then_some(offer.since)));
+
+    let mut facts = Facts::default();
+    context.add_node_facts(project, &mut facts);
+    Some(match &offer.terms {
+        Terms::Withdrawn(reason) => not_ready(reason, (!is_down).then_some(offer.since)),
+        _ if !facts.live.contains(&home) => {
+            describe_takeover(context, project, &offer, &facts, lease, now)
         }
-        _ if is_down => format!(
-            "pending: node {} is down, and another takes over a little after {time}; if not, see `maelctl events`",
-            context.cluster.name(home)
-        ),
-        Terms::Timed { .. } => format!("ready; loses at most {time} of writes"),
-        Terms::Sealed { .. } => "ready; asleep and saved, so nothing is lost".to_owned(),
-    };
-    Some((view(true, text), None))
+        Terms::Timed { .. } => Report::ready(format!(
+            "ready; loses at most {} of writes",
+            format_duration(lease)
+        )),
+        Terms::Sealed { .. } => {
+            Report::ready("ready; asleep and saved, so nothing is lost".to_owned())
+        }
+    })
 }
 
-/// A sentence that names the projects which will take these lost volumes to another node, if any will.
-pub(crate) fn describe_pending(context: &Context, lost: &[&VolumeStatus]) -> String {
-    let project = |volume: &&VolumeStatus| {
-        let definitions = context.catalog.read();
-        definitions.project_using(&volume.name).cloned()
+/// Describes a project whose home is lost and has left an offer.
+fn describe_takeover(
+    context: &Context,
+    project: &ProjectName,
+    offer: &Offer,
+    facts: &Facts,
+    lease: Duration,
+    now: Wall,
+) -> Report {
+    let home = context.cluster.name(offer.id.home);
+    let loss = match outage(context, offer.id.home) {
+        Some(_) => format!("node {home} is down"),
+        None => format!("node {home} has lost Docker or its disk"),
     };
-    let mut projects: BTreeSet<_> = lost.iter().filter_map(project).collect();
-    projects.retain(|project| view(context, project).is_some_and(|it| it.ready));
-    if projects.is_empty() {
-        return String::new();
+    let since = context.takeovers.lost_since.lock().get(project).copied();
+    let since = since.unwrap_or(now);
+    let restore = format!("maelctl volume restore --project {project}");
+
+    let text = if let Some(obstacle) = facts.takeover_obstacle(offer) {
+        let advice = if is_majority(&facts.live, &offer.voters) {
+            "see `maelctl node ls`, and use `maelctl node uncordon`".to_owned()
+        } else {
+            format!("start the others or, only once they are powered off, run `{restore} --force`")
+        };
+        format!("blocked: {loss}, and {obstacle}; {advice}")
+    } else if let Some(error) = last_failure(context, project, since) {
+        format!(
+            "overdue: {loss}, and the takeover fails; fix that, or run `{restore}`. Last error: {error}"
+        )
+    } else if now.since(since) > lease * OVERDUE_LEASES {
+        format!(
+            "overdue: {loss}, and no takeover has finished; see `maelctl events`, or run `{restore}`"
+        )
+    } else {
+        let on_use = match offer.terms {
+            Terms::Sealed { .. } => "on the next use, or ",
+            Terms::Timed { .. } | Terms::Withdrawn(_) => "",
+        };
+        return Report::ready(format!(
+            "pending: {loss}, and another takes over {on_use}a little after {}",
+            format_duration(lease)
+        ));
+    };
+    Report {
+        is_ready: false,
+        text,
+        problem_since: Some(since),
     }
-    let names: Vec<_> = projects.iter().map(ProjectName::as_str).collect();
-    format!(
-        " No command is needed for {}, which will fail over.",
-        names.join(", ")
-    )
 }
 
-/// The projects that have been unable to fail over for longer than their lease.
+/// The latest reason that any node has given to [`note_failure`].
+fn last_failure(context: &Context, project: &ProjectName, since: Wall) -> Option<String> {
+    let subject = Subject::Project(project.to_string());
+    let events = context.event_log.read(&Filter {
+        since: Some(since),
+        ..Filter::default()
+    });
+
+    let newest_first = events.iter().rev().map(|record| &record.entry);
+    newest_first
+        .filter(|entry| entry.subject == subject)
+        .find_map(|entry| entry.text.strip_prefix(FAILURE_PREFIX))
+        .map(str::to_owned)
+}
+
+/// Removes from `lost` the volumes that a pending takeover will restore. Returns a sentence that names
+/// their projects, if there are any.
+pub(crate) fn take_pending(context: &Context, lost: &mut Vec<&VolumeStatus>) -> Option<String> {
+    let mut projects = BTreeSet::new();
+    lost.retain(|volume| {
+        let project = context.catalog.read().project_using(&volume.name).cloned();
+        let pending = project.filter(|it| view(context, it).is_some_and(|view| view.ready));
+        projects.extend(pending.as_ref().map(ProjectName::to_string));
+        pending.is_none()
+    });
+    if projects.is_empty() {
+        return None;
+    }
+
+    let names = Vec::from_iter(projects).join(", ");
+    Some(format!(
+        " No command is needed for {names}, which will fail over."
+    ))
+}
+
+/// The projects whose takeover does not happen, or that have not been ready for longer than their lease.
 pub(crate) fn problems(context: &Context, now: Wall) -> Vec<LocalProblem> {
     let projects = context.catalog.read().failover_projects();
     let problem = |project: ProjectName| {
-        let (view, since) = describe(context, &project)?;
-        let since = since?;
-        (now.since(since).as_secs() > view.lease_seconds).then(|| LocalProblem {
+        let report = describe(context, &project, now)?;
+        Some(LocalProblem {
             kind: ProblemKind::Failover,
             subject: project.to_string(),
-            since,
-            text: format!("Failover is {}.", view.text.trim_end_matches('.')),
+            since: report.problem_since?,
+            text: format!("Failover is {}.", report.text.trim_end_matches('.')),
         })
     };
     projects.into_iter().filter_map(problem).collect()
@@ -109,8 +213,9 @@ fn note(context: &Context, project: &ProjectName, kind: EventKind, text: &str) {
     context.event_log.note(kind, subject, component, text);
 }
 
-pub(super) fn note_failure(context: &Context, project: &ProjectName, reason: &str) {
-    let text = format!("cannot fail over: {reason}");
+/// Records why an attempt to take a project over has failed.
+pub(crate) fn note_failure(context: &Context, project: &ProjectName, reason: &str) {
+    let text = format!("{FAILURE_PREFIX}{reason}");
     note(context, project, EventKind::Failed, &text);
 }
 

@@ -48,16 +48,16 @@ struct Survey {
 }
 
 /// Queries the nodes and plans a restore. `target` is the ID of the selector's `node`. For a failover,
-/// `home` counts as lost even if it is up.
+/// all nodes but the `standbys` count as lost, even if they are up.
 pub(crate) async fn survey_and_plan(
     context: &Context,
     selector: &RestoreSelector,
     target: Option<NodeId>,
-    home: Option<NodeId>,
+    standbys: Option<&BTreeSet<NodeId>>,
 ) -> Result<RestorePlan, ApiError> {
     let cluster = &context.cluster;
     let mut available = cluster.live_nodes();
-    available.retain(|node| Some(*node) != home);
+    available.retain(|node| standbys.is_none_or(|it| it.contains(node)));
     available.retain(|node| {
         let status = context.view.status();
         let info = status.nodes.get(node);
@@ -70,7 +70,7 @@ pub(crate) async fn survey_and_plan(
         available,
         volumes: listed.responses,
         probes: BTreeMap::new(),
-        is_unattended: home.is_some(),
+        is_unattended: standbys.is_some(),
     };
     'plan: loop {
         let nodes = Nodes::of(context);

@@ -242,3 +242,36 @@ fn benchmark_failover() {
         projects.is_empty()
     });
 }
+
+/// The time from a power cut to the first response of a sleeping project, for which a visitor waits.
+#[test]
+#[ignore = "a benchmark; requires root, dockerd and restic"]
+fn benchmark_sleeping_takeover() {
+    for megabytes in [0, 100] {
+        let mut fleet = Fleet::start(&format!("asleep{megabytes}"), 3);
+        super::projects::deploy(&fleet, &file("shop"), "--failover 5m --idle 5s");
+        let home = fleet.await_ready("shop-db");
+        let mut data = vec![0; megabytes * 1_000_000];
+        fastrand::fill(&mut data);
+        std::fs::write(fleet.volume_dir(home, "shop_files").join("data"), &data).expect("a file");
+        fleet.write(home, "shop_rows", "last");
+        fleet.await_failover("asleep and saved");
+
+        // Peers notice a process that dies, but not a host.
+        let peers = [(home + 1) % 3, (home + 2) % 3];
+        fleet.machines.hosts.split(&[home], &peers);
+        fleet.power_off(home);
+        let lost_at = Instant::now();
+
+        let mut requests = 1;
+        while fleet.node(peers[0]).get("shop-web") != 200 {
+            requests += 1;
+            assert!(requests < 10, "{}", fleet.logs());
+        }
+        println!(
+            "{megabytes} MB: request {requests} is served after {:.1?}",
+            lost_at.elapsed()
+        );
+        assert_eq!(fleet.read(peers[0], "shop-db"), "last");
+    }
+}

@@ -1,10 +1,12 @@
 //! A generated disaster drill. A project with Postgres, uploads and migrations goes through random
 //! operations under writes, loses its host during the last one, and is restored as `status` advises.
-//! With failover, it loses its host once it is ready, and nobody runs a command.
+//! [`faults`] has the drill with failover.
 //!
 //! `DRILL_FROM` is the first seed, and `DRILL_SEEDS` their number.
 
 #![expect(clippy::print_stdout, reason = "tells how a failure came about")]
+
+mod faults;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpStream;
@@ -12,7 +14,7 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::Wall;
@@ -57,6 +59,19 @@ struct Drill {
 }
 
 impl Drill {
+    fn new(fleet: Fleet) -> Self {
+        let laptop = Workstation::new();
+        laptop.write("compose.yaml", include_str!("drill.yaml"));
+        laptop.write("drill.py", include_str!("drill.py"));
+        Self {
+            fleet,
+            laptop,
+            code: 0,
+            orders: Orders::new(),
+            customer: None,
+        }
+    }
+
     fn start_writes(&mut self) {
         let ingresses: Vec<_> = self.fleet.running().map(|node| node.http).collect();
         let is_over = Arc::new(AtomicBool::new(false));
@@ -220,26 +235,15 @@ impl Drill {
     }
 }
 
-/// Deploys the project with `flags`, and takes it through random operations. Also returns the operations
+/// Deploys the project with `flags`, and takes it through random operations. Returns the operations
 /// that it may go through.
 fn begin_drill(
-    name: &str,
+    drill: &mut Drill,
     flags: &str,
     sleeps: bool,
     below: &mut impl FnMut(usize) -> usize,
-) -> (Drill, Vec<Operation>) {
+) -> Vec<Operation> {
     use Operation::{Move, Release, Sleep, Snapshot};
-    let mut drill = Drill {
-        fleet: Fleet::start(name, 3),
-        laptop: Workstation::new(),
-        code: 0,
-        orders: Orders::new(),
-        customer: None,
-    };
-    drill
-        .laptop
-        .write("compose.yaml", include_str!("drill.yaml"));
-    drill.laptop.write("drill.py", include_str!("drill.py"));
     let mut operations = vec![Release, Snapshot, Move];
     operations.extend(sleeps.then_some(Sleep));
     let idle = if sleeps { " --idle 5s" } else { "" };
@@ -257,7 +261,7 @@ fn begin_drill(
         thread::sleep(Duration::from_millis(below(3000) as u64));
     }
 
-    (drill, operations)
+    operations
 }
 
 fn run(seed: u32) {
@@ -266,7 +270,8 @@ fn run(seed: u32) {
     let mut rng = Rng::from_seed(seed.into());
     let mut below = |limit: usize| rng.below(limit as u64) as usize;
     let sleeps = below(3) > 0;
-    let (mut drill, mut operations) = begin_drill(&format!("drill{seed}"), "", sleeps, &mut below);
+    let mut drill = Drill::new(Fleet::start(&format!("drill{seed}"), 3));
+    let mut operations = begin_drill(&mut drill, "", sleeps, &mut below);
     operations.push(UnsavedRelease);
     let last = operations[below(operations.len())];
     let client = drill.begin(last, below(3));
@@ -306,96 +311,6 @@ fn run(seed: u32) {
     }
     drill.fleet.await_membership();
     drill.check_site(lost, recovery_point);
-}
-
-/// How the project's host is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Loss {
-    PowerCut,
-    PowerCutDuringSleep,
-    Partition,
-    DeadDaemon,
-}
-
-fn run_with_failover(seed: u32) {
-    use Loss::{DeadDaemon, Partition, PowerCut, PowerCutDuringSleep};
-    const LEASE: Duration = Duration::from_secs(60);
-    let loss = [PowerCut, PowerCutDuringSleep, Partition, DeadDaemon][seed as usize % 4];
-    println!("seed {seed}: {loss:?}");
-    let mut rng = Rng::from_seed(seed.into());
-    let mut below = |limit: usize| rng.below(limit as u64) as usize;
-    let sleeps = loss == PowerCutDuringSleep || below(2) > 0;
-    let name = format!("lease{seed}");
-    let (mut drill, _) = begin_drill(&name, " --failover 1m", sleeps, &mut below);
-    if loss == PowerCutDuringSleep {
-        drill.stop_writes();
-        drill.fleet.await_failover("asleep and saved");
-    } else {
-        thread::sleep(Duration::from_millis(below(20_000) as u64));
-        drill.fleet.await_failover("loses at most");
-    }
-    let lost = drill.home();
-    let others = [(lost + 1) % 3, (lost + 2) % 3];
-    match loss {
-        PowerCut | PowerCutDuringSleep => drill.fleet.power_off(lost),
-        Partition => drill.fleet.machines.hosts.split(&[lost], &others),
-        DeadDaemon => drill.fleet.kill_daemon(lost),
-    }
-    let lost_at = Instant::now();
-    let fleet = &drill.fleet;
-    let runs_on = |host: usize| {
-        let running = fleet.machines.engines[host].containers();
-        !running.expect("a list").is_empty()
-    };
-    let via = fleet.node(others[0]);
-    fleet.until("status says that the operator can wait", || {
-        let problems = via.get_json("/v1/overview")["problems"].to_string();
-        problems.contains("No command is needed for shop")
-    });
-    while via.get_json("/v1/components/shop-db")["home"]["node"] == format!("n{lost}") {
-        let status = || fleet.run(others[0], "status").1;
-        assert!(
-            lost_at.elapsed() < 4 * LEASE,
-            "{}\n{}",
-            status(),
-            fleet.logs()
-        );
-        thread::sleep(Duration::from_millis(500));
-    }
-    assert!(!runs_on(lost), "a second copy runs\n{}", fleet.logs());
-    assert!(lost_at.elapsed() > LEASE);
-    fleet.until("the site serves", || via.get("shop") == 200);
-    println!("serves again after {:.0?}", lost_at.elapsed());
-    let events = fleet.ok(others[0], "events");
-    assert_eq!(events.matches("with recovery point").count(), 1, "{events}");
-
-    drill.stop_writes();
-    let site = drill.site(others[0]);
-    let missing = drill
-        .orders
-        .iter()
-        .filter(|(id, _)| !site.rows.contains(*id));
-    let missing: BTreeSet<_> = missing.map(|(_, at)| *at).collect();
-    let period = missing.last().zip(missing.first());
-    let period = period.map(|(last, first)| last.since(*first));
-    println!("lost {} orders of {period:?}", missing.len());
-    assert!(period <= (loss != PowerCutDuringSleep).then_some(LEASE));
-
-    drill.fleet.machines.hosts.heal();
-    drill.fleet.boot_all();
-    drill.check_site(lost, missing.first().copied().unwrap_or(Wall(u64::MAX)));
-    let running = drill.fleet.machines.engines[lost].containers();
-    assert_eq!(running.expect("a list"), [""; 0], "a second copy runs");
-    drill.fleet.until("the old copy is reported", || {
-        drill.fleet.run(lost, "status").1.contains("diverged copy")
-    });
-}
-
-#[test]
-#[ignore = "requires root, dockerd, restic and the Debian databases"]
-fn a_project_fails_over_without_a_command() {
-    let first = parameter("DRILL_FROM", 2);
-    (first..first + parameter("DRILL_SEEDS", 1)).for_each(run_with_failover);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Failover in ordinary operation. `drill.rs` loses the project's host.
+//! Failover in ordinary operation. `drill/faults.rs` loses the project's host.
 
 use std::time::Duration;
 
@@ -6,7 +6,10 @@ use serde_json::{Value, json};
 
 use super::Fleet;
 use super::projects::file;
-use crate::support::daemon::consistently;
+use crate::support::daemon::{consistently, http_request, try_send};
+use crate::support::engine::IMAGE;
+use crate::support::image_registry::ImageRegistry;
+use crate::support::netns::SWITCH;
 use crate::support::workstation::assert_has;
 
 impl Fleet {
@@ -70,6 +73,11 @@ fn the_setting_is_checked_and_remembered_and_a_saved_project_wakes() {
         let (code, text) = deploy(&fleet, file, &format!("--failover {flag}"));
         assert!(code != 0 && text.contains(reason), "{reason}: {text}");
     }
+
+    let mut reading = shop.clone();
+    reading["services"]["web"]["volumes"] = json!(["files:/data", "/srv/site:/www:ro"]);
+    let (_, text) = deploy(&fleet, &reading, "--failover 5m --dry-run");
+    assert_has(&text, &["each node needs its own /srv/site"]);
 
     let text = deployed(&fleet, "--failover 1m --idle 2s");
     assert_has(&text, &["waking it takes a majority"]);
@@ -165,4 +173,92 @@ fn a_volume_that_is_added_after_a_failover_reports_no_failure() {
     fleet.await_failover("loses at most 1m");
     let events = fleet.ok(via, "events");
     assert!(!events.contains("snapshot failed"), "{events}");
+}
+
+/// On either side of a partition, an operator does what `status` says to do about nodes that are lost.
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn neither_removing_nodes_nor_restoring_by_hand_runs_a_second_copy() {
+    let fleet = Fleet::start("advice", 3);
+    deployed(&fleet, "--failover 1m");
+    let home = fleet.await_ready("shop-db");
+    let peers = [(home + 1) % 3, (home + 2) % 3];
+    fleet.await_failover("loses at most 1m");
+    let runs_on = |host: usize| {
+        let containers = fleet.machines.engines[host].containers();
+        !containers.expect("a list").is_empty()
+    };
+
+    fleet.machines.hosts.split(&[home], &peers);
+    for peer in peers {
+        fleet.until("the home has removed a peer", || {
+            fleet.run(home, &format!("node rm n{peer} --yes")).0 == 0
+        });
+    }
+    let mut status = String::new();
+    fleet.until("the takeover is pending", || {
+        status = fleet.run(peers[0], "status").1;
+        status.contains("pending")
+    });
+    assert!(!status.contains("volume restore"), "{status}");
+
+    let restore = fleet.spawn(peers[0], &format!("volume restore --from n{home} --yes"));
+    fleet.until("another host runs it", || peers.into_iter().any(runs_on));
+    assert!(!runs_on(home), "a second copy runs\n{}", fleet.logs());
+    let output = restore.wait_with_output().expect("a status");
+    assert!(output.status.success(), "{output:?}");
+    assert_has(
+        &String::from_utf8_lossy(&output.stderr),
+        &["for the lease of project shop"],
+    );
+
+    assert_has(&fleet.run(home, "status").1, &["node unfence"]);
+    assert_has(
+        &fleet.ok(home, &format!("node unfence n{home}")),
+        &["twice"],
+    );
+    fleet.until("the old home runs it again", || runs_on(home));
+}
+
+#[test]
+#[ignore = "requires root, dockerd, docker-registry and restic"]
+fn a_takeover_without_an_image_is_a_problem_and_gives_up_no_writes() {
+    let mut fleet = Fleet::start("images", 3);
+    let registry = ImageRegistry::start(SWITCH, None);
+    let image = format!("{}/cache:1", registry.address);
+    for line in [
+        format!("tag {IMAGE} {image}"),
+        format!("push {image}"),
+        format!("rmi {image}"),
+    ] {
+        fleet.machines.docker(0, &line);
+    }
+    let mut shop = file("shop");
+    shop["services"]["cache"] = json!({"image": image, "environment": {"BIND": "0.0.0.0"}});
+    let (code, text) = deploy(&fleet, &shop, "--failover 1m --idle 2s");
+    assert_eq!(code, 0, "{text}");
+    fleet.await_failover("asleep and saved");
+    let home = (0..3).find(|host| fleet.volume_dir(*host, "shop_rows").exists());
+    let home = home.expect("a home");
+    let via = (home + 1) % 3;
+
+    // All at once, so that the home has no time to notice.
+    fleet.power_off(home);
+    drop(registry);
+    for host in [via, (home + 2) % 3] {
+        fleet.machines.docker(host, "image prune --all --force");
+    }
+
+    let address = fleet.node(via).http;
+    std::thread::spawn(move || try_send(address, &http_request("GET /", "shop-web", "")));
+    fleet.await_failover("cannot get the image of shop-");
+    fleet.until("it is a problem", || {
+        let status = fleet.run(via, "status").1;
+        status.contains("shop cannot fail over") && !status.contains("No command is needed")
+    });
+
+    fleet.boot_all();
+    assert_eq!(fleet.node(via).ask("shop-web", "/").0, 200);
+    assert_eq!(fleet.await_ready("shop-db"), home);
+    fleet.await_failover("not ready, because node n");
 }

@@ -1,6 +1,7 @@
 //! Fencing of a volume's former owner: at boot, and on contact.
 
 use super::Fleet;
+use crate::support::components::{container_with, host_programs};
 use crate::support::successor::SuccessorProcess;
 
 fn has_problem(fleet: &Fleet, host: usize, key: &str) -> bool {
@@ -206,4 +207,40 @@ fn the_copy_that_a_new_pin_leaves_behind_can_be_removed() {
     fleet.fails(1, "volume rm data --on n1 --yes", "in use by component db");
     fleet.ok(1, "volume rm data --on n0 --yes");
     assert!(!fleet.volume_dir(0, "data").exists());
+}
+
+/// Redis overwrites its environment, and only the kernel still knows whose process it is.
+#[test]
+#[ignore = "requires root, dockerd and the Debian databases"]
+fn a_strict_singleton_is_killed_without_its_daemon_and_docker() {
+    let mut fleet = Fleet::start("guard", 1);
+    let redis = serde_json::json!({
+        "entrypoint": ["/usr/bin/redis-server"], "port": 6379, "volumes": host_programs(),
+        "singleton": "strict",
+    });
+    fleet
+        .node(0)
+        .put("components", "redis", &container_with(&redis));
+    fleet.await_ready("redis");
+    let container = fleet.machines.engines[0]
+        .containers()
+        .expect("a list")
+        .remove(0);
+    let pid = fleet
+        .machines
+        .docker(0, &format!("inspect -f {{{{.State.Pid}}}} {container}"));
+    let is_alive =
+        || std::fs::read(format!("/proc/{}/cmdline", pid.trim())).is_ok_and(|it| !it.is_empty());
+    assert!(is_alive());
+
+    fleet.machines.engines[0].signal("STOP");
+    fleet.kill_daemon(0);
+
+    fleet.until("the watchdog has killed it, and says so", || {
+        let log = std::fs::read_to_string(fleet.data_dir(0).join("daemon.log"));
+        !is_alive()
+            && log
+                .expect("a log")
+                .contains("because its lease has expired")
+    });
 }
