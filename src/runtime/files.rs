@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use maelstrom_base::id::InstanceId;
 use maelstrom_model::cfg::InjectionMode;
 use maelstrom_model::failure::Phase;
+use maelstrom_sys::atomic_file::{self, Durability};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -240,7 +241,8 @@ impl InstanceFiles {
         let write = || {
             let _changing = self.changing.lock();
             let dir = create_subdir(root, id.as_str())?;
-            fs::write(dir.join(RECORD_FILE), container.unwrap_or_default())
+            let record = container.unwrap_or_default().as_bytes();
+            atomic_file::write(&dir.join(RECORD_FILE), record, Durability::Buffered)
         };
         write().map_err(|error| {
             failed(format!(

@@ -221,11 +221,9 @@ impl Watchdogs {
             .spawn()
     }
 
-    /// Ends a lease. A watchdog of an earlier daemon exits when it misses the file.
+    /// Ends a lease. Its watchdog exits when it misses the file.
     fn disarm(&self, holder: &Holder) -> io::Result<()> {
-        if let Some(mut process) = self.armed.lock().remove(holder).and_then(|it| it.process) {
-            _ = process.start_kill();
-        }
+        self.armed.lock().remove(holder);
         match fs::remove_file(holder.path(&self.config.owner())?) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,

@@ -1,5 +1,6 @@
 //! Adopts this node's running containers and releases exited and parked ones.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bollard::models::{ContainerInspectResponse, ContainerSummary};
@@ -19,6 +20,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
     let _no_freeze = shared.freeze_locks.for_adoption().await;
     let mut all = Vec::new();
     let mut exited = Vec::new();
+    let mut running = BTreeSet::new();
     for listed in list(shared, &shared.owner).await? {
         let label = |name: &str| {
             listed
@@ -45,6 +47,13 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             }
             continue;
         }
+
+        // A watchdog must also find what an earlier version has started, or what is skipped below.
+        if let Err(error) = shared.files.record(&id, Some(&container)) {
+            tracing::warn!(container, %error, "a watchdog will not find this container");
+        }
+        running.insert(id.clone());
+
         let inspected = match shared.client.inspect(&container).await {
             Ok(inspected) => inspected,
             // The container was removed after it was listed.
@@ -86,7 +95,9 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
         });
     }
     _ = shared.exited_before_adoption.set(exited);
-    shared.files.sweep(|id| shared.table.contains(id));
+    shared
+        .files
+        .sweep(|id| shared.table.contains(id) || running.contains(id));
     all.sort_by(|a, b| a.id.cmp(&b.id));
     Ok(all)
 }

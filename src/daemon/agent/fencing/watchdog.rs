@@ -92,28 +92,31 @@ async fn fence(config: &WatchdogConfig, file: &Path, deadline: &Deadline) {
 
 /// Returns whether it has killed any.
 fn kill_processes(instances: &[RecordedInstance], is_expired: impl Fn() -> bool) -> bool {
-    let mut has_killed = false;
+    let mut outcomes = Vec::new();
     for instance in instances {
         // In this order, so that all of these processes predate any newer lease.
         let processes = instance.processes();
         if !is_expired() {
             break;
         }
+        outcomes.extend(
+            processes
+                .into_iter()
+                .map(|pid| (instance, pid, instance.kill(pid))),
+        );
+    }
 
-        // A log can block, so the whole instance is killed first.
-        let results: Vec<_> = processes.iter().map(|pid| instance.kill(*pid)).collect();
-        match results.into_iter().collect::<io::Result<()>>() {
-            Ok(()) if processes.is_empty() => {}
+    // A log can block, so all instances are killed first.
+    for (instance, pid, outcome) in &outcomes {
+        let (instance, pid) = (&instance.id, pid.as_raw_pid());
+        match outcome {
             Ok(()) => {
-                has_killed = true;
-                tracing::warn!(instance = %instance.id, processes = processes.len(), "killed an instance, because its lease has expired");
+                tracing::warn!(%instance, pid, "killed a process, because its lease has expired")
             }
-            Err(error) => {
-                tracing::error!(instance = %instance.id, %error, "cannot kill an instance")
-            }
+            Err(error) => tracing::error!(%instance, pid, %error, "cannot kill a process"),
         }
     }
-    has_killed
+    outcomes.iter().any(|(_, _, outcome)| outcome.is_ok())
 }
 
 /// Returns whether it has killed any.
