@@ -26,6 +26,7 @@ use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
+use super::restore::takeover::TakeoverError;
 use super::snapshots::controller::SETTLE_TIME;
 use super::snapshots::operation::Progress;
 use super::{VolumeManager, fencing, snapshots};
@@ -106,7 +107,7 @@ impl VolumeManager {
         &self,
         volumes: &BTreeSet<String>,
         progress: &Progress,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), TakeoverError> {
         for project in self.projects_using(volumes) {
             let Some(mut wait) = self.lease_wait(&project).await? else {
                 continue;

@@ -258,9 +258,9 @@ async fn execute(
     if is_moving {
         check_destination(context, &group, me).await?;
     }
-    if is_moving && !options.force && options.failover.is_none() {
-        let waited = manager.await_lost_leases(names, progress).await;
-        waited.map_err(TakeoverError::Protocol)?;
+    let needs_expired_leases = is_moving && !options.force && options.failover.is_none();
+    if needs_expired_leases {
+        manager.await_lost_leases(names, progress).await?;
     }
 
     let mut snapshots = Vec::new();
@@ -335,6 +335,10 @@ async fn execute(
             progress,
         )
         .await?;
+    }
+    // The old node may have been back during the download, and have renewed its lease.
+    if needs_expired_leases {
+        manager.await_lost_leases(names, progress).await?;
     }
     displace(manager, &mut takeover, &mut lock, progress).await?;
     progress.phase("committing", None);
