@@ -153,6 +153,6 @@ pub enum LeaseFence {
 
 impl LeaseFence {
     /// The reason for an event that the fence has rejected.
-    pub const REASON: &str = "its node has no majority, so the project may have failed over; \
-        reconnect the other nodes or, only if they no longer run, use `maelctl node unfence NODE`";
+    pub const REASON: &str = "its node has no majority or a full disk, so the project may have failed over; \
+        repair that or, only if the other nodes no longer run, use `maelctl node unfence NODE`";
 }

@@ -2,10 +2,9 @@
 //!
 //! [`maelstrom_model::failover`] decides on the lease. The node only obeys it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_base::id::ProjectName;
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::Component;
 use maelstrom_model::failover::{Lease, LeaseFence};
@@ -42,7 +41,7 @@ impl Node {
             .filter(|(_, lease)| !allows_running(lease, now.mono));
         // One lease stands for all, because a change of members ends each of them.
         let fence = match closed.clone().next() {
-            Some((_, lease)) if !self.has_majority_of(&lease.voters) => LeaseFence::Expired,
+            Some((_, lease)) if !self.can_renew(lease) => LeaseFence::Expired,
             Some(_) | None => LeaseFence::Renewing,
         };
 
@@ -65,9 +64,10 @@ impl Node {
         }
     }
 
-    fn has_majority_of(&self, voters: &BTreeSet<NodeId>) -> bool {
+    /// Without its disk, a node can neither publish an offer nor learn that the project has moved.
+    fn can_renew(&self, lease: &Lease) -> bool {
         let peers = self.membership.live_members().map(|it| it.peer.node);
-        is_majority(&peers.chain([self.me]).collect(), voters)
+        self.is_disk_healthy && is_majority(&peers.chain([self.me]).collect(), &lease.voters)
     }
 
     pub(super) fn lease_fence(&self, component: &Component) -> LeaseFence {

@@ -407,13 +407,14 @@ impl Failover {
                 return None;
             }
             // Otherwise the other claim has won, and the rest of its rows is on the way.
-            return volumes.is_subset(&facts.held).then(|| {
-                Action::Outbid(Claim {
-                    offer: None,
-                    epochs: offer.epochs,
-                    voters: offer.voters,
-                })
-            });
+            let claim = Claim {
+                offer: None,
+                epochs: offer.epochs,
+                voters: offer.voters,
+            };
+            return volumes
+                .is_subset(&facts.held)
+                .then_some(Action::Outbid(claim));
         }
         if !is_acknowledged {
             return Some(Action::Poll(volumes));

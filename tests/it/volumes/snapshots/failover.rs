@@ -74,7 +74,7 @@ fn the_setting_is_checked_and_remembered_and_a_saved_project_wakes() {
         assert!(code != 0 && text.contains(reason), "{reason}: {text}");
     }
 
-    let mut reading = shop.clone();
+    let mut reading = shop;
     reading["services"]["web"]["volumes"] = json!(["files:/data", "/srv/site:/www:ro"]);
     let (_, text) = deploy(&fleet, &reading, "--failover 5m --dry-run");
     assert_has(&text, &["each node needs its own /srv/site"]);

@@ -234,7 +234,10 @@ impl Scene {
 
     /// Waits until the project serves for good, on its home or elsewhere.
     fn await_promise(&self, since: Instant) {
-        while !(self.serves() && (self.has_moved() || since.elapsed() > SETTLED)) {
+        let mut is_kept = false;
+        while !is_kept {
+            is_kept = self.serves() && (self.has_moved() || since.elapsed() > SETTLED);
+
             let status = self.status();
             assert!(
                 since.elapsed() < 4 * LEASE,
@@ -264,7 +267,7 @@ impl Scene {
     }
 
     /// Checks what the old home makes of its copy, once it is back.
-    fn check_old_copy(&self, was_sealed: bool) {
+    fn check_old_copy(&self, faults: &[Fault], is_asleep: bool) {
         let fleet = &self.drill.fleet;
         let events = fleet.ok(self.standbys[0], "events");
         assert_eq!(events.matches("with recovery point").count(), 1, "{events}");
@@ -272,18 +275,22 @@ impl Scene {
         fleet.until("the old home has ended its lease", || {
             !fleet.data_dir(self.home).join("leases/shop").exists()
         });
-        if was_sealed {
-            let back = format!("volume move shop_postgres n{} --yes", self.home);
-            // Its images are still there, also without the registry.
-            fleet.until("the old home accepts the project", || {
-                fleet.run(self.standbys[0], &back).0 == 0
-            });
+
+        let is_diverged = || fleet.run(self.home, "status").1.contains("diverged copy");
+        // Its images are still there, also without the registry.
+        let back = format!("volume move shop_postgres n{} --yes", self.home);
+        let accepts = || fleet.run(self.standbys[0], &back).0 == 0;
+
+        let is_unreachable = |fault| matches!(fault, &(DeadDaemon | Partition | PowerCut));
+        if !is_asleep {
+            fleet.until("the old copy is reported", is_diverged);
+        } else if faults.iter().any(is_unreachable) {
+            fleet.until("the old home accepts the project", accepts);
             let events = fleet.ok(self.home, "events");
             assert!(!events.contains("diverged"), "{events}");
         } else {
-            fleet.until("the old copy is reported", || {
-                fleet.run(self.home, "status").1.contains("diverged copy")
-            });
+            // A visitor may have reached the home, which cannot know what its Docker then started.
+            fleet.until("the old copy is judged", || is_diverged() || accepts());
         }
     }
 }
@@ -336,7 +343,7 @@ fn run(seed: u32, faults: &[Fault], is_asleep: bool) {
     let first_lost = scene.check_loss(has_moved && !is_asleep);
     scene.drill.check_site(scene.home, first_lost);
     if has_moved {
-        scene.check_old_copy(is_asleep);
+        scene.check_old_copy(faults, is_asleep);
     }
     assert_eq!(watch.finish(), None, "{}", scene.drill.fleet.logs());
 }
