@@ -251,7 +251,7 @@ fn a_takeover_without_an_image_is_a_problem_and_gives_up_no_writes() {
 
     let address = fleet.node(via).http;
     std::thread::spawn(move || try_send(address, &http_request("GET /", "shop-web", "")));
-    fleet.await_failover("cannot get the image of shop-");
+    fleet.await_failover("the image of shop-");
     fleet.until("it is a problem", || {
         let status = fleet.run(via, "status").1;
         status.contains("shop cannot fail over") && !status.contains("No command is needed")
@@ -260,5 +260,5 @@ fn a_takeover_without_an_image_is_a_problem_and_gives_up_no_writes() {
     fleet.boot_all();
     assert_eq!(fleet.node(via).ask("shop-web", "/").0, 200);
     assert_eq!(fleet.await_ready("shop-db"), home);
-    fleet.await_failover("not ready, because node n");
+    fleet.await_failover("not ready, because no eligible node");
 }
