@@ -65,6 +65,12 @@ pub(crate) fn is_stale(definitions: &Definitions, volume: &str, node: NodeId) ->
     last.is_some_and(|last| last.access(node) == VolumeAccess::Stale)
 }
 
+/// Whether the stale copy of `volume` on `node` may have writes of its own.
+pub(crate) fn is_diverged(definitions: &Definitions, volume: &str, node: NodeId) -> bool {
+    let last = definitions.volume_moves.get(volume);
+    last.is_some_and(|last| last.diverged.contains(&node))
+}
+
 /// A node's copy of a volume may have writes that exist nowhere else, so nothing may replace it.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -83,11 +89,7 @@ fn check_not_diverged<'a>(
     name: &str,
 ) -> Result<(), DivergedCopy> {
     for volume in existing {
-        if definitions
-            .volume_moves
-            .get(volume)
-            .is_some_and(|last| last.diverged.contains(&node))
-        {
+        if is_diverged(definitions, volume, node) {
             return Err(DivergedCopy {
                 volume: volume.clone(),
                 node: name.to_owned(),

@@ -137,6 +137,7 @@ fn node(volume: &VolumeView) -> String {
 
 fn usage(volume: &VolumeView) -> &'static str {
     match (volume.moving, volume.stale) {
+        _ if volume.diverged => "no (diverged copy)",
         _ if volume.node_outage.is_some() => "unknown",
         _ if volume.recreated => "no (recreated)",
         _ if volume.missing => "no (missing)",

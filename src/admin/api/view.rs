@@ -177,6 +177,9 @@ pub struct VolumeView {
     /// it.
     #[serde(default)]
     pub stale: bool,
+    /// Whether this stale copy may have writes that the current one lacks, after a restore or failover.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub diverged: bool,
     /// Whether a move of the volume is under way.
     #[serde(default)]
     pub moving: bool,

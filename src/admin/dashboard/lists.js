@@ -172,7 +172,7 @@ export const volumesView = {
 };
 
 function volumeCells(volume) {
-  const { name, node, node_outage, components, missing, moving, stale } = volume;
+  const { name, node, node_outage, components, missing, moving, stale, diverged } = volume;
   const { backed_up_at, error, snapshot, policy } = volume.protection ?? {};
   const users = components.map((user, index) => [index > 0 && ', ', h('a', { href: link(['c', user]) }, user)]);
   const fault = node_outage ?? (missing && 'volume is missing');
@@ -181,7 +181,7 @@ function volumeCells(volume) {
     [
       node,
       fault && h('p.bad', icon('bad'), ` ${fault}`),
-      (moving || stale) && h('p.soft', moving ? 'moving' : 'stale copy'),
+      (moving || stale) && h('p.soft', moving ? 'moving' : diverged ? 'diverged copy' : 'stale copy'),
     ],
     volume.bytes !== undefined && bytes(volume.bytes),
     snapshot ? [ago(Date.parse(snapshot.verified)), h('p.soft', snapshot.id)] : policy && h('span.soft', 'none'),

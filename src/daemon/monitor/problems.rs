@@ -210,6 +210,9 @@ impl Monitor {
         let pending = failover::status::take_pending(&self.context, &mut lost);
         let (recovery, command) = status::recovery(&lost, pending.is_none(), now, needs_force);
         view.text.extend(pending.into_iter().chain([recovery]));
+        if problem.kind == ProblemKind::Node {
+            view.text.extend(self.describe_diverged(problem));
+        }
         if let Some(command) = command {
             let purpose = "restore volumes on another node (loses writes since the snapshot)";
             // The first command stays a read-only one, because alerts recommend it.
@@ -244,6 +247,22 @@ impl Monitor {
             _ => false,
         };
         volumes.iter().filter(is_lost).collect()
+    }
+
+    /// Names the diverged copies of a node that is down, and so cannot report them itself.
+    fn describe_diverged(&self, problem: &LocalProblem) -> Option<String> {
+        let cluster = &self.context.cluster;
+        let mut down = cluster.down_nodes().into_iter();
+        let node = down.find(|node| cluster.name_or_id(*node) == problem.subject)?;
+
+        let definitions = self.context.catalog.read();
+        let volumes = definitions.volume_moves.diverged_since(node, problem.since);
+        (!volumes.is_empty()).then(|| {
+            format!(
+                " Volume {} was restored on another node, so any writes after its snapshot are only on this one.",
+                volumes.join(", ")
+            )
+        })
     }
 
     /// Restores the problems persisted by the previous daemon.

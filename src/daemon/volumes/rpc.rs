@@ -15,8 +15,8 @@ use maelstrom_registry::rows::node_bindings;
 use maelstrom_runtime::ComposeMount;
 use serde::{Deserialize, Serialize};
 
-use super::is_stale;
 use super::status::outage;
+use super::{is_diverged, is_stale};
 use crate::agent::Agent;
 use crate::agent::volume_guard::{MountError, VolumeGuard};
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
@@ -68,6 +68,7 @@ impl Rpc for ListVolumes {
         let definitions = context.catalog.read();
         let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
             stale: left_behind.contains(&name) || is_stale(&definitions, &name, me),
+            diverged: is_diverged(&definitions, &name, me),
             moving: definitions
                 .volume_moves
                 .get(&name)

@@ -96,6 +96,14 @@ impl VolumeMoveRows {
             })
     }
 
+    /// The volumes that were restored elsewhere at or after `since`, without fencing `node`.
+    pub fn diverged_since(&self, node: NodeId, since: Wall) -> Vec<&str> {
+        let all = self.0.iter();
+        all.filter(|(_, (last, at))| *at >= since && last.diverged.contains(&node))
+            .map(|(volume, _)| volume.as_str())
+            .collect()
+    }
+
     /// Whether `check` holds for every volume in `numbers`. `check` receives the volume's latest
     /// move and its expected sequence number.
     pub fn all(

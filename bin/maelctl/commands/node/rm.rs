@@ -88,6 +88,18 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
             .as_ref()
             .filter(|binding| binding.id == node.id);
         let Some(binding) = binding else { continue };
+
+        if let Some(project) = &component.project
+            && let Ok(view) = context.client.project(project).await
+            && view.failover.is_some_and(|failover| failover.ready)
+        {
+            let name = &component.name;
+            context.print_status(&format!(
+                "component {name} will fail over; no command is needed"
+            ));
+            continue;
+        }
+
         if binding.volumes.is_empty() {
             if !binding.paths.is_empty() {
                 context.print_status(&format!(

@@ -329,6 +329,12 @@ fn run(seed: u32, faults: &[Fault], is_asleep: bool) {
         assert!(!status.contains("No command is needed"), "{status}");
     }
 
+    if scene.has_moved() && faults.contains(&Partition) {
+        scene.drill.fleet.until("status names the old copy", || {
+            scene.status().contains("was restored on another node")
+        });
+    }
+
     for &fault in faults {
         scene.repair(fault);
     }
