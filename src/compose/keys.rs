@@ -1,11 +1,7 @@
 //! Support table for compose keys. `docs/reference/compose.md` is generated from it.
 //!
-//! Unlisted keys are errors, so none is silently dropped.
-
-use maelstrom_model::suggest::{did_you_mean, nearest};
-
-use super::diagnostics::Diagnostics;
-use super::yaml::{Node, Value};
+//! Unlisted keys and values of another shape are errors, so no line is silently dropped; see
+//! [`super::schema`].
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeySupport {
@@ -21,173 +17,75 @@ pub(super) enum KeySupport {
 
 use KeySupport::{Harmless, Ignored, Supported, Unsupported};
 
-/// The keys of a service. `[]` stands for the items of a list, and `*` for any name.
+/// The keys of a service, as `PATH` or `PATH:SHAPE`.
+///
+/// In a path, `[]` stands for the items of a list, and `*` for any name. A shape is one of:
+/// - `text`, `bool`, `list` and `map`, or several of them with `|`. The default is `text`, also for
+///   the items of a list and for the values of a map whose keys are not listed;
+/// - `command`: text or a list, which an override file replaces as a whole;
+/// - the allowed words, with commas;
+/// - `any`, for what is ignored or is checked elsewhere.
 #[rustfmt::skip]
 pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("image", Supported("Sets the component field `image`. Without `build`, the image comes from its registry if that has the tag. Otherwise, your local image is uploaded to the cluster")),
-    ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache build.dockerfile_inline build.extra_hosts build.shm_size build.ulimits build.isolation platform", Supported("The image is built by your local Docker daemon and uploaded to the cluster")),
-    ("build.additional_contexts build.secrets build.ssh build.privileged build.entitlements", Supported("Passed to `docker build` and requires Buildx. SSH access and entitlements require `--allow build`. A `service:` context is rejected")),
+    ("build:text|map build.context build.dockerfile build.args:list|map build.target build.network build.pull:bool build.no_cache:bool build.dockerfile_inline build.extra_hosts:list|map build.extra_hosts.*:text|list build.shm_size build.ulimits:map build.ulimits.*:text|map build.ulimits.*.soft build.ulimits.*.hard build.isolation platform", Supported("The image is built by your local Docker daemon and uploaded to the cluster")),
+    ("build.additional_contexts:list|map build.secrets:list build.secrets[]:text|map build.secrets[].source build.secrets[].target build.ssh:list|map build.privileged:bool build.entitlements:list", Supported("Passed to `docker build` and requires Buildx. SSH access and entitlements require `--allow build`. A `service:` context is rejected")),
     ("pull_policy pull_refresh_after", Supported("`always` follows a moved tag on every deploy, and `missing` only with `--pull`. The default is `missing` for the tag of a service with a writable volume")),
-    ("command entrypoint init user hostname read_only cap_add cap_drop security_opt ulimits sysctls shm_size pids_limit extra_hosts devices labels", Supported("Maps to the component field of the same name")),
+    ("command:command entrypoint:command init:bool user hostname read_only:bool cap_add:list cap_drop:list security_opt:list ulimits:map ulimits.*:text|map ulimits.*.soft ulimits.*.hard sysctls:list|map shm_size pids_limit extra_hosts:list|map extra_hosts.*:text|list devices:list devices[]:text|map devices[].source devices[].target devices[].permissions labels:list|map", Supported("Maps to the component field of the same name")),
     ("working_dir", Supported("Sets the component field `cwd`")),
-    ("environment env_file env_file[].path env_file[].required env_file[].format", Supported("Sets the component field `env`. Variables that appear to contain passwords, tokens or keys are stored as encrypted secrets")),
-    ("ports ports[].target ports[].published ports[].host_ip ports[].protocol ports[].app_protocol", Supported("Publishes the port on the service's node, unless it has a route, belongs to a database, or the service is in the mesh")),
-    ("expose", Supported("Sets the component field `expose`")),
-    ("volumes volumes[].type volumes[].source volumes[].target volumes[].read_only volumes[].tmpfs volumes[].tmpfs.size volumes[].tmpfs.mode volumes[].bind volumes[].bind.create_host_path volumes[].volume volumes[].volume.nocopy volumes_from tmpfs", Supported("Sets the component field `volumes`")),
-    ("secrets secrets[].source secrets[].target", Supported("Mounts a secret as a file")),
-    ("configs configs[].source configs[].target", Supported("Mounts a file that is uploaded with the release")),
-    ("depends_on depends_on.*.condition depends_on.*.required depends_on.*.restart", Supported("Determines the order in which services start, restart and are removed")),
-    ("networks networks.*.aliases links", Supported("Attaches a direct service to the project's Docker networks, and defines the hostnames for service discovery")),
+    ("environment:list|map env_file:text|list env_file[]:text|map env_file[].path env_file[].required:bool env_file[].format", Supported("Sets the component field `env`. Variables that appear to contain passwords, tokens or keys are stored as encrypted secrets")),
+    ("ports:list ports[]:text|map ports[].target ports[].published ports[].host_ip ports[].protocol ports[].app_protocol", Supported("Publishes the port on the service's node, unless it has a route, belongs to a database, or the service is in the mesh")),
+    ("expose:list", Supported("Sets the component field `expose`")),
+    ("volumes:list volumes[]:text|map volumes[].type:bind,volume,tmpfs volumes[].source volumes[].target volumes[].read_only:bool volumes[].tmpfs:map volumes[].tmpfs.size volumes[].tmpfs.mode volumes[].bind:map volumes[].bind.create_host_path:bool volumes[].volume:map volumes[].volume.nocopy:bool volumes_from:list tmpfs:text|list", Supported("Sets the component field `volumes`")),
+    ("secrets:list secrets[]:text|map secrets[].source secrets[].target", Supported("Mounts a secret as a file")),
+    ("configs:list configs[]:text|map configs[].source configs[].target", Supported("Mounts a file that is uploaded with the release")),
+    ("depends_on:list|map depends_on.*:map depends_on.*.condition:service_started,service_healthy,service_completed_successfully depends_on.*.required:bool depends_on.*.restart:bool", Supported("Determines the order in which services start, restart and are removed")),
+    ("networks:list|map networks.*:map networks.*.aliases:list links:list", Supported("Attaches a direct service to the project's Docker networks, and defines the hostnames for service discovery")),
     ("container_name", Supported("A hostname of the service. If the service is replaced stop-first and the name is free, also the name of its container")),
-    ("healthcheck healthcheck.test healthcheck.interval healthcheck.timeout healthcheck.retries healthcheck.start_period healthcheck.disable", Supported("Sets the component field `health`. The check gates the release and `depends_on`. Later failures raise a problem, but do not restart the container")),
-    ("restart deploy.restart_policy deploy.restart_policy.condition", Supported("Sets the component field `restart_policy`. Without `always` or `unless-stopped`, a service that exits with code 0 is not restarted. A service that fails is restarted, unless the policy is `no`")),
-    ("deploy deploy.mode deploy.replicas scale", Supported("Sets the component field `instances`")),
-    ("deploy.resources deploy.resources.limits deploy.resources.limits.cpus deploy.resources.limits.memory deploy.resources.limits.pids deploy.resources.reservations deploy.resources.reservations.memory mem_limit mem_reservation cpus", Supported("Sets the component fields `memory`, `cpu` and `pids_limit`")),
-    ("deploy.placement deploy.placement.constraints", Supported("Sets the component field `constraints`")),
-    ("deploy.update_config.failure_action", Supported("`pause` halts a failed release once this service has changed, and `rollback` lets it roll back even after a new image has run on the service's volume")),
-    ("deploy.update_config deploy.update_config.order", Supported("Sets the update strategy. With `start-first`, the service has no published ports or static address")),
+    ("healthcheck:map healthcheck.test:command healthcheck.interval healthcheck.timeout healthcheck.retries healthcheck.start_period healthcheck.disable:bool", Supported("Sets the component field `health`. The check gates the release and `depends_on`. Later failures raise a problem, but do not restart the container")),
+    ("restart:no,false,always,on-failure,unless-stopped deploy.restart_policy:map deploy.restart_policy.condition:none,on-failure,any,always,unless-stopped", Supported("Sets the component field `restart_policy`. Without `always` or `unless-stopped`, a service that exits with code 0 is not restarted. A service that fails is restarted, unless the policy is `no`")),
+    ("deploy:map deploy.mode:replicated,global,replicated-job deploy.replicas scale", Supported("Sets the component field `instances`")),
+    ("deploy.resources:map deploy.resources.limits:map deploy.resources.limits.cpus deploy.resources.limits.memory deploy.resources.limits.pids deploy.resources.reservations:map deploy.resources.reservations.memory mem_limit mem_reservation cpus", Supported("Sets the component fields `memory`, `cpu` and `pids_limit`")),
+    ("deploy.placement:map deploy.placement.constraints:list", Supported("Sets the component field `constraints`")),
+    ("deploy.update_config.failure_action:rollback,pause,continue", Supported("`pause` halts a failed release once this service has changed, and `rollback` lets it roll back even after a new image has run on the service's volume")),
+    ("deploy.update_config:map deploy.update_config.order", Supported("Sets the update strategy. With `start-first`, the service has no published ports or static address")),
     ("stop_signal stop_grace_period", Supported("Sets the component field `stop`")),
-    ("logging logging.driver logging.options", Supported("Sets the component field `log`")),
-    ("profiles extends label_file", Supported("Works as in Docker Compose")),
-    ("privileged tty stdin_open domainname dns dns_search dns_opt group_add cpu_shares cpuset memswap_limit mem_swappiness oom_kill_disable oom_score_adj device_cgroup_rules runtime volumes[].bind.propagation volumes[].bind.selinux", Supported("Passed to Docker. Values that affect the node require approval (`--allow`)")),
+    ("logging:map logging.driver logging.options:map", Supported("Sets the component field `log`")),
+    ("profiles:list extends:text|map extends.service extends.file label_file:text|list", Supported("Works as in Docker Compose")),
+    ("privileged:bool tty:bool stdin_open:bool domainname dns:text|list dns_search:text|list dns_opt:list group_add:list cpu_shares cpuset memswap_limit mem_swappiness oom_kill_disable:bool oom_score_adj device_cgroup_rules:list runtime volumes[].bind.propagation volumes[].bind.selinux", Supported("Passed to Docker. Values that affect the node require approval (`--allow`)")),
     ("network_mode pid ipc uts userns_mode cgroup", Supported("`host` requires approval (`--allow`). `service:NAME` and `container:NAME` are rejected")),
-    ("gpus deploy.resources.reservations.devices", Supported("Sets the component field `gpus`")),
+    ("gpus:text|list gpus[]:any deploy.resources.reservations.devices:list deploy.resources.reservations.devices[]:any", Supported("Sets the component field `gpus`")),
     ("cpu_period cpu_quota", Supported("Sets the component field `cpu`")),
-    ("attach develop annotations deploy.labels cpu_count cpu_percent deploy.endpoint_mode deploy.rollback_config deploy.placement.preferences deploy.update_config.parallelism deploy.update_config.delay deploy.update_config.monitor deploy.update_config.max_failure_ratio deploy.restart_policy.delay deploy.restart_policy.max_attempts deploy.restart_policy.window deploy.resources.reservations.cpus healthcheck.start_interval ports[].mode ports[].name volumes[].consistency networks.*.priority build.cache_from build.cache_to build.tags build.labels build.platforms build.provenance build.sbom secrets[].uid secrets[].gid secrets[].mode configs[].uid configs[].gid configs[].mode", Harmless),
+    ("attach:bool develop:any annotations:list|map deploy.labels:list|map cpu_count cpu_percent deploy.endpoint_mode deploy.rollback_config:any deploy.placement.preferences:any deploy.update_config.parallelism deploy.update_config.delay deploy.update_config.monitor deploy.update_config.max_failure_ratio deploy.restart_policy.delay deploy.restart_policy.max_attempts deploy.restart_policy.window deploy.resources.reservations.cpus healthcheck.start_interval ports[].mode ports[].name volumes[].consistency volumes[].volume.labels:list|map networks.*.priority build.cache_from:list build.cache_to:list build.tags:list build.labels:list|map build.platforms:list build.provenance build.sbom secrets[].uid secrets[].gid secrets[].mode configs[].uid configs[].gid configs[].mode build.secrets[].uid build.secrets[].gid build.secrets[].mode", Harmless),
     ("networks.*.ipv4_address networks.*.ipv6_address", Supported("Gives a direct service a static address in a subnet of the file. The service is then replaced stop-first")),
     ("networks.*.gw_priority", Ignored("Docker chooses the default route")),
-    ("networks.*.link_local_ips networks.*.mac_address networks.*.driver_opts networks.*.interface_name mac_address", Ignored("Maelstrom assigns container addresses; connect to the service by name")),
-    ("external_links", Supported("Adds an alias for a service of another project on a shared network")),
-    ("cpu_rt_period cpu_rt_runtime blkio_config storage_opt cgroup_parent", Ignored("only CPU and memory limits are supported; use `cpus` and `mem_limit`")),
+    ("networks.*.link_local_ips:list networks.*.mac_address networks.*.driver_opts:map networks.*.interface_name mac_address", Ignored("Maelstrom assigns container addresses; connect to the service by name")),
+    ("external_links:list", Supported("Adds an alias for a service of another project on a shared network")),
+    ("cpu_rt_period cpu_rt_runtime blkio_config:any storage_opt:map cgroup_parent", Ignored("only CPU and memory limits are supported; use `cpus` and `mem_limit`")),
     ("deploy.placement.max_replicas_per_node", Ignored("multiple instances may run on one node; to set a per-node limit, use `x-maelstrom: {instances: {per_node: N}}`")),
+    ("build.no_cache_filter:text|list", Ignored("all stages use the cache; use `no_cache` instead")),
     ("volumes[].bind.recursive", Ignored("the Docker default is used; remove this key")),
-    ("post_start pre_stop", Unsupported("remove the hook, and run its command from `command` or `entrypoint`")),
-    ("volumes[].volume.subpath volumes[].image", Unsupported("only whole volumes can be mounted; use a separate volume")),
-    ("isolation credential_spec", Unsupported("this key applies only to Windows containers; remove the key")),
+    ("post_start:any pre_stop:any", Unsupported("remove the hook, and run its command from `command` or `entrypoint`")),
+    ("volumes[].volume.subpath volumes[].image:any", Unsupported("only whole volumes can be mounted; use a separate volume")),
+    ("isolation credential_spec:any", Unsupported("this key applies only to Windows containers; remove the key")),
     ("use_api_socket", Unsupported("to use the Docker API, mount /var/run/docker.sock instead (registry credentials are not copied into containers)")),
-    ("deploy.resources.reservations.generic_resources", Unsupported("this key applies only to Docker Swarm; request a GPU with `gpus: all` instead")),
-    ("models provider", Unsupported("Docker Compose plugins do not run on the nodes; define the dependency as a regular service with an image")),
-    ("pre_start", Unsupported("move each step into a separate service, and depend on it with `condition: service_completed_successfully`")),
+    ("deploy.resources.reservations.generic_resources:any", Unsupported("this key applies only to Docker Swarm; request a GPU with `gpus: all` instead")),
+    ("models:any provider:any", Unsupported("Docker Compose plugins do not run on the nodes; define the dependency as a regular service with an image")),
+    ("pre_start:any", Unsupported("move each step into a separate service, and depend on it with `condition: service_completed_successfully`")),
 ];
 
 /// The top-level keys.
 #[rustfmt::skip]
 pub(super) const TOP_LEVEL_KEYS: &[(&str, KeySupport)] = &[
     ("name", Supported("Sets the project name")),
-    ("services", Supported("Creates components named `PROJECT-service`")),
-    ("volumes volumes.*.name volumes.*.external volumes.*.driver volumes.*.driver_opts", Supported("Creates volumes named `PROJECT_volume`")),
-    ("networks networks.*.external networks.*.name networks.*.internal networks.*.driver", Supported("Creates a Docker network for the project. Projects that use the same name reach each other through the service mesh. The `macvlan` and `ipvlan` drivers are rejected")),
-    ("secrets secrets.*.file secrets.*.environment secrets.*.external secrets.*.name", Supported("Defines secrets that services can mount")),
-    ("configs configs.*.file configs.*.content configs.*.environment configs.*.external configs.*.name", Supported("Defines configuration files that services can mount")),
-    ("networks.*.driver_opts networks.*.enable_ipv6 networks.*.ipam networks.*.ipam.config networks.*.ipam.config[].subnet networks.*.ipam.config[].gateway", Supported("Passed to Docker for direct services. All but the MTU require `--allow network`")),
-    ("networks.*.enable_ipv4 networks.*.ipam.options networks.*.ipam.config[].ip_range networks.*.ipam.config[].aux_addresses", Ignored("services without a static address get any IPv4 address of the subnet")),
-    ("version volumes.*.labels networks.*.attachable networks.*.labels networks.*.ipam.driver secrets.*.labels configs.*.labels", Harmless),
-    ("include", Supported("Works as in Docker Compose for local files")),
-    ("models", Unsupported("Docker Model Runner is not available; add the model server as a service")),
+    ("services:map services.*:map", Supported("Creates components named `PROJECT-service`")),
+    ("volumes:map volumes.*:map volumes.*.name volumes.*.external:bool|map volumes.*.external.name volumes.*.driver volumes.*.driver_opts:map", Supported("Creates volumes named `PROJECT_volume`")),
+    ("networks:map networks.*:map networks.*.external:bool|map networks.*.external.name networks.*.name networks.*.internal:bool networks.*.driver", Supported("Creates a Docker network for the project. Projects that use the same name reach each other through the service mesh. The `macvlan` and `ipvlan` drivers are rejected")),
+    ("secrets:map secrets.*:map secrets.*.file secrets.*.environment secrets.*.external:bool|map secrets.*.external.name secrets.*.name", Supported("Defines secrets that services can mount")),
+    ("configs:map configs.*:map configs.*.file configs.*.content configs.*.environment configs.*.external:bool|map configs.*.external.name configs.*.name", Supported("Defines configuration files that services can mount")),
+    ("networks.*.driver_opts:map networks.*.enable_ipv6:bool networks.*.ipam:map networks.*.ipam.config:list networks.*.ipam.config[]:map networks.*.ipam.config[].subnet networks.*.ipam.config[].gateway", Supported("Passed to Docker for direct services. All but the MTU require `--allow network`")),
+    ("networks.*.enable_ipv4:bool networks.*.ipam.options:map networks.*.ipam.config[].ip_range networks.*.ipam.config[].aux_addresses:map", Ignored("services without a static address get any IPv4 address of the subnet")),
+    ("version volumes.*.labels:list|map networks.*.attachable:bool networks.*.labels:list|map networks.*.ipam.driver secrets.*.labels:list|map configs.*.labels:list|map", Harmless),
+    ("include:list include[]:text|map include[].path:text|list include[].env_file:text|list include[].project_directory", Supported("Works as in Docker Compose for local files")),
+    ("models:any", Unsupported("Docker Model Runner is not available; add the model server as a service")),
 ];
-
-/// Keys whose value must be a scalar.
-const SCALAR_KEYS: &str = "image user hostname working_dir restart container_name network_mode stop_signal \
-                      stop_grace_period shm_size mem_limit mem_reservation cpus scale deploy.replicas deploy.mode \
-                      pull_policy platform privileged read_only init";
-
-/// The keys that must be a map.
-const MAP_KEYS: &str =
-    "deploy healthcheck logging ulimits deploy.resources deploy.resources.limits services";
-
-/// Keys with enumerated values. A value may have a `:count` suffix.
-#[rustfmt::skip]
-const ENUM_KEYS: [(&str, &str); 4] = [
-    ("restart", "no, false, always, on-failure, unless-stopped"),
-    ("deploy.mode", "replicated, global, replicated-job"),
-    ("deploy.restart_policy.condition", "none, on-failure, any, always, unless-stopped"),
-    ("depends_on.*.condition", "service_started, service_healthy, service_completed_successfully"),
-];
-
-/// Returns the key's allowed values if `value` is not among them.
-fn choices(path: &str, value: &Node) -> Option<&'static str> {
-    let (_, allowed) = ENUM_KEYS.iter().find(|(key, _)| *key == path)?;
-    let word = value
-        .text()?
-        .split(':')
-        .next()
-        .filter(|word| !word.is_empty())?;
-    allowed
-        .split(", ")
-        .all(|choice| choice != word)
-        .then_some(allowed)
-}
-
-/// Reports unknown, unsupported and malformed keys under `node`.
-pub(super) fn check(
-    table: &[(&str, KeySupport)],
-    node: &Node,
-    prefix: &str,
-    diagnostics: &Diagnostics,
-) {
-    let all = || {
-        table
-            .iter()
-            .flat_map(|(keys, how)| keys.split(' ').map(move |key| (key, *how)))
-    };
-    let has_below = |start: &str| all().any(|(key, _)| key.starts_with(start));
-    for (name, value) in node.entries() {
-        if name.starts_with("x-") {
-            if let Some(near) = nearest(name, ["x-maelstrom"]).filter(|near| near != name) {
-                diagnostics.warn(value, format!("{name} is ignored; did you mean {near}?"));
-            }
-            continue;
-        }
-        let path = format!("{prefix}{name}");
-        let display_name = path.replace("[]", "").replace(".*", "");
-        match all().find(|(key, _)| *key == path).map(|(_, how)| how) {
-            None => {
-                let siblings = all().filter_map(|(key, _)| key.strip_prefix(prefix));
-                let near = nearest(name, siblings.filter(|key| !key.contains('.')));
-                let near = did_you_mean(';', near);
-                diagnostics.error(
-                    value,
-                    format!("{display_name} is not a valid Compose key{near}"),
-                );
-            }
-            Some(_) if matches!(value.value, Value::Null) => {}
-            Some(Harmless) => diagnostics.harmless(&display_name),
-            Some(Ignored(reason)) => {
-                diagnostics.warn(value, format!("{display_name} is ignored: {reason}"))
-            }
-            Some(Unsupported(reason)) => {
-                diagnostics.error(value, format!("{display_name} is not supported: {reason}"))
-            }
-            Some(Supported(_))
-                if SCALAR_KEYS.split(' ').any(|key| key == path) && value.text().is_none() =>
-            {
-                diagnostics.error(
-                    value,
-                    format!("`{display_name}` must be a single value, not a list or map"),
-                );
-            }
-            Some(Supported(_)) if MAP_KEYS.split(' ').any(|key| key == path) && !value.is_map() => {
-                diagnostics.error(value, format!("`{display_name}` must be a map"));
-            }
-            Some(Supported(_)) if let Some(allowed) = choices(&path, value) => {
-                diagnostics.error(value, format!("`{display_name}` must be one of {allowed}"));
-            }
-            Some(Supported(_)) => {
-                let below = |node, prefix: String| check(table, node, &prefix, diagnostics);
-                if has_below(&format!("{path}[].")) {
-                    value
-                        .items()
-                        .iter()
-                        .for_each(|item| below(item, format!("{path}[].")));
-                } else if has_below(&format!("{path}.*.")) {
-                    value
-                        .entries()
-                        .iter()
-                        .for_each(|(_, child)| below(child, format!("{path}.*.")));
-                } else if has_below(&format!("{path}.")) {
-                    below(value, format!("{path}."));
-                }
-            }
-        }
-    }
-}

@@ -24,6 +24,7 @@ pub mod fuzz;
 mod inputs;
 mod keys;
 mod loader;
+mod merge;
 mod mounts;
 mod networks;
 mod options;
@@ -31,6 +32,7 @@ mod package;
 mod permissions;
 mod ports;
 mod preview;
+mod schema;
 mod service;
 mod sleep;
 mod snapshots;
@@ -221,7 +223,7 @@ impl ComposeFiles {
                 diagnostics,
             )?);
         }
-        let root = Node::merged(documents.clone())?;
+        let root = merge::merge_all(documents.clone())?;
         let in_file = root
             .get("name")
             .map(|name| variables.interpolated(name, diagnostics));

@@ -9,8 +9,10 @@ use std::rc::Rc;
 
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
+use super::merge::{merge, merge_all};
 use super::mounts::normal;
 use super::permissions::{Permission, PermissionKind, escapes};
+use super::schema::{KeyPath, check_structure};
 use super::variables::parse_env_file;
 use super::yaml::{Node, Scope, Value, read_text};
 
@@ -48,15 +50,16 @@ struct Loader<'a> {
 impl Loader<'_> {
     fn project(&mut self, mut documents: Vec<Node>, depth: usize) -> Option<Node> {
         for document in &mut documents {
+            check_structure(&KeyPath::default(), document, self.diagnostics);
             for entry in document.take("include").iter().flat_map(Node::items) {
                 let mut imported = self.include(entry, depth)?;
                 imported.location = document.location.clone();
                 let own = std::mem::replace(document, imported);
-                document.merge(own);
+                merge(&KeyPath::default(), document, own);
             }
             self.extend_services(document)?;
         }
-        let mut root = Node::merged(documents)?;
+        let mut root = merge_all(documents)?;
         root.remove_resets();
         for path in ["environment", "labels", "build.args"] {
             root.visit(
@@ -172,8 +175,9 @@ impl Loader<'_> {
                     }
                 };
                 self.diagnostics.charge(base.size()).then_some(())?;
+                check_structure(&KeyPath::service(), &base, self.diagnostics);
                 base.location = service.location.clone();
-                base.merge(service.clone());
+                merge(&KeyPath::service(), &mut base, service.clone());
                 *service = base;
             }
         }

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::service::{Service, bytes};
 use super::tree::Keep;
 use super::yaml::Node;
-use super::{ComposeFiles, Listing, LocalTree, Project};
+use super::{ComposeFiles, Listing, LocalTree, Project, merge};
 
 /// Distinguishes the volume of a local path from a top-level volume of the same name.
 pub const LOCAL_SUFFIX: &str = "__local";
@@ -78,7 +78,8 @@ impl<'a> Mount<'a> {
         let is_path = node.get_text("type") == Some("bind")
             || source.is_some_and(|source| source.starts_with(['.', '/', '~']));
         let target = normal(Path::new(target)).to_string_lossy().into_owned();
-        (source != Some("")).then_some(Self {
+        let lacks_source = source.map_or(is_path, str::is_empty);
+        (!lacks_source).then_some(Self {
             node,
             source,
             target,
@@ -338,7 +339,7 @@ impl MountTranslator<'_> {
             } else {
                 service.diagnostics.error(
                     item,
-                    "invalid mount: expected SOURCE:TARGET or SOURCE:TARGET:ro",
+                    "invalid mount: expected SOURCE:TARGET or SOURCE:TARGET:ro, or `source` and `target`",
                 );
             }
         }
@@ -581,15 +582,7 @@ impl MountTranslator<'_> {
                 format!("{source} is not defined in the top-level `{kind}`"),
             );
         };
-        let directory = Path::new(if kind == "secrets" {
-            "/run/secrets"
-        } else {
-            "/"
-        });
-        let target = directory
-            .join(item.get_text("target").unwrap_or(source))
-            .to_string_lossy()
-            .into_owned();
+        let target = merge::target(kind, item).to_string_lossy().into_owned();
         let file = declared
             .get_text("file")
             .map(|file| self.files.local_path(file));
@@ -640,8 +633,11 @@ impl MountTranslator<'_> {
             }
             // An `external` secret or config refers to an existing setting created with
             // `maelctl cfg put`.
-            _ if declared.get("external").is_some() => {
-                let name = declared.get_text("name").unwrap_or(source);
+            _ if is_external(declared) => {
+                let name = declared.get_text("name");
+                let name = name
+                    .or_else(|| declared.get_text("external.name"))
+                    .unwrap_or(source);
                 return service.push("cfg", item, json!({"name": name, "file": target}));
             }
             _ => Err(format!(

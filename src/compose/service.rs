@@ -395,10 +395,8 @@ impl Service<'_> {
                         format!("variable {name} has no value, so it is left unset"),
                     );
                 }
-                (Value::List(_) | Value::Map(_), _) => self.diagnostics.error(
-                    &value,
-                    format!("variable {name} must be a single value, not a list or map"),
-                ),
+                // The check of the file's structure has reported it.
+                (Value::List(_) | Value::Map(_), _) => {}
             }
         }
         let made_of_secrets = self.find_secrets(files);

@@ -9,6 +9,7 @@ use serde_json::{Value as Json, json};
 use super::keys::{KeySupport, SERVICE_KEYS, TOP_LEVEL_KEYS};
 use super::*;
 
+mod differential;
 mod loader;
 mod preview;
 mod sleep;
@@ -172,11 +173,13 @@ fn compose_reference_is_up_to_date() {
     let row = |(keys, support): &(&str, KeySupport)| {
         let advice = ALTERNATIVES
             .iter()
-            .find(|(first, _)| keys.split(' ').next() == Some(*first))
+            .find(|(first, _)| keys.split([' ', ':']).next() == Some(*first))
             .map(|(_, text)| format!(". {text}"))
             .unwrap_or_default();
         let keys = keys
             .split(' ')
+            .filter_map(|key| key.split(':').next())
+            .filter(|path| !path.ends_with([']', '*']))
             .map(|key| format!("`{}`", key.replace("[]", "").replace(".*", "")));
         let behavior = match support {
             KeySupport::Supported(text) => (*text).to_owned(),

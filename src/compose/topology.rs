@@ -139,14 +139,10 @@ impl Service<'_> {
         let node = self.node.clone();
         let action = node.get("deploy.update_config.failure_action");
         let at = action.unwrap_or(&node);
-        match action.and_then(Node::text) {
+        match node.get_text("deploy.update_config.failure_action") {
             Some("rollback") => self.set("rollout.rollback", at, true),
             // A release that halts still starts all that it can.
-            Some("pause" | "continue") => self.set("rollout.rollback", at, false),
-            Some(_) => {
-                let text = "invalid `failure_action`: expected `rollback`, `pause` or `continue`";
-                self.diagnostics.error(at, text);
-            }
+            Some(_) => self.set("rollout.rollback", at, false),
             None if is_application => self.set("rollout.rollback", at, true),
             None => {}
         }

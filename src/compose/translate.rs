@@ -13,11 +13,13 @@ use maelstrom_model::{Component, Source, ValidationErrors};
 use serde_json::{Value as Json, json};
 
 use super::diagnostics::Diagnostics;
+use super::merge::keep_last_for_each_target;
+use super::schema::{KeyPath, check_values};
 use super::service::Service;
 use super::topology::Topology;
 use super::yaml::{Node, Value};
 use super::{
-    ComposeFiles, Filter, Permission, Preview, Project, build_context, keys, loader, mounts, ports,
+    ComposeFiles, Filter, Permission, Preview, Project, build_context, loader, mounts, ports,
     snapshots,
 };
 
@@ -58,8 +60,15 @@ impl ComposeFiles {
         builds: bool,
         diagnostics: &Diagnostics,
     ) -> Option<Project> {
-        keys::check(keys::TOP_LEVEL_KEYS, &self.root, "", diagnostics);
-        let kept = ["volumes", "networks", "secrets", "configs", "x-maelstrom"];
+        let kept = [
+            "version",
+            "volumes",
+            "networks",
+            "secrets",
+            "configs",
+            "models",
+            "x-maelstrom",
+        ];
         let top = self
             .root
             .entries()
@@ -70,6 +79,7 @@ impl ComposeFiles {
             diagnostics,
         );
         loader::rebase(&mut top, &self.dir, diagnostics);
+        check_values(&KeyPath::default(), &top, diagnostics);
         for (key, node) in top.entries_at("x-maelstrom") {
             if !["failover", "host", "idle", "infer"].contains(&&**key) {
                 diagnostics.error(
@@ -244,6 +254,7 @@ impl ComposeFiles {
             }
             let mut node = self.variables.interpolated_service(node, diagnostics);
             loader::rebase(&mut node, &self.dir, diagnostics);
+            keep_last_for_each_target(&mut node);
             if self
                 .one_off
                 .as_ref()
@@ -261,7 +272,7 @@ impl ComposeFiles {
                 );
                 continue;
             }
-            keys::check(keys::SERVICE_KEYS, &node, "", diagnostics);
+            check_values(&KeyPath::service(), &node, diagnostics);
             if let Err(error) = maelstrom_base::id::check_name(&component) {
                 diagnostics.error(&node, format!("component name {component} {error}"));
             } else if services.iter().any(|other| other.component == component) {

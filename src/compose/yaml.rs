@@ -1,14 +1,11 @@
 //! A YAML tree with line numbers. Anchors and `<<` merge keys are resolved. Scalars are kept
 //! verbatim as strings, unless [`Node::canonicalize_scalar`] is called.
-//!
-//! Also merges trees by Docker Compose's rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use maelstrom_base::hash::hash64;
 use serde_json::Value as Json;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
@@ -25,20 +22,6 @@ const NODE_SIZE: usize = 64;
 
 const DEPTH_MAX: usize = 64;
 
-/// Keys whose lists are replaced on merge. Other lists are concatenated.
-const REPLACE_ON_MERGE_KEYS: [&str; 3] = ["command", "entrypoint", "test"];
-
-/// The keys that may be a map, or a list of `NAME` or `NAME=VALUE`.
-const MAP_OR_LIST_KEYS: [&str; 7] = [
-    "additional_contexts",
-    "environment",
-    "labels",
-    "args",
-    "sysctls",
-    "depends_on",
-    "networks",
-];
-
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     /// Source location. For a map value, this is the line of its key.
@@ -46,7 +29,7 @@ pub(super) struct Node {
     pub(super) value: Value,
     /// Whether the value is tagged `!override` or `!reset`, and so replaces the value from an
     /// earlier file.
-    replaces: bool,
+    pub(super) replaces: bool,
     /// Whether the value is an unquoted, untagged scalar.
     is_plain: bool,
     /// Set if the value comes from an included or extended file.
@@ -123,9 +106,17 @@ impl Node {
         }
     }
 
+    /// Reads the booleans of YAML 1.1, as Docker Compose does.
+    pub(super) fn as_bool(&self) -> Option<bool> {
+        match self.text()?.to_ascii_lowercase().as_str() {
+            "true" | "yes" | "on" | "y" => Some(true),
+            "false" | "no" | "off" | "n" => Some(false),
+            _ => None,
+        }
+    }
+
     pub(super) fn is_true(&self) -> bool {
-        let text = self.text().unwrap_or_default().to_ascii_lowercase();
-        ["true", "yes", "on", "y"].contains(&&*text)
+        self.as_bool() == Some(true)
     }
 
     pub(super) fn is_map(&self) -> bool {
@@ -299,61 +290,6 @@ impl Node {
                 .iter()
                 .map(|(key, value)| (key.clone(), value.json()))
                 .collect(),
-        }
-    }
-
-    /// Merges each file into the ones before it.
-    pub(super) fn merged(documents: Vec<Self>) -> Option<Self> {
-        documents.into_iter().reduce(|mut root, later| {
-            root.merge(later);
-            root
-        })
-    }
-
-    /// Merges the tree of a later file into this one.
-    pub(super) fn merge(&mut self, later: Self) {
-        match (&mut self.value, later.value, later.replaces) {
-            (Value::Map(entries), Value::Map(new), false) => {
-                for (key, mut node) in new {
-                    match entries.iter_mut().find(|(name, _)| *name == key) {
-                        None => entries.push((key, node)),
-                        Some((_, old)) if REPLACE_ON_MERGE_KEYS.contains(&&*key) => *old = node,
-                        Some((_, old)) => {
-                            for side in [&mut *old, &mut node] {
-                                if MAP_OR_LIST_KEYS.contains(&&*key)
-                                    && matches!(side.value, Value::List(_))
-                                {
-                                    side.value = Value::Map(side.pairs());
-                                } else if key == "build" && side.text().is_some() {
-                                    side.value =
-                                        Value::Map(vec![("context".to_owned(), side.clone())]);
-                                } else if ["env_file", "label_file", "tmpfs", "dns", "dns_search"]
-                                    .contains(&&*key)
-                                    && side.text().is_some()
-                                {
-                                    side.value = Value::List(side.items().to_vec());
-                                }
-                            }
-                            old.merge(node);
-                        }
-                    }
-                }
-            }
-            (Value::List(items), Value::List(new), false) => {
-                // Equal relative paths from different directories are not duplicates.
-                let key = |item: &Self| {
-                    let dir = item
-                        .scope
-                        .as_ref()
-                        .map(|scope| hash64(scope.dir.as_os_str().as_encoded_bytes()));
-                    (item.json().to_string(), dir)
-                };
-                let repeated: BTreeSet<_> = new.iter().map(key).collect();
-                items.retain(|item| !repeated.contains(&key(item)));
-                items.extend(new);
-            }
-            (Value::Map(_) | Value::List(_), Value::Null, false) => {}
-            (_, value, _) => *self = Self { value, ..later },
         }
     }
 
