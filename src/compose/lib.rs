@@ -103,7 +103,7 @@ impl Options {
     /// The value of `COMPOSE_FILE`, which may be set in the `.env` of the working directory.
     pub fn listed_files(&self) -> Option<String> {
         // Loading the project reads the variables again, and reports their diagnostics.
-        let variables = Variables::read(self, &self.working_dir, &Diagnostics::default());
+        let variables = Variables::read(self, &self.working_dir, None, &Diagnostics::default());
         let listed = variables.get("COMPOSE_FILE");
         listed.filter(|list| !list.is_empty()).map(str::to_owned)
     }
@@ -178,6 +178,7 @@ impl ComposeFiles {
             Some(dir) => dir.to_owned(),
             None => options.working_dir.clone(),
         };
+        let mut outer_dir = None;
         if paths.is_empty() && options.generated.is_none() {
             let listed_files = options.listed_files();
             let listed = listed_files.as_deref();
@@ -186,6 +187,9 @@ impl ComposeFiles {
             dir = mounts::normal(paths.first()?.parent()?);
             // Only the caller may select files elsewhere; `.env` and symlinks belong to the project.
             let is_explicit = listed.is_some() && options.environment.contains_key("COMPOSE_FILE");
+            if listed.is_some() && dir != options.working_dir {
+                outer_dir = Some(options.working_dir.as_path());
+            }
             let boundary = listed.map_or(&dir, |_| &options.working_dir);
             if !is_explicit
                 && let Some(path) = paths
@@ -202,7 +206,7 @@ impl ComposeFiles {
             }
         }
         let dir = mounts::normal(&dir);
-        let variables = Variables::read(options, &dir, diagnostics);
+        let variables = Variables::read(options, &dir, outer_dir, diagnostics);
         // `maelctl run` has no such flag.
         if options.one_off.is_none() {
             let selection = Selection::new("--file=", &paths, &dir, !options.files.is_empty());

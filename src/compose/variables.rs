@@ -36,57 +36,62 @@ pub(super) fn argument_setting(name: &str, value: &str) -> Option<String> {
 pub(super) struct Variables(BTreeMap<String, String>);
 
 impl Variables {
-    pub(super) fn read(options: &Options, dir: &Path, diagnostics: &Diagnostics) -> Self {
+    /// Reads the env files that the caller names, or else the `.env` of the project directory `dir`. One
+    /// in `outer_dir`, which has led there with `COMPOSE_FILE`, takes precedence.
+    pub(super) fn read(
+        options: &Options,
+        dir: &Path,
+        outer_dir: Option<&Path>,
+        diagnostics: &Diagnostics,
+    ) -> Self {
         let mut environment = options.environment.clone();
         // A file could otherwise pass the caller's credentials to its own containers.
         environment.remove("MAEL_TOKEN");
         if options.preview.is_some() {
             environment.retain(|name, _| SHELL_VARIABLES.contains(&name.as_str()));
         }
+
         let shell = |name: &str| environment.get(name).map(String::as_str);
         let mut names = options.env_files.clone();
         if names.is_empty() {
             let listed = shell("COMPOSE_ENV_FILES").unwrap_or_default().split(',');
             names.extend(listed.filter(|name| !name.is_empty()).map(PathBuf::from));
         }
-        let mut base = options.working_dir.as_path();
         let is_disabled = options.generated.is_some()
             || options.preview.is_some()
             || matches!(
                 shell("COMPOSE_DISABLE_ENV_FILE"),
                 Some("1" | "true" | "True" | "TRUE")
             );
-        if names.is_empty() && !is_disabled && dir.join(".env").is_file() {
-            if escapes(&dir.join(".env"), dir) {
-                diagnostics.fail(
-                    "`.env` links to a file outside the project directory; to load it anyway, add `--env-file .env`",
-                );
-            } else {
-                base = dir;
-                names.push(".env".into());
-            }
+
+        // In a group, the last file wins. Among groups, the first does.
+        let given = names.iter().map(|name| options.working_dir.join(name));
+        let mut groups: Vec<Vec<_>> = vec![given.collect()];
+        if names.is_empty() && !is_disabled {
+            let dirs = outer_dir.into_iter().chain([dir]);
+            groups.extend(dirs.filter_map(|dir| Some(vec![default_env_file(dir, diagnostics)?])));
         }
         if options.generated.is_none() {
-            let paths: Vec<_> = names.iter().map(|name| base.join(name)).collect();
-            let selection =
-                Selection::new("--env-file=", &paths, dir, !options.env_files.is_empty());
+            let is_given = !options.env_files.is_empty();
+            let selection = Selection::new("--env-file=", &groups.concat(), dir, is_given);
             diagnostics.selections.borrow_mut().push(selection);
         }
-        let mut all = BTreeMap::new();
-        for name in names {
-            match read_text(&base.join(&name)) {
-                Ok(text) => parse_env_file(
-                    &text,
-                    &name.to_string_lossy(),
-                    &shell,
-                    &mut all,
-                    diagnostics,
-                ),
-                Err(error) => diagnostics.fail(format!("cannot read {}: {error}", name.display())),
+
+        for paths in groups {
+            let outer = |name: &str| environment.get(name).map(String::as_str);
+            let mut all = BTreeMap::new();
+            for path in paths {
+                let name = path.strip_prefix(&options.working_dir).unwrap_or(&path);
+                let name = name.to_string_lossy();
+                match read_text(&path) {
+                    Ok(text) => parse_env_file(&text, &name, &outer, &mut all, diagnostics),
+                    Err(error) => diagnostics.fail(format!("cannot read {name}: {error}")),
+                }
             }
+            all.append(&mut environment);
+            environment = all;
         }
-        all.extend(environment);
-        Self(all)
+        Self(environment)
     }
 
     /// The variables of a preview's env files.
@@ -170,6 +175,17 @@ impl Variables {
     pub(super) fn interpolated(&self, node: &Node, diagnostics: &Diagnostics) -> Node {
         interpolate_tree(node, &|name| self.get(name), diagnostics)
     }
+}
+
+fn default_env_file(dir: &Path, diagnostics: &Diagnostics) -> Option<PathBuf> {
+    let path = Some(dir.join(".env")).filter(|path| path.is_file())?;
+    if escapes(&path, dir) {
+        diagnostics.fail(
+            "`.env` links to a file outside the project directory; to load it anyway, add `--env-file .env`",
+        );
+        return None;
+    }
+    Some(path)
 }
 
 fn included_default<'a>(node: &'a Node, name: &str) -> Option<&'a str> {

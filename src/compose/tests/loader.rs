@@ -156,3 +156,20 @@ fn build_options_need_consent_and_cannot_inject_a_secret_source() {
         r#"--secret="id=x"",src=/etc/passwd","env=MAEL_BUILD_SECRET_0""#
     );
 }
+
+#[test]
+fn an_env_file_that_names_the_compose_file_applies_in_full() {
+    let file = "services: {a: {image: x, profiles: [on], environment: [A, B]}}";
+    let project = good(&[
+        (
+            ".env",
+            "COMPOSE_FILE=docker/compose.yaml\nCOMPOSE_PROFILES=on\nA=outer",
+        ),
+        ("docker/.env", "A=inner\nB=${A}"),
+        ("docker/compose.yaml", file),
+    ]);
+    assert_eq!(
+        doc(&project, "a")["env"],
+        json!({"A": "outer", "B": "outer"})
+    );
+}
