@@ -54,6 +54,7 @@ impl fmt::Display for Diagnostic {
 pub struct Diagnostics {
     all: RefCell<BTreeSet<Diagnostic>>,
     harmless: RefCell<BTreeSet<String>>,
+    unset: RefCell<BTreeSet<String>>,
     expanded: Cell<usize>,
     pub(super) inputs: RefCell<BTreeMap<String, Input>>,
     pub(super) selections: RefCell<Vec<Selection>>,
@@ -114,6 +115,11 @@ impl Diagnostics {
         self.harmless.borrow_mut().insert(key.to_owned());
     }
 
+    /// Records a variable that is listed without a value, and has none.
+    pub(super) fn unset(&self, name: &str) {
+        self.unset.borrow_mut().insert(name.to_owned());
+    }
+
     /// Counts `bytes` towards [`EXPANSION_MAX`]. Beyond it, records an error and returns false.
     pub(super) fn charge(&self, bytes: usize) -> bool {
         self.expanded.set(self.expanded.get().saturating_add(bytes));
@@ -136,12 +142,19 @@ impl Diagnostics {
 
     /// Takes all diagnostics, sorted by severity (errors last) and then by location.
     pub fn take(&self) -> Vec<Diagnostic> {
-        let harmless: Vec<_> = self.harmless.take().into_iter().collect();
-        if !harmless.is_empty() {
-            self.note_global(format!(
-                "ignored keys that have no effect in Maelstrom: {}",
-                harmless.join(", ")
-            ));
+        for (names, text) in [
+            (
+                self.harmless.take(),
+                "ignored keys that have no effect in Maelstrom",
+            ),
+            (
+                self.unset.take(),
+                "variables without a value, which are left unset",
+            ),
+        ] {
+            if !names.is_empty() {
+                self.note_global(format!("{text}: {}", Vec::from_iter(names).join(", ")));
+            }
         }
         self.all.take().into_iter().collect()
     }

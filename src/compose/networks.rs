@@ -151,6 +151,10 @@ impl Service<'_> {
         let pairs: Vec<_> = keys
             .filter_map(|key| self.node.get(key))
             .flat_map(Node::pairs)
+            .filter(|(name, value)| {
+                let text = value.text().or_else(|| self.doc["env"][name].as_str());
+                text.is_some_and(|text| !text.is_empty())
+            })
             .collect();
         let find = |is_match: fn(&str) -> bool| pairs.iter().find(|(name, _)| is_match(name));
         let is_router = |name: &str| {

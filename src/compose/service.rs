@@ -390,10 +390,10 @@ impl Service<'_> {
                 (Value::Null, Some(text)) => drop(environment.insert(name, text.to_owned())),
                 (Value::Null, None) => {
                     environment.remove(&name);
-                    self.diagnostics.note(
-                        &value,
-                        format!("variable {name} has no value, so it is left unset"),
-                    );
+                    self.diagnostics.unset(&name);
+                    if self.doc.get("image").is_some() {
+                        self.push("unset_env", &value, name);
+                    }
                 }
                 // The check of the file's structure has reported it.
                 (Value::List(_) | Value::Map(_), _) => {}

@@ -173,3 +173,16 @@ fn an_env_file_that_names_the_compose_file_applies_in_full() {
         json!({"A": "outer", "B": "outer"})
     );
 }
+
+#[test]
+fn variables_without_a_value_are_unset_with_one_note() {
+    let file = "services: {a: {image: x, environment: [DEBUG, FROM_SHELL, VIRTUAL_HOST]}}";
+    let (project, text) = read(&[("compose.yaml", file)]);
+
+    let unset = &doc(project.as_ref().expect(&text), "a")["unset_env"];
+    assert_eq!(unset, &json!(["DEBUG", "VIRTUAL_HOST"]));
+    assert_eq!(
+        text,
+        "note: variables without a value, which are left unset: DEBUG, VIRTUAL_HOST\n"
+    );
+}

@@ -57,6 +57,8 @@ pub struct ContainerOptions {
     pub tty: bool,
     pub stdin_open: bool,
     pub internal: bool,
+    /// Variables of the image that the container does not get.
+    pub unset_env: Vec<String>,
     pub domainname: Option<String>,
     pub dns: Vec<String>,
     pub dns_search: Vec<String>,
@@ -155,6 +157,9 @@ fields! { ContainerOptions {
     /// Block outbound traffic, as on an internal Docker network. Service discovery and routes still work
     #[flag(Networking, 30, "BOOL", implicit_value = "true")]
     internal: "internal" flag() = false,
+    /// Remove an environment variable that the image sets
+    #[flag(Runtime, 30, "NAME")]
+    unset_env: "unset_env" with(words) = Vec::new(),
     /// Domain name of the container
     #[flag(Networking, 30, "NAME")]
     domainname: "domainname" parsed(volumes::check_name),

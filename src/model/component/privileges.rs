@@ -183,6 +183,7 @@ impl ContainerOptions {
             tty: _,
             stdin_open: _,
             internal: _,
+            unset_env: _,
             domainname: _,
             dns: _,
             dns_search: _,

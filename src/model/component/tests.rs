@@ -102,7 +102,7 @@ fn an_image_alone_gets_every_default() {
         "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "publish": [], "devices": [], "restart_policy": "always",
     });
     let engine = json!({
-        "tty": false, "stdin_open": false, "internal": false, "domainname": null, "dns": [], "dns_search": [],
+        "tty": false, "stdin_open": false, "internal": false, "unset_env": [], "domainname": null, "dns": [], "dns_search": [],
         "dns_opt": [], "group_add": [], "pid": null, "ipc": null, "uts": null,
         "userns_mode": null, "cgroup": null, "cpu_shares": null, "cpuset": null, "memswap_limit": null,
         "mem_swappiness": null, "oom_score_adj": null, "oom_kill_disable": false, "device_cgroup_rules": [], "gpus": [],

@@ -544,16 +544,25 @@ fn signed(bytes: u64) -> i64 {
 /// `PORT`.
 fn env(spec: &InstanceSpec, owner: &InstanceOwner, port: u16) -> Vec<String> {
     let component = &*spec.component;
-    let mut env: Vec<String> = spec
-        .variables()
-        .into_iter()
-        .map(|(name, value)| format!("{name}={value}"))
-        .collect();
+    let variables = spec.variables();
+
+    // Docker unsets a variable that has no `=`.
+    let mut env = match &component.workload {
+        Workload::Image(image) => image.container.unset_env.clone(),
+        Workload::Command(_) => Vec::new(),
+    };
+    env.retain(|name| !variables.contains_key(name.as_str()));
+
+    env.extend(
+        variables
+            .iter()
+            .map(|(name, value)| format!("{name}={value}")),
+    );
     if component.port_variable && !component.env.contains_key(PORT_VARIABLE) {
         env.push(format!("{PORT_VARIABLE}={port}"));
     }
     if let Some(name) = qualified_hostname(component)
-        && !spec.variables().contains_key("HOSTNAME")
+        && !variables.contains_key("HOSTNAME")
     {
         env.push(format!("HOSTNAME={name}"));
     }
