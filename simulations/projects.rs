@@ -108,7 +108,7 @@ fn plan(before: &Versions, target: &Versions) -> Plan {
             let doc = serde_json::json!({"command": ["app", versions[&component].to_string()], "kind": kind});
             let dependency = Dependency {
                 condition: Condition::Ready,
-                restart: false,
+..Dependency::default()
             };
             let service = Service {
                 component: Component::parse(&component, &doc).expect("a definition"),

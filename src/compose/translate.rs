@@ -317,9 +317,6 @@ impl ComposeFiles {
         for service in services {
             let mut before = BTreeMap::new();
             for (name, entry) in service.dependencies() {
-                let is_optional = entry
-                    .get("required")
-                    .is_some_and(|required| !required.is_true());
                 let is_omitted = self
                     .root
                     .get("services")
@@ -327,7 +324,7 @@ impl ComposeFiles {
                 match services.iter().find(|other| other.name == name) {
                     // `links` follows `depends_on`, and must not override its condition.
                     Some(other) => _ = before.entry(other.component.clone()).or_insert_with(|| dependency(&entry)),
-                    None if is_optional => {}
+                    None if dependency(&entry).optional => {}
                     None if is_omitted => diagnostics.warn(
                         &entry,
                         format!("{} depends on {name}, which is not enabled (inactive profile or 0 replicas)", service.name),
@@ -683,6 +680,7 @@ fn dependency(entry: &Node) -> Dependency {
             Some(_) => Condition::Ready,
         },
         restart: entry.is_on("restart"),
+        optional: entry.get("required").and_then(Node::as_bool) == Some(false),
     }
 }
 

@@ -49,6 +49,9 @@ pub struct Dependency {
     pub condition: Condition,
     /// Whether the dependent restarts when the dependency is replaced.
     pub restart: bool,
+    /// Whether the dependent starts even if the dependency fails (`required: false`).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub optional: bool,
 }
 
 /// A component with what its project says about it.

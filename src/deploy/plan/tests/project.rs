@@ -130,6 +130,7 @@ impl File {
                 let dependency = Dependency {
                     condition: [Condition::Started, Condition::Ready][rng.below(2) as usize],
                     restart: rng.below(3) == 0,
+                    optional: false,
                 };
                 entry
                     .depends_on
