@@ -513,16 +513,14 @@ impl MountTranslator<'_> {
             );
         }
         let advice = if !mount.read_only && (path.is_file() || has_entries(path)) {
-            "; if the service does not write to this mount, add `:ro` so that the service can run on any node"
+            "; if the service does not write to it, add `:ro`"
         } else {
             ""
         };
-        let text = format!("bind mount {source} is converted to volume {name}{advice}");
-        if mount.read_only {
-            diagnostics.note(node, text);
-        } else {
-            diagnostics.warn(node, text);
-        }
+        diagnostics.note(
+            node,
+            format!("bind mount {source} is converted to volume {name}{advice}"),
+        );
         local_volume(service, mount, &name, path);
         if may_read {
             // The upload reports unreadable files.

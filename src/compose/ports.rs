@@ -400,7 +400,13 @@ impl Service<'_> {
             text +=
                 &format!("; to publish the port, add `x-maelstrom: {{publish: ['{mapping}']}}`");
         }
-        self.diagnostics.warn(&port.node, text);
+
+        // Docker would choose a random port, which no client can be relying on.
+        if port.published.is_none() {
+            self.diagnostics.note(&port.node, text);
+        } else {
+            self.diagnostics.warn(&port.node, text);
+        }
     }
 }
 

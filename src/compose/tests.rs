@@ -331,7 +331,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("volumes: [./data:/x]\nvolumes: {data: }"),
-            "warning: compose.yaml:4: bind mount ./data is converted to volume p_data__local",
+            "note: compose.yaml:4: bind mount ./data is converted to volume p_data__local",
         ),
         (service("depends_on: [a]"), "dependency cycle between a"),
         (service("extends: a"), "the reference is circular"),

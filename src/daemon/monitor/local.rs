@@ -321,13 +321,22 @@ impl Monitor {
             })
             .collect();
         if let Some(first) = diverged.first() {
-            let text = format!(
-                "This node's diverged copy of volume {} may contain writes missing from the volume \
-                 restored on another node. On this node, `docker volume inspect {first}` shows its \
-                 directory. Copy what you need, then delete it with `maelctl volume rm {} --on {node}`.",
-                diverged.join(", "),
-                diverged.join(" ")
-            );
+            let describe = |volumes: &[String]| {
+                format!(
+                    "This node's diverged copy of volume {} may contain writes missing from the volume \
+                     restored on another node. On this node, `docker volume inspect {first}` shows its \
+                     directory. Copy what you need, then delete it with `maelctl volume rm {} --on {node}`.",
+                    volumes.join(", "),
+                    volumes.join(" ")
+                )
+            };
+
+            // The command must not be cut. The other volumes are named once these are gone.
+            let mut texts = (1..=diverged.len())
+                .rev()
+                .map(|count| describe(&diverged[..count]));
+            let text = texts.find(|text| text.len() <= TEXT_MAX);
+            let text = text.unwrap_or_else(|| describe(&diverged[..1]));
             problems.push(own(ProblemKind::DivergedVolume, text));
         }
         problems

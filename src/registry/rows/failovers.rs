@@ -40,25 +40,37 @@ impl FailoverRows {
     }
 }
 
-/// Why a project with this component cannot fail over, whatever the state of the cluster.
-pub fn obstacle(component: &Component) -> Option<String> {
+/// Every reason why a project with this component cannot fail over, whatever the state of the cluster.
+pub fn obstacles(component: &Component) -> Vec<String> {
     let name = &component.name;
-    let mut volumes = component.named_volumes().map(|mount| &mount.source);
+    let mut all = Vec::new();
     if component.labels.contains_key(ONE_OFF_LABEL) {
-        None
-    } else if component.uses_node_address() {
-        Some(format!("{name} publishes a port on its node"))
-    } else if let Some(path) = component.kept_paths().first() {
-        Some(format!("{name} writes to the host path {path}"))
-    } else if let Some(volume) = volumes.find(|it| component.volume_driver(it).is_some()) {
-        Some(format!("volume {volume} has a volume driver"))
-    } else if let Some(node) = component.named_node() {
-        Some(format!("{name} is fixed to node {node}"))
-    } else if component.spans_nodes() && !component.writable_volumes().is_empty() {
-        Some(format!("{name} has data on several nodes"))
-    } else {
-        None
+        return all;
     }
+
+    for mapping in component.workload.published_ports() {
+        all.push(format!("{name} publishes a port on its node ({mapping})"));
+    }
+    if all.is_empty() && component.uses_node_address() {
+        all.push(format!("{name} uses the host network"));
+    }
+
+    for path in component.kept_paths() {
+        all.push(format!("{name} writes to the host path {path}"));
+    }
+    for volume in component.named_volumes().map(|mount| &mount.source) {
+        if component.volume_driver(volume).is_some() {
+            all.push(format!("volume {volume} has a volume driver"));
+        }
+    }
+
+    if let Some(node) = component.named_node() {
+        all.push(format!("{name} is fixed to node {node}"));
+    }
+    if component.spans_nodes() && !component.writable_volumes().is_empty() {
+        all.push(format!("{name} has data on several nodes"));
+    }
+    all
 }
 
 impl Definitions {
@@ -153,7 +165,8 @@ impl Definitions {
                 return Some(format!("volume {volume} is shared with {other}"));
             }
         }
-        self.project_components(name).find_map(|it| obstacle(it))
+        self.project_components(name)
+            .find_map(|it| obstacles(it).into_iter().next())
     }
 }
 

@@ -25,19 +25,23 @@ impl ReleasePlanner<'_> {
         if target.failover_lease.is_none() {
             return Ok(());
         }
+
+        let mut obstacles = self.failover_obstacles(target, components);
         // A cluster that has shrunk gets an alert instead.
         let is_new = self.catalog.read().failover_lease(project).is_none();
-        let obstacle = if is_new && nodes < NODES_MIN {
-            Some(format!(
+        if is_new && nodes < NODES_MIN {
+            obstacles.insert(format!(
                 "that takes three nodes, and the cluster has {nodes}"
-            ))
-        } else {
-            self.failover_obstacle(target, components)
-        };
-        obstacle.map_or(Ok(()), |reason| {
-            let message = format!("project {project} cannot fail over: {reason}");
-            Err(ApiError::invalid(message).hint("change that, or use `--failover off`"))
-        })
+            ));
+        }
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+
+        let reasons = Vec::from_iter(obstacles).join("; ");
+        let message = format!("project {project} cannot fail over: {reasons}");
+        let hint = "give a published port a route or a TCP source, replace a host path with a volume, or use `--failover off`";
+        Err(ApiError::invalid(message).hint(hint))
     }
 
     /// Adds a change of the setting to the plan, and warns about what a failover leaves behind.
@@ -83,21 +87,28 @@ impl ReleasePlanner<'_> {
         });
     }
 
-    fn failover_obstacle(&self, target: &ProjectState, components: &[Component]) -> Option<String> {
-        if let Some(reason) = components.iter().find_map(failovers::obstacle) {
-            return Some(reason);
-        }
+    fn failover_obstacles(
+        &self,
+        target: &ProjectState,
+        components: &[Component],
+    ) -> BTreeSet<String> {
+        let mut all: BTreeSet<_> = components.iter().flat_map(failovers::obstacles).collect();
+
         for volume in components.iter().flat_map(Component::writable_volumes) {
             let policy = self.catalog.read().snapshot_policies.get(&volume);
             let update = target.policies.get(&volume).cloned().unwrap_or_default();
             if policy.updated(&update).is_ok_and(|it| it.every.is_none()) {
-                return Some(format!("volume {volume} has no snapshots"));
+                all.insert(format!("volume {volume} has no snapshots"));
             }
         }
+
         let stateful = components.iter().filter(|it| it.is_stateful());
         let homes: BTreeSet<_> = stateful
             .filter_map(|it| Some(it.home.as_ref()?.node))
             .collect();
-        (homes.len() > 1).then(|| SPLIT_DATA.to_owned())
+        if homes.len() > 1 {
+            all.insert(SPLIT_DATA.to_owned());
+        }
+        all
     }
 }

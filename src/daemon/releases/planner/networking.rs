@@ -170,7 +170,13 @@ impl ReleasePlanner<'_> {
 /// Describes the published ports of a bound component, if it has any.
 pub(crate) fn describe_ports(component: &Component) -> Option<String> {
     let mappings = component.workload.published_ports();
+    let mut addresses = mappings.iter().map(|mapping| mapping.address);
+    let is_loopback = addresses.all(|address| address.is_some_and(|it| it.is_loopback()));
+
     let place = match &component.home {
+        Some(binding) if component.locality().is_direct() && is_loopback => {
+            format!("pins its project to node {}", binding.name)
+        }
         Some(binding) if component.locality().is_direct() => format!(
             "is open to other machines and projects on node {}, pins its project there",
             binding.name
