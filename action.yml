@@ -10,7 +10,7 @@ inputs:
     description: Project name. The preview of pull request 12 is named PROJECT--pr-12
     required: true
   host:
-    description: Public hostname. The preview of pull request 12 is served at pr-12.HOST
+    description: Public hostnames, each as NAME or NAME=SERVICE[:PORT]. The preview of pull request 12 is served at pr-12.HOST
     default: ""
   directory:
     description: Directory with the Compose file, Dockerfile or function
@@ -70,7 +70,8 @@ runs:
         fi
 
         read -r -a flags <<<"${ACTION_ARGS//$'\n'/ }"
-        if [ -n "$ACTION_HOST" ]; then flags+=(--host "$ACTION_HOST"); fi
+        read -r -a hosts <<<"${ACTION_HOST//$'\n'/ }"
+        for host in "${hosts[@]}"; do flags+=(--host "$host"); done
         if [ -n "$ACTION_PULL_REQUEST" ]; then flags+=(--preview "pr-$ACTION_PULL_REQUEST"); fi
         cd "$ACTION_DIRECTORY"
         maelctl deploy --project-name "$ACTION_PROJECT" --yes "${flags[@]}"

@@ -30,7 +30,7 @@ pub fn project(data: &[u8]) -> io::Result<()> {
     };
     let diagnostics = Diagnostics::default();
     let project = ComposeFiles::open(&options, &diagnostics)
-        .and_then(|mut files| files.translate(None, true, &diagnostics));
+        .and_then(|mut files| files.translate(true, &diagnostics));
     assert_eq!(project.is_none(), diagnostics.has_errors());
     let mut output = format!("{:?}", diagnostics.take()).into_bytes();
     if let Some(project) = project {

@@ -21,6 +21,7 @@ mod failover;
 mod filter;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
+mod hosts;
 mod inputs;
 mod keys;
 mod loader;
@@ -48,6 +49,7 @@ pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
 pub use filter::Filter;
+pub use hosts::{HostFlag, Hosts, InvalidHost};
 pub use inputs::{check_inputs, unset_name};
 pub use mounts::LOCAL_SUFFIX;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
@@ -121,6 +123,7 @@ pub struct ComposeFiles {
     pub is_generated: bool,
     /// Translation reads nothing outside the project directory that this does not cover.
     pub consent: Consent,
+    pub hosts: Hosts,
     /// Overrides the top-level `x-maelstrom.idle`: a duration or `never`.
     pub idle: Option<String>,
     /// Overrides the top-level `x-maelstrom.failover`: a duration or `off`.
@@ -152,6 +155,10 @@ pub struct Project {
     pub filter: Filter,
     /// The components that served HTTPS themselves under Docker Compose, and now get plain HTTP.
     pub former_tls_servers: Vec<String>,
+    /// The components to which a `--host` leads for the first time.
+    pub newly_routed: BTreeSet<String>,
+    /// The sources that are routes, and have no name in the file.
+    unnamed_routes: BTreeSet<String>,
 }
 
 impl Project {
@@ -266,6 +273,7 @@ impl ComposeFiles {
             dir,
             is_generated: options.generated.is_some(),
             consent: Consent::default(),
+            hosts: Hosts::default(),
             idle: None,
             failover: None,
             documents,

@@ -10,7 +10,7 @@ use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
 
 use super::service::{Service, image_name};
-use super::yaml::{Node, Value};
+use super::yaml::Node;
 
 /// Where the guide shows how to run a proxy behind the ingress.
 pub const OWN_PROXY_RECIPE: &str = "docs/guides/compose.md#a-projects-own-nginx-caddy-or-traefik";
@@ -40,10 +40,10 @@ const RANGE_MAX: u16 = 32;
 
 /// One port in `ports`.
 #[derive(Debug, Clone)]
-struct PublishedPort {
-    node: Node,
+pub(super) struct PublishedPort {
+    pub(super) node: Node,
     /// The container port.
-    target: u16,
+    pub(super) target: u16,
     /// The host port.
     published: Option<u16>,
     /// The host address.
@@ -66,6 +66,16 @@ impl PublishedPort {
         self.node
             .get_text("app_protocol")
             .map(str::to_ascii_lowercase)
+    }
+
+    /// Whether the file opens the port to everyone, under a known number.
+    pub(super) fn is_public(&self) -> bool {
+        self.published.is_some() && self.bound_address().is_none()
+    }
+
+    pub(super) fn speaks_tls(&self) -> bool {
+        self.app_protocol()
+            .map_or(self.target == 443, |name| name == "https")
     }
 
     fn mapping(&self, host_port: u16) -> Option<PortMapping> {
@@ -174,7 +184,7 @@ impl Service<'_> {
         self.node.get("build").is_none() && is_datastore_image(self.image_name())
     }
 
-    fn ports(&self) -> Vec<PublishedPort> {
+    pub(super) fn ports(&self) -> Vec<PublishedPort> {
         let mut all = Vec::new();
         for node in self.node.list("ports") {
             let text = format!(
@@ -219,17 +229,18 @@ impl Service<'_> {
         exposed.any(|text| text.ends_with("/udp")) || published.any(|port| port.is_udp)
     }
 
+    pub(super) fn may_serve_http(&self, port: u16) -> bool {
+        !is_datastore_port(port, self.is_store()) && !NON_HTTP_PORTS.contains(&port)
+    }
+
     /// The entries of `ports` that could serve HTTP, one for each container port.
-    fn http_candidates(&self) -> Vec<PublishedPort> {
+    pub(super) fn http_candidates(&self) -> Vec<PublishedPort> {
         let mut ports = self.ports();
         let mut seen = BTreeSet::new();
         ports.retain(|port| {
             let may_be_http = match port.app_protocol() {
                 Some(name) => name == "http" || name == "https",
-                None => {
-                    !is_datastore_port(port.target, self.is_store())
-                        && !NON_HTTP_PORTS.contains(&port.target)
-                }
+                None => self.may_serve_http(port.target),
             };
             may_be_http && !port.is_udp && seen.insert(port.target)
         });
@@ -382,7 +393,7 @@ impl Service<'_> {
                 .iter()
                 .any(|candidate| candidate.target == target)
         {
-            text += "; to route it, add `--host HOST` or `x-maelstrom: {http: {host: HOST}}`";
+            text += &format!("; to route it, add `--host HOST={}:{target}`", self.name);
         } else if !port.is_udp {
             text += &format!("; to connect, run `maelctl port-forward {component} {target}`");
         }
@@ -412,7 +423,7 @@ impl Service<'_> {
 
 /// Keeps the entries that are open to all, or else those on the loopback interface, which are meant
 /// for a reverse proxy. A port on another address, such as that of a VPN, must not become public.
-fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort) -> Vec<T> {
+pub(super) fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort) -> Vec<T> {
     let has_public = all
         .iter()
         .any(|entry| port(entry).bound_address().is_none());
@@ -425,96 +436,4 @@ fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort) -> Vec<T> 
         all.retain(|entry| port(entry).published == Some(80));
     }
     all
-}
-
-/// Whether an event source is a route for the root path of `host`.
-fn serves_root(source: &Node, host: &str) -> bool {
-    let Some(http) = source.get("http") else {
-        return false;
-    };
-    let host = host.to_ascii_lowercase();
-    let pattern = http.get_text("host").unwrap_or("*").to_ascii_lowercase();
-    let domain = pattern.strip_prefix('*');
-    (pattern == host || domain.is_some_and(|domain| host.ends_with(domain))) && is_root(http)
-}
-
-fn is_root(http: &Node) -> bool {
-    let path = http.get_text("path").unwrap_or_default();
-    path.trim_matches('/').is_empty()
-}
-
-/// Gives the project's `host` to the only port that could serve it, unless the file routes `/` on any
-/// hostname.
-pub(super) fn route_host(
-    services: &mut [Service<'_>],
-    kinds: &[Kind],
-    host: &str,
-    is_preview: bool,
-) {
-    let sources: Vec<_> = services.iter().flat_map(Service::own_sources).collect();
-    if sources.iter().any(|(_, source)| serves_root(source, host)) {
-        return;
-    }
-    let has_site = sources
-        .iter()
-        .filter_map(|(_, source)| source.get("http"))
-        .any(is_root);
-    // A file with routes says what is public: the rest of a routed service and private ports are not.
-    let has_routes = services.iter().any(|it| it.has_own_source("http"));
-    let servers = (0..services.len())
-        .filter(|index| kinds[*index] != Kind::Worker && !services[*index].has_own_source("http"));
-    let candidates = servers.flat_map(|index| {
-        let ports = services[index]
-            .http_candidates()
-            .into_iter()
-            .filter(|port| {
-                !has_routes || (port.published.is_some() && port.bound_address().is_none())
-            });
-        ports.map(move |port| (index, port))
-    });
-    let candidates = preferred(candidates.collect(), |(_, port)| port);
-    let remedy = "add `x-maelstrom: {http: {port: PORT}}` to the service that gets the requests";
-    match (&candidates[..], services.first()) {
-        ([(index, port)], _) if !has_site => {
-            let field =
-                |name: &str, text: String| (name.to_owned(), port.node.with(Value::Text(text)));
-            let mut http = vec![field("port", port.target.to_string())];
-            let is_https = port.app_protocol().map_or_else(
-                || HTTPS_PORTS.contains(&port.target),
-                |name| name == "https",
-            );
-            http.extend(is_https.then(|| field("upstream_tls", true.to_string())));
-            let http = ("http".to_owned(), port.node.with(Value::Map(http)));
-            let service = &mut services[*index];
-            service.host_route = Some(port.node.with(Value::Map(vec![http])));
-            let text = format!(
-                "port {} serves {host} through the ingress and is not published; the server finds the client's address in X-Forwarded-For",
-                port.target
-            );
-            service.diagnostics.note(&port.node, text);
-        }
-        // The routes of a preview are renamed to its host.
-        _ if has_routes && is_preview => {}
-        (_, Some(first)) if has_routes => {
-            let text = format!("{host}/ is not served, because no route covers it; {remedy}");
-            first.diagnostics.warn(&first.node, text);
-        }
-        ([], Some(first)) => {
-            let text = format!(
-                "{host} is not served, because no entry of `ports` could be for HTTP; {remedy}"
-            );
-            first.diagnostics.warn(&first.node, text);
-        }
-        ([(_, first), ..], Some(service)) => {
-            let names = candidates
-                .iter()
-                .map(|(index, port)| format!("{}:{}", services[*index].name, port.target));
-            let text = format!(
-                "which port serves {host}: {}? To choose, {remedy}",
-                names.collect::<Vec<_>>().join(", ")
-            );
-            service.diagnostics.error(&first.node, text);
-        }
-        (_, None) => {}
-    }
 }

@@ -80,8 +80,8 @@ pub(super) struct Service<'a> {
     pub(super) origins: BTreeMap<String, Node>,
     /// Secret values by name. `None` keeps the value stored in the cluster.
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
-    /// The route that the project's host name gives the service, as a source of `x-maelstrom`.
-    pub(super) host_route: Option<Node>,
+    /// The routes that `--host` gives the service, as named sources of `x-maelstrom`.
+    pub(super) host_routes: Vec<(String, Node)>,
     /// The path or the inline text of the Dockerfile that builds the image, and the target in it.
     pub(super) dockerfile: Option<(String, Option<String>)>,
     pub(super) consent: &'a Consent,

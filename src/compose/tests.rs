@@ -10,6 +10,7 @@ use super::keys::{KeySupport, SERVICE_KEYS, TOP_LEVEL_KEYS};
 use super::*;
 
 mod differential;
+mod hosts;
 mod loader;
 mod preview;
 mod sleep;
@@ -37,7 +38,7 @@ fn read_in(dir: &Path, files: &[(&str, &str)], options: Options) -> (Option<Proj
     };
     let diagnostics = Diagnostics::default();
     let project = ComposeFiles::open(&options, &diagnostics)
-        .and_then(|mut files| files.translate(None, true, &diagnostics));
+        .and_then(|mut files| files.translate(true, &diagnostics));
     (
         project,
         diagnostics
@@ -311,7 +312,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("ports: ['1:1', '2:2']\nx-maelstrom: {host: a.test}"),
-            "error: compose.yaml:4: which port serves a.test: a:1, a:2?",
+            "error: compose.yaml:4: several ports could serve a.test; choose with `--host a.test=a:1` or `--host a.test=a:2`",
         ),
         (
             service("ports: ['1:1', '2:2']\n    x-maelstrom: {http: {host: a.test}}"),

@@ -220,6 +220,7 @@ impl<'n> Topology<'_, 'n> {
             return Kind::Job;
         }
         let has_port = !service.declared_ports().is_empty()
+            || !service.host_routes.is_empty()
             || SERVER_KEYS
                 .split(' ')
                 .any(|key| service.extension(key).is_some());

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use maelstrom_admin::api::{ComponentSpec, Condition, Dependency};
 use maelstrom_base::hash::hash64;
-use maelstrom_model::address::parse_host;
 use maelstrom_model::component::{Kind, merge};
 use maelstrom_model::source::{Segment, Trigger};
 use maelstrom_model::{Component, Source, ValidationErrors};
@@ -19,8 +18,7 @@ use super::service::Service;
 use super::topology::Topology;
 use super::yaml::{Node, Value};
 use super::{
-    ComposeFiles, Filter, Permission, Preview, Project, build_context, loader, mounts, ports,
-    snapshots,
+    ComposeFiles, Filter, Permission, Preview, Project, build_context, loader, mounts, snapshots,
 };
 
 /// Keys of `x-maelstrom` whose lists are appended to the translated definition's lists. All other
@@ -28,21 +26,17 @@ use super::{
 const APPENDED_LIST_KEYS: [&str; 6] = ["volumes", "uses", "peers", "publish", "cfg", "constraints"];
 
 impl ComposeFiles {
-    /// Translates the project. `host` overrides the host name in the file; `builds` is whether
-    /// images will be built. On failure, records an error in `diagnostics` and returns `None`.
-    pub fn translate(
-        &mut self,
-        host: Option<&str>,
-        builds: bool,
-        diagnostics: &Diagnostics,
-    ) -> Option<Project> {
+    /// Translates the project. `builds` is whether images will be built. On failure, records an error
+    /// in `diagnostics` and returns `None`.
+    pub fn translate(&mut self, builds: bool, diagnostics: &Diagnostics) -> Option<Project> {
         let (root, permissions) = loader::load(self, diagnostics)?;
         self.root = root;
-        let mut project = self.translate_root(host, builds, diagnostics)?;
+        let mut project = self.translate_root(builds, diagnostics)?;
         project.permissions.extend(permissions);
         if let Some(preview) = &self.preview {
             preview.finish(self, &mut project, builds, diagnostics);
         }
+        self.hosts.keep_route_names(&mut project);
         (!diagnostics.has_errors()).then_some(project)
     }
 
@@ -54,12 +48,7 @@ impl ComposeFiles {
             .unwrap_or_else(|| format!("{}.localhost", self.name.replace('_', "-")))
     }
 
-    fn translate_root(
-        &self,
-        host: Option<&str>,
-        builds: bool,
-        diagnostics: &Diagnostics,
-    ) -> Option<Project> {
+    fn translate_root(&self, builds: bool, diagnostics: &Diagnostics) -> Option<Project> {
         let kept = [
             "version",
             "volumes",
@@ -89,9 +78,8 @@ impl ComposeFiles {
             }
         }
         let mut project = Project::default();
-        project.spec.host = host
-            .or_else(|| top.get_text("x-maelstrom.host"))
-            .map(str::to_owned);
+        let mut hosts = self.hosts.flags(&top, diagnostics);
+        project.spec.host = hosts.first().map(|flag| flag.name.clone());
         project.spec.idle.clone_from(&self.idle);
         project.spec.failover.clone_from(&self.failover);
         project.spec.failover_seconds = self
@@ -120,6 +108,20 @@ impl ComposeFiles {
         if let Some(after) = sleep_after {
             self.sleep_together(&mut services, after);
         }
+
+        let infers = top.get("x-maelstrom.infer").is_none_or(Node::is_true);
+        hosts.retain(|flag| infers || flag.target.is_some());
+        // A one-off command changes no route, and may lack the service of one.
+        let ignored = Diagnostics::default();
+        let reported = if self.one_off.is_some() {
+            &ignored
+        } else {
+            diagnostics
+        };
+        let is_preview = self.preview.is_some();
+        self.hosts
+            .add_routes(&hosts, &mut services, &mut project, is_preview, reported);
+
         let topology = Topology {
             services: &services,
         };
@@ -135,24 +137,16 @@ impl ComposeFiles {
             }
         };
         let runs: Vec<_> = services.iter().zip(&kinds).map(runs).collect();
-        let host = self.host_or_default(&project);
-        if top.get("x-maelstrom.infer").is_none_or(Node::is_true) {
-            parse_host(&host)
-                .map_err(|error| diagnostics.fail(format!("the hostname {error}")))
-                .ok()?;
+        if infers {
             let direct = topology.direct(&kinds);
             let peers: Vec<_> = services
                 .iter()
                 .map(|service| topology.peers(service))
                 .collect();
-            if project.spec.host.is_some() {
-                ports::route_host(&mut services, &kinds, &host, self.preview.is_some());
-            }
             for (index, service) in services.iter_mut().enumerate() {
                 service.join_networks(self, &top, kinds[index], direct[index]);
                 service.set_peers(&peers[index]);
-                let tls_port =
-                    service.read_ports(kinds[index], direct[index], self.preview.is_some());
+                let tls_port = service.read_ports(kinds[index], direct[index], is_preview);
                 if tls_port.is_some() {
                     project.former_tls_servers.push(service.component.clone());
                 }
@@ -187,8 +181,7 @@ impl ComposeFiles {
         };
         let mut is_application = Vec::new();
         for service in &services {
-            let sources = service.checked_sources(&self.name, &host, &services);
-            project.spec.sources.extend(sources);
+            service.add_sources(project, &self.name, &host, &services);
             is_application.push(topology.is_application(service));
         }
         // The TCP sources of a preview are disabled, and so need no permission.
@@ -206,17 +199,6 @@ impl ComposeFiles {
             spec.depends_on = order.remove(&name).unwrap_or_default();
             project.spec.components.insert(name, spec);
         }
-    }
-
-    /// The project host name set in the file.
-    pub fn host(&self) -> Option<String> {
-        let filled = self
-            .variables
-            .interpolated(self.root.get("x-maelstrom.host")?, &Diagnostics::default());
-        filled
-            .text()
-            .filter(|host| !host.is_empty())
-            .map(str::to_owned)
     }
 
     /// The services enabled by the active profiles.
@@ -291,7 +273,7 @@ impl ComposeFiles {
                     doc: json!({}),
                     origins: BTreeMap::new(),
                     secrets: BTreeMap::new(),
-                    host_route: None,
+                    host_routes: Vec::new(),
                     dockerfile: None,
                     consent: &self.consent,
                     permissions: BTreeSet::new(),
@@ -498,10 +480,11 @@ impl Service<'_> {
             .zip(1..)
             .map(|(source, number)| (format!("{number}"), source.clone()));
         direct
-            .chain(self.host_route.clone().map(|route| (String::new(), route)))
             .chain(routes.unwrap_or_default().iter().map(listed_route))
             .chain(listed)
             .chain(self.node.entries_at("x-maelstrom.sources").to_vec())
+            // Last, because the first source decides the port of those that name none.
+            .chain(self.host_routes.clone())
             .collect()
     }
 
@@ -512,8 +495,14 @@ impl Service<'_> {
             .any(|(_, source)| source.get(kind).is_some() && source.get("http.redirect").is_none())
     }
 
-    fn checked_sources(&self, project: &str, host: &str, services: &[Self]) -> Vec<(String, Json)> {
-        let mut all = Vec::new();
+    /// Validates the service's event sources, and adds them to the project.
+    fn add_sources(
+        &self,
+        project: &mut Project,
+        project_name: &str,
+        host: &str,
+        services: &[Self],
+    ) {
         let mut listed = BTreeSet::new();
         for route in self.route_list().unwrap_or_default() {
             if !listed.insert(listed_route(route).0) {
@@ -534,10 +523,13 @@ impl Service<'_> {
             } else {
                 json!({})
             };
+            let is_named = self
+                .extension("sources")
+                .is_some_and(|all| all.child(&name).is_some());
             let name = match &*name {
                 "" if node.get("http.redirect").is_some() => format!("{}-redirect", self.component),
                 "" => self.component.clone(),
-                name if name.starts_with(&format!("{project}-")) => name.to_owned(),
+                name if name.starts_with(&format!("{project_name}-")) => name.to_owned(),
                 name => format!("{}-{name}", self.component),
             };
             merge(&mut doc, &node.json());
@@ -574,9 +566,11 @@ impl Service<'_> {
                     .diagnostics
                     .error(&node, format!("event source name {name} {error}")),
             }
-            all.push((name, doc));
+            if !is_named && node.get("http").is_some() {
+                project.unnamed_routes.insert(name.clone());
+            }
+            project.spec.sources.insert(name, doc);
         }
-        all
     }
 
     /// Applies the `x-maelstrom` overrides and validates the definition. Returns the component's
@@ -686,7 +680,7 @@ fn dependency(entry: &Node) -> Dependency {
 
 /// Converts a route, either a map or `[METHOD] PATH`, to a named source. The name depends only on
 /// what the route matches, so that editing the list does not rename its other routes.
-fn listed_route(route: &Node) -> (String, Node) {
+pub(super) fn listed_route(route: &Node) -> (String, Node) {
     let field =
         |name: &str, text: &str| (name.to_owned(), route.with(Value::Text(text.to_owned())));
     let mut fields = route.entries().to_vec();

@@ -10,7 +10,8 @@ use maelstrom_admin::ErrorCode;
 use maelstrom_admin::api::{ProjectPlan, ProjectSpec, ReleaseQuery};
 use maelstrom_admin::client::ClientError;
 use maelstrom_compose::{
-    AllowRule, ComposeFiles, Consent, Diagnostics, Project, check_inputs, unset_name,
+    AllowRule, ComposeFiles, Consent, Diagnostics, HostFlag, Hosts, Project, check_inputs,
+    unset_name,
 };
 use maelstrom_model::seed::OnConflict;
 use strum::VariantNames as _;
@@ -26,7 +27,7 @@ mod git;
 mod lambda;
 mod notes;
 pub(super) mod one_off;
-mod redirects;
+mod routes;
 mod seeds;
 mod source;
 mod upload;
@@ -40,6 +41,7 @@ pub(super) use upload::upload_local_image;
 const EXAMPLES: &str = "\
 Examples:
   maelctl deploy --host shop.example.com
+  maelctl deploy --host shop.example.com=web --host api.example.com=api:3000
   maelctl deploy --host staging.example.com --idle 15m
   maelctl deploy --dry-run -f compose.yaml -f compose.prod.yaml --env-file prod.env
   maelctl deploy --preview pr-12 --env-file preview.env
@@ -74,10 +76,12 @@ pub(crate) struct DeployArgs {
     /// Environment file for variable interpolation [default: .env next to the Compose file]
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
-    /// Public hostname for the project's HTTP routes. Later deployments reuse this hostname if you
-    /// omit the flag [default: PROJECT.localhost]
-    #[arg(long, value_name = "NAME")]
-    host: Option<String>,
+    /// Serve a hostname with this port of this service, or else with the only port that could serve
+    /// HTTP. Repeat the flag for more hostnames; the one deployed first is the default for the routes in
+    /// the Compose file. Later deployments keep these routes if you omit the flag [default:
+    /// PROJECT.localhost]
+    #[arg(long = "host", value_name = "NAME[=SERVICE[:PORT]]")]
+    hosts: Vec<HostFlag>,
     /// Stop all services after this long without use, and start them again on the next use; `never`
     /// keeps them running. Later deployments reuse this value unless the Compose file sets one
     /// [default: never; 5m for a preview]
@@ -167,6 +171,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         !args.no_build
     };
     let tls_servers = project.former_tls_servers.clone();
+    let newly_routed = project.newly_routed.clone();
     let mut artifacts = LocalArtifacts::new(project, builds, context).await?;
     let query = ReleaseQuery {
         dry_run: true,
@@ -209,7 +214,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     // Deploying an unchanged preview renews it.
     if !is_changed && files.preview.is_none() {
         release::unchanged(&plan, context).await?;
-        return redirects::check(&tls_servers, &artifacts.spec, context).await;
+        return routes::check_redirects(&tls_servers, &artifacts.spec, context).await;
     }
     let query = ReleaseQuery {
         dry_run: false,
@@ -228,7 +233,8 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     let time = (!args.detach).then_some(args.time);
     release::begun(&plan, &started, time, context).await?;
     if !args.detach {
-        redirects::check(&tls_servers, &artifacts.spec, context).await?;
+        routes::check_answers(&newly_routed, &artifacts.spec, context).await;
+        routes::check_redirects(&tls_servers, &artifacts.spec, context).await?;
     }
     Ok(())
 }
@@ -250,16 +256,31 @@ impl DeployArgs {
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => Ok(None),
             view => view.map(Some),
         };
-        if !self.dry_run && matches!(before, Ok(Some(_))) {
-            // After an error, all notes count as new.
-            let spec = client.project_spec(&files.name).await;
-            notes.known = spec.unwrap_or_default().notes;
+
+        // After an error, all notes and routes count as new.
+        let mut spec = ProjectSpec::default();
+        if matches!(before, Ok(Some(_))) {
+            spec = client.project_spec(&files.name).await.unwrap_or_default();
         }
-        let mut host = self
-            .host
-            .clone()
-            .or_else(|| files.host())
-            .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
+        if !self.dry_run {
+            notes.known = spec.notes;
+        }
+
+        let mut last = before.as_ref().ok().cloned().flatten();
+        if let Some(preview) = &files.preview {
+            notes.print("note: preview environments ignore .env, shell variables and secret files; use --env-file to set variables", context);
+            if last.as_ref().is_none_or(|view| view.host.is_none()) {
+                last = client.project(&preview.project).await.ok();
+            }
+        }
+        let (last_name, last_flags) = last.map(|view| (view.host, view.hosts)).unwrap_or_default();
+        files.hosts = Hosts {
+            given: self.hosts.clone(),
+            last_name,
+            last_flags,
+            last_sources: spec.sources,
+        };
+
         files.idle = self.idle.clone().or_else(|| match &before {
             Ok(Some(deployed)) if !files.sets_idle() => deployed.idle.clone(),
             _ => None,
@@ -268,16 +289,6 @@ impl DeployArgs {
             Ok(Some(deployed)) if !files.sets_failover() => deployed.failover_flag.clone(),
             _ => None,
         });
-        if let Some(preview) = &files.preview {
-            notes.print("note: preview environments ignore .env, shell variables and secret files; use --env-file to set variables", context);
-            if host.is_none() {
-                host = client
-                    .project(&preview.project)
-                    .await
-                    .ok()
-                    .and_then(|view| view.host);
-            }
-        }
         if source.installs_dependencies {
             notes.print("note: dependencies are installed with the local Docker daemon; add --no-install if the code already includes them", context);
         }
@@ -286,7 +297,7 @@ impl DeployArgs {
             granted: consent::load().remove(&files.dir).unwrap_or_default(),
         };
         let translate = |files: &mut ComposeFiles, notes: &mut Notes| {
-            let project = files.translate(host.as_deref(), !self.no_build, &diagnostics);
+            let project = files.translate(!self.no_build, &diagnostics);
             notes.report(project, &diagnostics, context)
         };
         let mut project = translate(&mut files, notes)?;

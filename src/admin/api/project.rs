@@ -29,6 +29,10 @@ pub struct ProjectSpec {
     pub snapshot_policies: BTreeMap<String, PolicyUpdate>,
     /// The host name of the project, which is remembered for its next release.
     pub host: Option<String>,
+    /// Each value of `maelctl deploy --host`, with the `SERVICE[:PORT]` to which it has led, or with
+    /// an empty string. They are remembered for the next release. `sources` are what takes effect.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<String, String>,
     /// The value of `maelctl deploy --idle`, which is remembered for the next release. The `sleep`
     /// fields of the components are what takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -235,6 +239,9 @@ pub struct ProjectView {
     /// The host name of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// The remembered values of `maelctl deploy --host`, each with its `SERVICE[:PORT]`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<String, String>,
     /// The remembered value of `maelctl deploy --idle`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,

@@ -22,7 +22,7 @@ fn read_with(file: &str, idle: Option<&str>, preview: bool) -> (Option<Project>,
     let diagnostics = Diagnostics::default();
     let mut files = ComposeFiles::open(&options, &diagnostics).expect("a valid file");
     files.idle = idle.map(str::to_owned);
-    let project = files.translate(None, true, &diagnostics);
+    let project = files.translate(true, &diagnostics);
     let notes = diagnostics.take();
     (
         project,

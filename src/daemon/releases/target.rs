@@ -93,6 +93,7 @@ pub(crate) async fn check_spec(
         .filter_map(|mount| Some((mount.source, mount.seed?)))
         .collect();
     content.host = spec.host;
+    content.hosts = spec.hosts;
     content.idle = spec.idle;
     if spec.preview_ttl_seconds.is_none() {
         content.failover = spec.failover;

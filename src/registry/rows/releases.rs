@@ -76,6 +76,9 @@ pub struct ProjectState {
     /// Whether to remove project components absent from this state.
     pub prune: bool,
     pub host: Option<String>,
+    /// See `ProjectSpec::hosts` of the admin API.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<String, String>,
     /// See `ProjectSpec::idle` of the admin API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
@@ -183,6 +186,7 @@ impl ProjectState {
         before.sources.extend(self.sources);
         before.seeds = self.seeds;
         before.host = self.host;
+        before.hosts = self.hosts;
         before.idle = self.idle;
         before.failover = self.failover;
         before.failover_lease = self.failover_lease;
@@ -356,6 +360,7 @@ impl Definitions {
             components: members.components.iter().filter_map(component).collect(),
             sources: members.sources.iter().filter_map(source).collect(),
             host: known.first().and_then(|content| content.host.clone()),
+            hosts: known.first().map(|it| it.hosts.clone()).unwrap_or_default(),
             idle: known.first().and_then(|content| content.idle.clone()),
             failover: known.first().and_then(|content| content.failover.clone()),
             failover_lease: known.first().and_then(|content| content.failover_lease),

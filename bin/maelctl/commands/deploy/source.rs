@@ -223,10 +223,13 @@ fn generate_file(args: &DeployArgs, path: &Path, dir: &Path) -> Result<Value, Fa
         Some(stem.replace(|c: char| !c.is_ascii_alphanumeric(), "-"))
     });
     merge(&mut file, &json!({"name": name}));
-    if let Some(host) = &args.host
-        && args.print
-    {
-        file["x-maelstrom"] = json!({"host": host});
+    match &args.hosts[..] {
+        [host] if args.print => file["x-maelstrom"] = json!({"host": host.to_string()}),
+        [_, _, ..] if args.print => {
+            let hint = "add further routes to the printed file";
+            return Err(Failure::usage("--print takes at most one --host").hint(hint));
+        }
+        _ => {}
     }
     escape(&mut file);
     Ok(file)

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange, ProjectPlan};
 use maelstrom_deploy::plan::Operation;
 use maelstrom_model::Source;
-use maelstrom_model::source::Trigger;
+use maelstrom_model::source::{Http, Trigger};
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{
@@ -62,7 +62,7 @@ pub(super) fn plan(
             let hint = if before.sources.contains_key(other) {
                 "use `--prune` to remove resources that are no longer in the project"
             } else {
-                "choose another hostname with `--host`, or publish another port"
+                "use another hostname or port; `--host` does not replace the `host` of a route in the Compose file"
             };
             return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }
@@ -110,12 +110,11 @@ pub(super) fn plan(
             return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }
     }
-    let served: BTreeSet<_> = future.iter().copied().filter_map(public_host).collect();
     if !target.prune
-        && let Some(host) = own.filter_map(public_host).find(|it| !served.contains(it))
+        && let Some(url) = own.clone().find_map(|old| lost_url(old, &future))
     {
         let problem =
-            format!("{host} would no longer be served; if that is intended, add `--prune`");
+            format!("{url} would no longer be served; if that is intended, add `--prune`");
         if !options.is_dry_run {
             return Err(ApiError::new(
                 ErrorCode::Conflict,
@@ -127,11 +126,27 @@ pub(super) fn plan(
     Ok(())
 }
 
-fn public_host(source: &Source) -> Option<&str> {
+/// The public hostname of `old`, or its `/`, if no source of the `future` serves that.
+fn lost_url(old: &Source, future: &[&Source]) -> Option<String> {
+    let host = route(old)?
+        .host
+        .as_deref()
+        .filter(|host| !is_localhost(host))?;
+    let routes = || future.iter().filter_map(|source| route(source));
+    if routes().all(|http| http.host.as_deref() != Some(host)) {
+        return Some(host.to_owned());
+    }
+
+    // A wildcard or a route for all hosts is for other sites, so it is no replacement.
+    let serves_root = |http: &Http| http.host.as_deref() == Some(host) && http.path == "/";
+    (serves_root(route(old)?) && !routes().any(serves_root)).then(|| format!("{host}/"))
+}
+
+fn route(source: &Source) -> Option<&Http> {
     let Trigger::Http(http) = &source.trigger else {
         return None;
     };
-    http.host.as_deref().filter(|host| !is_localhost(host))
+    Some(http)
 }
 
 /// Lists the differences between two definitions, without the values that may be secret.

@@ -1,0 +1,472 @@
+//! Gives each `--host` its route, and keeps the target and the name of a route from deploy to deploy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::num::NonZeroU16;
+use std::str::FromStr;
+
+use maelstrom_model::address::parse_host;
+use maelstrom_model::source::{Http, Trigger};
+use maelstrom_model::{Source, ValueError};
+use serde_json::Value as Json;
+
+use super::Project;
+use super::diagnostics::Diagnostics;
+use super::ports::preferred;
+use super::service::Service;
+use super::translate::listed_route;
+use super::yaml::{Node, Value};
+
+/// The fields of a route that keep clients out.
+const PROTECTION_KEYS: [&str; 4] = ["allow", "basic_auth", "bearer_auth", "forward_auth"];
+
+/// One `--host NAME[=SERVICE[:PORT]]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostFlag {
+    /// The hostname, in lower case.
+    pub(super) name: String,
+    pub(super) target: Option<Target>,
+}
+
+/// Where the requests for a hostname go, as `SERVICE[:PORT]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Target {
+    service: String,
+    port: Option<u16>,
+}
+
+/// Text that is no [`HostFlag`].
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidHost {
+    #[error("the hostname {0}")]
+    Name(ValueError),
+    #[error("expected NAME, NAME=SERVICE or NAME=SERVICE:PORT, with a port from 1 to 65535")]
+    Target,
+}
+
+impl FromStr for HostFlag {
+    type Err = InvalidHost;
+
+    fn from_str(text: &str) -> Result<Self, InvalidHost> {
+        let (name, target) = match text.split_once('=') {
+            Some((name, target)) => (name, Some(target.parse()?)),
+            None => (text, None),
+        };
+        let name = parse_host(name).map_err(InvalidHost::Name)?;
+        Ok(Self { name, target })
+    }
+}
+
+impl fmt::Display for HostFlag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)?;
+        self.target.iter().try_for_each(|it| write!(f, "={it}"))
+    }
+}
+
+impl FromStr for Target {
+    type Err = InvalidHost;
+
+    fn from_str(text: &str) -> Result<Self, InvalidHost> {
+        let (service, port) = text.split_once(':').unzip();
+        let port = port.map(str::parse::<NonZeroU16>).transpose();
+        match (service.unwrap_or(text), port) {
+            ("", _) | (_, Err(_)) => Err(InvalidHost::Target),
+            (service, Ok(port)) => Ok(Self {
+                service: service.to_owned(),
+                port: port.map(u16::from),
+            }),
+        }
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.service)?;
+        self.port.iter().try_for_each(|port| write!(f, ":{port}"))
+    }
+}
+
+/// The `--host` flags of a deploy, and what the last release remembers.
+#[derive(Debug, Default)]
+pub struct Hosts {
+    pub given: Vec<HostFlag>,
+    /// The `host` of the last release.
+    pub last_name: Option<String>,
+    /// The `hosts` of the last release.
+    pub last_flags: BTreeMap<String, String>,
+    /// The `sources` of the last release.
+    pub last_sources: BTreeMap<String, Json>,
+}
+
+impl Hosts {
+    /// The flags that apply. The first has the project's hostname, which is the default of its routes.
+    pub(super) fn flags(&self, top: &Node, diagnostics: &Diagnostics) -> Vec<HostFlag> {
+        let is_last = |flag: &HostFlag| Some(&flag.name) == self.last_name.as_ref();
+
+        let last: Vec<HostFlag> = self.last_flags.keys().flat_map(|it| it.parse()).collect();
+
+        let mut flags = self.given.clone();
+        if flags.is_empty() {
+            flags.clone_from(&last);
+        }
+        if flags.is_empty() {
+            flags.extend(self.last_name.iter().filter_map(|it| it.parse().ok()));
+        }
+        // Adding a hostname must not move the routes of the file to it.
+        flags.sort_by_key(|flag| !is_last(flag));
+
+        match top.get_text("x-maelstrom.host").map(str::parse::<HostFlag>) {
+            Some(Ok(in_file)) if self.given.is_empty() => {
+                flags.retain(|flag| !is_last(flag) && flag.name != in_file.name);
+                flags.insert(0, in_file);
+            }
+            Some(Err(error)) => diagnostics.fail(format!("`x-maelstrom.host`: {error}")),
+            Some(Ok(_)) | None => {}
+        }
+
+        // What the user has once named is not chosen again.
+        for flag in flags.iter_mut().filter(|flag| flag.target.is_none()) {
+            let named = last.iter().find(|it| it.name == flag.name);
+            flag.target = named.and_then(|it| it.target.clone());
+        }
+
+        let mut names = BTreeSet::new();
+        if let Some(flag) = flags.iter().find(|flag| !names.insert(&flag.name)) {
+            diagnostics.fail(format!("`--host` names {} twice", flag.name));
+        }
+        flags
+    }
+
+    /// Gives each of `flags` a route, and records the flags and their targets in `project`.
+    pub(super) fn add_routes(
+        &self,
+        flags: &[HostFlag],
+        services: &mut [Service<'_>],
+        project: &mut Project,
+        is_preview: bool,
+        diagnostics: &Diagnostics,
+    ) {
+        // All are resolved first, so that only the routes of the file limit a choice.
+        let resolver = Resolver {
+            services,
+            project_host: flags.first().map_or("", |flag| &flag.name),
+            is_preview,
+            diagnostics,
+        };
+        let mut resolved = Vec::new();
+        for flag in flags {
+            let mut last = self.last_target(&flag.name);
+            // A project that gets another hostname, such as a preview, keeps its site.
+            if flag.name == resolver.project_host {
+                last = last.or_else(|| self.last_target(self.last_name.as_ref()?));
+            }
+            resolved.push((flag, resolver.resolve(flag, last.as_ref()), last));
+        }
+
+        for (index, (flag, target, last)) in resolved.into_iter().enumerate() {
+            let text = target.as_ref().map(Target::to_string).unwrap_or_default();
+            project.spec.hosts.insert(flag.to_string(), text);
+
+            if let Some(target) = target
+                && let Some(service) = services.iter_mut().find(|it| it.name == target.service)
+            {
+                service.warn_about_bypass(&flag.name, &flags[0].name);
+                service.add_host_route(&flag.name, target.port, index == 0);
+                if last != Some(target) {
+                    project.newly_routed.insert(service.component.clone());
+                }
+            }
+        }
+    }
+
+    fn last_target(&self, name: &str) -> Option<Target> {
+        let mut all = self.last_flags.iter();
+        let (_, target) = all.find(|(flag, _)| flag.split('=').next() == Some(name))?;
+        target.parse().ok()
+    }
+
+    /// Gives each route that the file does not name the name under which it is deployed.
+    pub(super) fn keep_route_names(&self, project: &mut Project) {
+        let sources = &mut project.spec.sources;
+        let unnamed: Vec<_> = sources
+            .extract_if(.., |name, _| project.unnamed_routes.contains(name))
+            .collect();
+
+        let mut new = Vec::new();
+        for (name, doc) in unnamed {
+            let mut last = self.last_sources.iter();
+            match last.find(|(name, old)| !sources.contains_key(*name) && is_same_route(old, &doc))
+            {
+                Some((name, _)) => _ = sources.insert(name.clone(), doc),
+                None => new.push((name, doc)),
+            }
+        }
+
+        for (mut name, doc) in new {
+            while sources.contains_key(&name) {
+                name.push_str("-2");
+            }
+            sources.insert(name, doc);
+        }
+    }
+}
+
+fn is_same_route(old: &Json, new: &Json) -> bool {
+    let parse = |doc| -> Option<Http> {
+        match Source::parse(&"route".parse().ok()?, doc).ok()?.trigger {
+            Trigger::Http(http) => Some(http),
+            Trigger::Tcp(_) | Trigger::Cron(_) | Trigger::Sqs(_) => None,
+        }
+    };
+
+    let routes = parse(old).zip(parse(new));
+    old["component"] == new["component"]
+        && routes.is_some_and(|(old, new)| old.host == new.host && old.has_same_pattern(&new))
+}
+
+/// Finds the target of a flag in a project's file.
+struct Resolver<'a, 'n> {
+    services: &'a [Service<'n>],
+    project_host: &'a str,
+    is_preview: bool,
+    diagnostics: &'a Diagnostics,
+}
+
+impl Resolver<'_, '_> {
+    /// `None` if the flag gets no route. `last` is its target in the last release.
+    fn resolve(&self, flag: &HostFlag, last: Option<&Target>) -> Option<Target> {
+        let mut roots = self.root_routes().into_iter();
+        let own =
+            roots.find(|(_, http)| self.host_of(http) == flag.name && http.get("method").is_none());
+        if let Some((service, http)) = own {
+            let is_same = |named: &Target| {
+                let port = named.port.map(|port| port.to_string());
+                named.service == service && port.is_none_or(|it| http.get_text("port") == Some(&it))
+            };
+            if !flag.target.as_ref().is_none_or(is_same) {
+                let text = format!(
+                    "this route for {}/ replaces that of `--host {flag}`",
+                    flag.name
+                );
+                self.diagnostics.warn(&http, text);
+            }
+            return None;
+        }
+
+        let last = last.filter(|last| {
+            let ports = self.service(last).map(Service::declared_ports);
+            ports.is_some_and(|ports| last.port.is_none_or(|port| ports.contains(&port)))
+        });
+        match (&flag.target, last) {
+            (Some(named), Some(last)) if named.port.is_none() && named.service == last.service => {
+                Some(last.clone())
+            }
+            (Some(named), _) => self.complete(&flag.name, named),
+            (None, Some(last)) => Some(last.clone()),
+            (None, None) => self.choose(&flag.name),
+        }
+    }
+
+    fn service(&self, target: &Target) -> Option<&Service<'_>> {
+        self.services.iter().find(|it| it.name == target.service)
+    }
+
+    /// The `http` section of each route for `/` in the file, with the name of its service.
+    fn root_routes(&self) -> Vec<(&str, Node)> {
+        let mut all = Vec::new();
+        for service in self.services {
+            let routes = service.own_sources().into_iter();
+            all.extend(routes.filter_map(|(_, mut it)| Some((service.name, it.take("http")?))));
+        }
+        all.retain(|(_, http)| {
+            http.get_text("path")
+                .is_none_or(|it| it.trim_matches('/').is_empty())
+        });
+        all
+    }
+
+    fn host_of(&self, http: &Node) -> String {
+        let host = http.get_text("host").unwrap_or(self.project_host);
+        host.trim_end_matches('.').to_ascii_lowercase()
+    }
+
+    /// Checks a target that the user has named, and adds its port if the file has one.
+    fn complete(&self, host: &str, named: &Target) -> Option<Target> {
+        let Some(service) = self.service(named) else {
+            let text = format!(
+                "{host} cannot be served, because the project has no service {}; {}",
+                named.service,
+                remedy(host, self.services)
+            );
+            self.diagnostics.fail(text);
+            return None;
+        };
+
+        let main = service
+            .extension("port")
+            .and_then(|it| it.text()?.parse().ok());
+        let ports = match named.port.or(main) {
+            Some(port) => vec![port],
+            None => service.routable_ports(),
+        };
+        let declared = service.declared_ports();
+        if let Some(port) = named.port
+            && !declared.is_empty()
+            && !declared.contains(&port)
+        {
+            let text =
+                format!("{host} leads to port {port}, which is in neither `ports` nor `expose`");
+            self.diagnostics.warn(&service.node, text);
+        }
+        if ports.len() > 1 || (ports.is_empty() && !declared.is_empty()) {
+            let remedy = remedy(host, std::slice::from_ref(service));
+            let text = format!(
+                "{} has no single HTTP port for {host}; {remedy}",
+                service.name
+            );
+            self.diagnostics.error(&service.node, text);
+            return None;
+        }
+
+        // Without a port, the node detects it when the service starts.
+        Some(Target {
+            service: named.service.clone(),
+            port: ports.first().copied(),
+        })
+    }
+
+    /// Chooses the only entry of `ports` that could serve `host`, unless the file has a site of its own.
+    fn choose(&self, host: &str) -> Option<Target> {
+        let mut roots = self.root_routes();
+        let covers = |(_, http): &(&str, Node)| {
+            let pattern = self.host_of(http);
+            pattern == host
+                || pattern
+                    .strip_prefix('*')
+                    .is_some_and(|it| host.ends_with(it))
+        };
+        if roots.iter().any(covers) {
+            return None;
+        }
+        roots.retain(|(_, http)| http.get("redirect").is_none());
+
+        // A file with routes says what is public: the rest of a routed service and private ports are not.
+        let has_routes = self.services.iter().any(|it| it.has_own_source("http"));
+        let mut candidates = Vec::new();
+        for service in self.services {
+            let is_worker = service.node.get_text("x-maelstrom.kind") == Some("worker");
+            if !is_worker && !service.has_own_source("http") {
+                let ports = service.http_candidates().into_iter();
+                let ports = ports.filter(|port| !has_routes || port.is_public());
+                candidates.extend(ports.map(|port| (service, port)));
+            }
+        }
+
+        let remedy = remedy(host, self.services);
+        let first = &self.services.first()?.node;
+        match &preferred(candidates, |(_, port)| port)[..] {
+            [(service, port)] if roots.is_empty() => {
+                return Some(Target {
+                    service: service.name.to_owned(),
+                    port: Some(port.target),
+                });
+            }
+            // The routes of a preview are renamed to its host.
+            _ if has_routes && self.is_preview => {}
+            [(_, port), _, ..] if !has_routes => {
+                let text = format!("several ports could serve {host}; {remedy}");
+                self.diagnostics.error(&port.node, text);
+            }
+            _ => {
+                let text =
+                    format!("{host} is not served, because no route covers its `/`; {remedy}");
+                self.diagnostics.warn(first, text);
+            }
+        }
+        None
+    }
+}
+
+/// Lists the flags that would give `host` to one of `services`.
+fn remedy(host: &str, services: &[Service<'_>]) -> String {
+    let mut flags = Vec::new();
+    for service in services {
+        let ports = service.routable_ports().into_iter();
+        flags.extend(ports.map(|port| format!("`--host {host}={}:{port}`", service.name)));
+    }
+    if flags.is_empty() {
+        flags.push(format!("`--host {host}=SERVICE:PORT`"));
+    }
+    format!("choose with {}", flags.join(" or "))
+}
+
+impl Service<'_> {
+    /// The ports in `ports` and `expose` that could serve HTTP.
+    fn routable_ports(&self) -> Vec<u16> {
+        let mut ports = self.declared_ports();
+        for published in self.ports() {
+            ports.remove(&published.target);
+        }
+        ports.retain(|port| self.may_serve_http(*port));
+        ports.extend(self.http_candidates().iter().map(|port| port.target));
+        Vec::from_iter(ports)
+    }
+
+    /// Warns if `host` reaches the service without the protection that the file gives another hostname.
+    fn warn_about_bypass(&self, host: &str, project_host: &str) {
+        for (_, source) in self.own_sources() {
+            let mut keys = PROTECTION_KEYS.iter();
+            if let Some(http) = source.get("http")
+                && let Some(key) = keys.find(|key| http.get(key).is_some())
+                && !http
+                    .get_text("host")
+                    .unwrap_or(project_host)
+                    .eq_ignore_ascii_case(host)
+            {
+                let text = format!(
+                    "`{key}` does not protect {host}, which `--host` also routes to {}; add a route with it for that hostname",
+                    self.name
+                );
+                self.diagnostics.warn(http, text);
+            }
+        }
+    }
+
+    fn add_host_route(&mut self, host: &str, port: Option<u16>, is_project_host: bool) {
+        let entry = self.ports().into_iter().find(|it| Some(it.target) == port);
+        let at = entry.as_ref().map_or(&self.node, |entry| &entry.node);
+        let speaks_tls = match &entry {
+            Some(entry) => entry.speaks_tls(),
+            None => port == Some(443),
+        };
+
+        let field = |name: &str, text: String| (name.to_owned(), at.with(Value::Text(text)));
+        let mut http = vec![field("host", host.to_owned())];
+        http.extend(port.map(|port| field("port", port.to_string())));
+        http.extend(speaks_tls.then(|| field("upstream_tls", true.to_string())));
+
+        if entry.is_some()
+            && let Some(port) = port
+        {
+            let text = format!(
+                "port {port} of {} serves {host} through the ingress and is not published; the server finds the client's address in X-Forwarded-For",
+                self.name
+            );
+            self.diagnostics.note(at, text);
+        }
+
+        let http = at.with(Value::Map(http));
+        let route = at.with(Value::Map(vec![("http".to_owned(), http.clone())]));
+        let (mut name, _) = listed_route(&http);
+
+        // The project's site has the plain name of its service, unless a route of the file has that.
+        let mut sources = self.own_sources().into_iter();
+        if is_project_host
+            && sources.all(|(name, it)| !name.is_empty() || it.get("http.redirect").is_some())
+        {
+            name.clear();
+        }
+        self.host_routes.push((name, route));
+    }
+}

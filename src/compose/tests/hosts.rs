@@ -1,0 +1,221 @@
+//! Tests of the routes that `--host` creates.
+
+use maelstrom_admin::api::ProjectSpec;
+use maelstrom_base::rng::Rng;
+
+use super::*;
+
+/// Translates `file` as the deploy that follows `last`. Returns the spec, and the diagnostics.
+fn deploy(file: &Json, flags: &[String], last: &ProjectSpec) -> (Option<ProjectSpec>, String) {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("compose.yaml"), file.to_string()).expect("written");
+    let options = Options {
+        name: Some("p".to_owned()),
+        working_dir: dir.path().to_owned(),
+        ..Options::default()
+    };
+
+    let diagnostics = Diagnostics::default();
+    let mut files = ComposeFiles::open(&options, &diagnostics).expect("a valid file");
+    files.hosts = Hosts {
+        given: flags.iter().map(|it| it.parse().expect("a flag")).collect(),
+        last_name: last.host.clone(),
+        last_flags: last.hosts.clone(),
+        last_sources: last.sources.clone(),
+    };
+
+    let spec = files.translate(true, &diagnostics).map(|it| it.spec);
+    let notes = diagnostics.take();
+    (spec, notes.iter().map(|it| format!("{it}\n")).collect())
+}
+
+fn deploy_with(file: &Json, flags: &str, last: &ProjectSpec) -> Result<ProjectSpec, String> {
+    let flags: Vec<_> = flags.split_whitespace().map(str::to_owned).collect();
+    let (spec, text) = deploy(file, &flags, last);
+    spec.ok_or(text)
+}
+
+/// Maps the URL of each route to `NAME COMPONENT:PORT`.
+fn routes(spec: &ProjectSpec) -> BTreeMap<String, String> {
+    let text = |value: &Json| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
+    };
+
+    let mut all = BTreeMap::new();
+    for (name, doc) in &spec.sources {
+        let http = &doc["http"];
+        let component = text(&doc["component"]);
+        let main = &spec.components[&component].definition["port"];
+        let port = match http.get("redirect") {
+            Some(_) => "redirect".to_owned(),
+            None => text(http.get("port").unwrap_or(main)),
+        };
+
+        let url = format!(
+            "{}{}",
+            http["host"].as_str().unwrap_or("*"),
+            http["path"].as_str().unwrap_or("/")
+        );
+        all.insert(url, format!("{name} {component}:{port}"));
+    }
+    all
+}
+
+#[test]
+fn a_named_route_is_remembered_until_other_flags_replace_it() {
+    let file = json!({"services": {
+        "web": {"image": "web", "ports": ["8000:80", "8001:81"]},
+        "api": {"image": "api", "expose": [3000]},
+        "docs": {"image": "docs"},
+    }});
+    let none = ProjectSpec::default();
+
+    let refusal = deploy_with(&file, "a.test", &none).expect_err("no single candidate");
+    let flags = "`--host a.test=web:80` or `--host a.test=web:81`";
+    assert!(
+        refusal.contains(flags) && refusal.contains("a.test=api:3000"),
+        "{refusal}"
+    );
+    for (flags, error) in [
+        ("a.test=web", "web has no single HTTP port"),
+        ("a.test=wbe", "no service wbe"),
+        ("a.test=api A.test=docs", "names a.test twice"),
+    ] {
+        let refusal = deploy_with(&file, flags, &none).expect_err(flags);
+        assert!(refusal.contains(error), "{refusal}");
+    }
+
+    let first =
+        deploy_with(&file, "b.test=web:81 a.test=api c.test=docs:90", &none).expect("valid");
+    assert_eq!(routes(&first)["b.test/"], "p-web p-web:81");
+    assert!(routes(&first)["a.test/"].ends_with("p-api:3000"));
+    assert!(routes(&first)["c.test/"].ends_with("p-docs:90"));
+    assert_eq!(first.components["p-docs"].definition["kind"], "service");
+    assert_eq!(deploy_with(&file, "", &first).as_ref(), Ok(&first));
+
+    let bare = deploy_with(&file, "b.test a.test c.test", &first);
+    assert_eq!(bare.as_ref(), Ok(&first));
+
+    let renamed = deploy_with(&file, "new.test", &first).expect("valid");
+    assert_eq!(
+        routes(&renamed),
+        [("new.test/".to_owned(), "p-web p-web:81".to_owned())].into()
+    );
+}
+
+#[test]
+fn a_choice_is_made_again_once_its_port_has_left_the_file() {
+    let file = |port: &str| json!({"services": {"web": {"image": "web", "ports": [port]}}});
+    let first = deploy_with(&file("80:80"), "a.test", &ProjectSpec::default()).expect("valid");
+
+    let second = deploy_with(&file("8443:8443"), "", &first).expect("valid");
+    assert_eq!(routes(&second)["a.test/"], "p-web p-web:8443");
+    assert_eq!(second.sources["p-web"]["http"].get("upstream_tls"), None);
+}
+
+#[test]
+fn a_hostname_that_bypasses_a_password_gets_a_warning() {
+    let route = json!({"http": {"basic_auth": "USERS"}});
+    let file = json!({"services": {"web": {"image": "web", "expose": [80], "x-maelstrom": route}}});
+
+    let flags = ["a.test", "b.test=web"].map(str::to_owned);
+    let (_, text) = deploy(&file, &flags, &ProjectSpec::default());
+    assert!(
+        text.contains("`basic_auth` does not protect b.test"),
+        "{text}"
+    );
+}
+
+/// Adds a service, a port, a route or a flag. Returns the URL that a new route of the file claims.
+fn add_something(
+    rng: &mut Rng,
+    step: u64,
+    file: &mut Json,
+    flags: &mut Vec<String>,
+) -> Option<String> {
+    let services = file["services"].as_object_mut()?;
+    let index = rng.below(services.len() as u64) as usize;
+    let (name, service) = services.iter_mut().nth(index)?;
+    let port = 3000 + step;
+
+    let mut route = match rng.below(9) {
+        0 => {
+            let published = [80, port][rng.below(2) as usize];
+            let new = json!({"image": "app", "ports": [format!("{published}:8000")]});
+            services.insert(format!("s{step}"), new);
+            return None;
+        }
+        1 => {
+            let ports = service["ports"].as_array_mut()?;
+            ports.push(format!("{port}:{port}").into());
+            return None;
+        }
+        2 => {
+            let target = [String::new(), format!("={name}"), format!("={name}:{port}")];
+            flags.insert(0, format!("h{step}.test{}", target[rng.below(3) as usize]));
+            return None;
+        }
+        3 => json!({"host": format!("www{step}.test"), "redirect": "a.test"}),
+        4 => json!({"host": format!("other{step}.test")}),
+        5 => json!({"host": "*.test"}),
+        6 => json!({"host": "a.test"}),
+        _ => json!({"host": "a.test", "path": format!("/p{step}")}),
+    };
+    if route.get("redirect").is_none() && rng.below(2) == 0 {
+        route["port"] = 8000.into();
+    }
+    let url = format!(
+        "{}{}",
+        route["host"].as_str()?,
+        route["path"].as_str().unwrap_or("/")
+    );
+
+    // As a user would, this turns a single route into a list.
+    let http = &mut service["x-maelstrom"]["http"];
+    if let Json::Array(list) = http {
+        list.push(route);
+    } else if http.is_null() {
+        *http = route;
+    } else {
+        *http = json!([http, route]);
+    }
+    Some(url)
+}
+
+#[test]
+fn an_edit_that_only_adds_something_changes_no_existing_route() {
+    let mut accepted = 0;
+    for seed in 0..150 {
+        let mut rng = Rng::from_seed(seed);
+        let mut file = json!({"services": {"web": {"image": "app", "ports": ["8000:8000"]}}});
+        let mut flags = vec!["a.test".to_owned()];
+        let mut last = deploy_with(&file, "a.test", &ProjectSpec::default()).expect("valid");
+
+        for step in 0..8 {
+            let (mut edited, mut new_flags) = (file.clone(), flags.clone());
+            let claimed = add_something(&mut rng, step, &mut edited, &mut new_flags);
+            let is_repeated = new_flags != flags || rng.below(2) == 0;
+            let given = if is_repeated { &new_flags[..] } else { &[] };
+
+            // A refusal changes nothing. The node refuses two routes for one URL.
+            let (spec, _) = deploy(&edited, given, &last);
+            let Some(spec) = spec.filter(|it| routes(it).len() == it.sources.len()) else {
+                continue;
+            };
+
+            let now = routes(&spec);
+            for (url, target) in routes(&last) {
+                let is_kept = now.get(&url) == Some(&target) || claimed.as_ref() == Some(&url);
+                assert!(
+                    is_kept,
+                    "seed {seed}: {url} was {target}: {now:?}\n{edited}\n{given:?}"
+                );
+            }
+            (file, flags, last) = (edited, new_flags, spec);
+            accepted += 1;
+        }
+    }
+    assert!(accepted > 800, "{accepted}");
+}
