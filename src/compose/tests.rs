@@ -9,7 +9,6 @@ use serde_json::{Value as Json, json};
 use super::keys::{KeySupport, SERVICE_KEYS, TOP_LEVEL_KEYS};
 use super::*;
 
-mod differential;
 mod hosts;
 mod loader;
 mod preview;

@@ -1,6 +1,7 @@
 //! Releases of projects and components, and what they are made from.
 
 mod compose;
+mod compose_loader;
 mod compose_parity;
 mod deploys;
 mod examples;

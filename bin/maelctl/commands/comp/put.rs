@@ -289,7 +289,7 @@ mod tests {
                     --volume /a:/b:ro --network n --log-driver local --log-opt max-size=1m --label a=b --constraint zone=a \
                     --uses db,cache=redis --expose 9090 --protocol http --health-command true --cwd /app --port-variable false \
                     --tty --stdin-open --internal=false --domainname a.test --dns 192.0.2.1 --dns-search a.test --dns-opt ndots:1 \
-                    --group-add 9 --pid host --ipc host --uts host --userns-mode host --cgroup host \
+                    --unset-env A --group-add 9 --pid host --ipc host --uts host --userns-mode host --cgroup host \
                     --cpu-shares 2 --cpuset 0 --memswap-limit -1 --mem-swappiness 0 --oom-score-adj -5 --oom-kill-disable \
                     --device-cgroup-rule a --gpus all --runtime runsc --volume-driver {\"volume\":\"v\"} \
                     --global=false --user 1000 --hostname h --read-only --privileged --host-access --cap-add NET_ADMIN --cap-drop ALL \

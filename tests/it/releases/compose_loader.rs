@@ -2,12 +2,13 @@
 //!
 //! `COMPOSE_INPUTS=3000` runs more than the fixed sample. The intended differences are in [`is_intended`].
 
+use std::path::Path;
 use std::process::Command;
 
 use maelstrom_base::rng::Rng;
+use maelstrom_compose::{ComposeFiles, Diagnostics, Options, Project};
 use maelstrom_model::Component;
-
-use super::*;
+use serde_json::{Value as Json, json};
 
 const SAMPLE: u64 = 150;
 
@@ -132,6 +133,25 @@ fn misshape(rng: &mut Rng, file: &mut Json) -> String {
     format!("{pointer} = {value}")
 }
 
+/// Writes `files` to `dir`, and returns their project and its diagnostics.
+fn translate(dir: &Path, files: &[(&str, &str)]) -> (Option<Project>, String) {
+    for (name, text) in files {
+        std::fs::write(dir.join(name), text).expect("written");
+    }
+    let options = Options {
+        name: Some("p".to_owned()),
+        working_dir: dir.to_owned(),
+        ..Options::default()
+    };
+
+    let diagnostics = Diagnostics::default();
+    let files = ComposeFiles::open(&options, &diagnostics);
+    let project = files.and_then(|mut files| files.translate(true, &diagnostics));
+
+    let messages: Vec<_> = diagnostics.take().iter().map(ToString::to_string).collect();
+    (project, messages.join("\n"))
+}
+
 /// The canonical form of the project in `dir`, or Compose's error.
 fn compose_config(dir: &Path) -> Result<String, String> {
     let output = Command::new("docker-compose")
@@ -203,7 +223,7 @@ fn compare(seed: u64) -> Option<String> {
         ("a.env", "A=a\nE=a\n"),
         ("b.env", "E=b\n"),
     ];
-    let (ours, messages) = read_in(dir.path(), &files, Options::default());
+    let (ours, messages) = translate(dir.path(), &files);
 
     let difference = match (ours, compose_config(dir.path())) {
         (None, Err(_)) => return None,
@@ -214,7 +234,7 @@ fn compare(seed: u64) -> Option<String> {
                 ("compose.yaml", &*canonical),
                 ("compose.override.yaml", "{}"),
             ];
-            let (theirs, messages) = read_in(dir.path(), &files, Options::default());
+            let (theirs, messages) = translate(dir.path(), &files);
             let Some(theirs) = theirs else {
                 return Some(format!("seed {seed}: {change}: {messages}"));
             };
