@@ -1,5 +1,5 @@
 # A secret as a file, an ordinary user, a read-only root with a tmpfs.
-# Expect: "visits 1"; the password is in no output and not in `docker inspect`.
+# Expect: "visits 2"; the password is in no output and not in `docker inspect`.
 services:
   web:
     image: sample-web:1

@@ -93,7 +93,8 @@ fn one_service(sample: &SampleProject<'_>) {
 
 fn web_and_db(sample: &SampleProject<'_>) {
     sample.apply(0, "");
-    assert_has(&sample.page("/"), &["hello from shop", "visits 1"]);
+    // The deploy itself has requested its new route once.
+    assert_has(&sample.page("/"), &["hello from shop", "visits 2"]);
     sample.laptop.edit(
         sample.file,
         "    expose:",
@@ -105,7 +106,7 @@ fn web_and_db(sample: &SampleProject<'_>) {
         "{plan}"
     );
     sample.apply(0, "");
-    assert_has(&sample.page("/"), &["visits 2"]);
+    assert_has(&sample.page("/"), &["visits 3"]);
 
     let upgrade = "services:
   db: {image: 'sample-db:2', build: upgrade}
@@ -119,7 +120,7 @@ fn web_and_db(sample: &SampleProject<'_>) {
         &["not rolled back: shop-db"],
     );
     assert_has(&sample.exec("db", "env"), &["DB_VERSION=2"]);
-    assert_has(&sample.page("/"), &["visits 3"]);
+    assert_has(&sample.page("/"), &["visits 4"]);
 }
 
 fn healthy_first(sample: &SampleProject<'_>) {
@@ -129,7 +130,7 @@ fn healthy_first(sample: &SampleProject<'_>) {
     );
     let output = sample.apply(0, "--env-file 03.env") + &sample.run(0, "comp show crm-server");
     assert!(!output.contains("s3cret"), "{output}");
-    assert_has(&sample.page("/"), &["hi from crm", "visits 1"]);
+    assert_has(&sample.page("/"), &["hi from crm", "visits 2"]);
     assert_has(&sample.exec("server", "env"), &["COST=5$\n"]);
 }
 
@@ -205,7 +206,7 @@ fn secrets_and_users(sample: &SampleProject<'_>) {
     let output =
         sample.apply(0, "") + &sample.run(0, "comp show safe-web") + &sample.exec("web", "env");
     assert!(!output.contains(password.trim()), "{output}");
-    assert_has(&sample.page("/"), &["visits 1"]);
+    assert_has(&sample.page("/"), &["visits 2"]);
     assert_has(
         &sample.exec("web", "cat /proc/self/status"),
         &["Uid:\t1000", "NoNewPrivs:\t1"],
