@@ -185,6 +185,7 @@ impl ComposeFiles {
             Some(dir) => dir.to_owned(),
             None => options.working_dir.clone(),
         };
+
         let mut outer_dir = None;
         if paths.is_empty() && options.generated.is_none() {
             let listed_files = options.listed_files();
@@ -192,6 +193,7 @@ impl ComposeFiles {
             diagnostics.input("COMPOSE_FILE", listed, None);
             paths = find(&dir, listed, diagnostics)?;
             dir = mounts::normal(paths.first()?.parent()?);
+
             // Only the caller may select files elsewhere; `.env` and symlinks belong to the project.
             let is_explicit = listed.is_some() && options.environment.contains_key("COMPOSE_FILE");
             if listed.is_some() && dir != options.working_dir {
@@ -212,6 +214,7 @@ impl ComposeFiles {
                 return None;
             }
         }
+
         let dir = mounts::normal(&dir);
         let variables = Variables::read(options, &dir, outer_dir, diagnostics);
         // `maelctl run` has no such flag.
@@ -222,6 +225,7 @@ impl ComposeFiles {
         for profile in &options.profiles {
             diagnostics.input(&format!("--profile={profile}"), Some(profile), None);
         }
+
         let mut documents = Vec::new();
         if let Some(text) = &options.generated {
             documents.push(Node::parse(text, "<generated>", diagnostics)?);
@@ -235,6 +239,7 @@ impl ComposeFiles {
             )?);
         }
         let root = merge::merge_all(documents.clone())?;
+
         let in_file = root
             .get("name")
             .map(|name| variables.interpolated(name, diagnostics));
@@ -256,6 +261,7 @@ impl ComposeFiles {
                 "project name {name:?} {error}; set a different name with `--project-name`"
             ));
         }
+
         // Without any, the profile with the empty name is active, which `${PROFILE:-}` relies on.
         let listed = variables
             .get("COMPOSE_PROFILES")
@@ -266,6 +272,7 @@ impl ComposeFiles {
         } else {
             options.profiles.iter().cloned().collect()
         };
+
         let variables = variables.with("COMPOSE_PROJECT_NAME", &name);
         (!diagnostics.has_errors()).then_some(Self {
             name,
