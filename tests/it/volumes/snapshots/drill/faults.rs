@@ -303,6 +303,7 @@ fn run(seed: u32, faults: &[Fault], is_asleep: bool) {
     let watch = CopyWatch::start(&scene.drill.fleet);
 
     // A second fault comes at once, or while the nodes are dealing with the first.
+    let first_hit_at = Instant::now();
     let mut is_promised = false;
     for (index, &fault) in faults.iter().enumerate() {
         if index > 0 && below(2) == 0 {
@@ -316,7 +317,15 @@ fn run(seed: u32, faults: &[Fault], is_asleep: bool) {
     let hit_at = Instant::now();
 
     if is_promised {
+        if !is_asleep && matches!(faults, [DeadDaemon | Partition | PowerCut]) {
+            let fleet = &scene.drill.fleet;
+            fleet.until("status says that the operator can wait", || {
+                scene.status().contains("No command is needed for shop")
+            });
+        }
+
         scene.await_promise(hit_at);
+        assert!(is_asleep || first_hit_at.elapsed() > LEASE);
         println!(
             "serves after {:.0?}, moved: {}",
             hit_at.elapsed(),
