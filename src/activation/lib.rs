@@ -601,8 +601,12 @@ impl Activation {
             self.starts.redefined();
         }
         if !component.sleeps_with_project() {
-            // A component that no longer sleeps keeps its minimum until the plan includes it.
-            self.planned = self.gated_target();
+            // A component that no longer sleeps keeps its minimum until the plan includes it. That
+            // plan may also have come first, and is not sent again.
+            let gated = self.gated_target();
+            if gated.count >= self.planned.count {
+                self.planned = gated;
+            }
             self.gate = GateState::default();
         }
         self.component = component;

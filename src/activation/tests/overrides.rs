@@ -210,3 +210,32 @@ fn completed_instance_is_not_replaced_until_the_component_is_started() {
     ));
     assert_eq!(harness.starts().len(), 1);
 }
+
+#[test]
+fn a_component_that_stops_sleeping_starts_whether_its_plan_or_its_definition_comes_first() {
+    let define = |more: serde_json::Value| {
+        let mut doc = serde_json::json!({"image": "app", "min": 1});
+        maelstrom_model::component::merge(&mut doc, &more);
+        let component = Component::parse(&"web".parse().expect("a name"), &doc);
+        ActivationInput::Define(Arc::new(component.expect("valid")), "v".to_owned())
+    };
+
+    for is_planned_first in [false, true] {
+        let mut harness = Harness::new(|_| {});
+        let sleep = serde_json::json!({"sleep": {"project": "shop", "after": "1m"}});
+        harness.handle_input(define(sleep));
+        harness.handle_input(ActivationInput::SetGate(GateState {
+            order: GateOrder::Stop,
+            failure: None,
+        }));
+
+        if is_planned_first {
+            harness.target(1, 1);
+        }
+        harness.handle_input(define(serde_json::json!({})));
+        if !is_planned_first {
+            harness.target(1, 1);
+        }
+        assert_eq!(harness.starts().len(), 1, "{is_planned_first}");
+    }
+}
