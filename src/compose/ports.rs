@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 
-use maelstrom_model::component::{Kind, PortMapping, Workload};
+use maelstrom_model::component::{DATABASE_PORTS, Kind, PortMapping, is_database_image};
 use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
+use serde_json::json;
 
-use super::service::{Service, image_name};
+use super::service::Service;
 use super::yaml::Node;
+use super::{ComposeFiles, PermissionKind, Project};
 
 /// Where the guide shows how to run a proxy behind the ingress.
 pub const OWN_PROXY_RECIPE: &str = "docs/guides/compose.md#a-projects-own-nginx-caddy-or-traefik";
@@ -20,19 +22,12 @@ const IS_DATABASE: &str = "it belongs to a database";
 
 const HTTPS_PORTS: [u16; 3] = [443, 8443, 9443];
 
-/// Well-known ports of databases, caches and brokers.
-const DATASTORE_PORTS: [u16; 15] = [
-    1433, 1521, 2181, 2379, 3306, 4222, 5432, 5672, 6379, 9042, 9092, 9200, 11211, 26257, 27017,
-];
+/// Ports of mail servers, which trust a client for its address.
+const MAIL_PORTS: [u16; 10] = [25, 110, 143, 465, 587, 993, 995, 1025, 2525, 4190];
 
-/// Well-known image names of databases, caches and brokers.
-const DATASTORE_IMAGES: &str = "postgres postgis pgvector timescaledb mysql mysql-server mariadb redis valkey keydb dragonfly \
-                            memcached mongo rabbitmq elasticsearch opensearch cassandra zookeeper nats";
-
-/// Well-known ports of protocols such as SSH and mail, which are no candidates for `--host`.
-const NON_HTTP_PORTS: [u16; 25] = [
-    21, 22, 23, 25, 53, 110, 143, 389, 465, 514, 587, 636, 993, 995, 1025, 1883, 2222, 2525, 3478,
-    5044, 5222, 6881, 8883, 22000, 25565,
+/// Well-known ports of further protocols, such as SSH, which are no candidates for `--host`.
+const NON_HTTP_PORTS: [u16; 16] = [
+    21, 22, 23, 53, 389, 514, 636, 1883, 2222, 3478, 5044, 5222, 6881, 8883, 22000, 25565,
 ];
 
 /// Maximum size of a port range.
@@ -88,19 +83,15 @@ impl PublishedPort {
     }
 }
 
-fn is_datastore_image(name: &str) -> bool {
-    DATASTORE_IMAGES.split(' ').any(|known| known == name)
-}
-
 fn is_datastore_port(port: u16, is_store: bool) -> bool {
     // 15672 is RabbitMQ's web UI.
-    DATASTORE_PORTS.contains(&port) || (is_store && port != 15672)
+    DATABASE_PORTS.contains(&port) || (is_store && port != 15672)
 }
 
 /// The database ports of a component that it or one of `sources` opens to other machines, such as
 /// `5432:5432`, or `5432:5432@10.0.0.0/8` for each network of an allowlist.
 pub(super) fn public_database_ports(component: &Component, sources: &[Source]) -> Vec<String> {
-    let is_store = matches!(&component.workload, Workload::Image(image) if is_datastore_image(image_name(&image.reference)));
+    let is_store = component.has_database_image();
     let is_public = |mapping: &PortMapping| {
         is_datastore_port(mapping.container_port.get(), is_store)
             && mapping.address.is_none_or(|address| !address.is_loopback())
@@ -181,7 +172,8 @@ fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
 
 impl Service<'_> {
     fn is_store(&self) -> bool {
-        self.node.get("build").is_none() && is_datastore_image(self.image_name())
+        let image = self.doc["image"].as_str();
+        self.node.get("build").is_none() && image.is_some_and(is_database_image)
     }
 
     pub(super) fn ports(&self) -> Vec<PublishedPort> {

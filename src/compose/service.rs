@@ -117,11 +117,6 @@ impl Service<'_> {
         self.node.get("x-maelstrom")?.get(path)
     }
 
-    /// The service's image name without registry and tag, such as `postgres`.
-    pub(super) fn image_name(&self) -> &str {
-        image_name(self.doc["image"].as_str().unwrap_or_default())
-    }
-
     /// Translates the keys that do not depend on other services.
     pub(super) fn read(&mut self, files: &ComposeFiles) {
         self.read_label_files(files);
@@ -581,16 +576,6 @@ impl Service<'_> {
         });
         Some(new)
     }
-}
-
-/// Strips the registry, path, tag and digest from an image reference.
-pub(super) fn image_name(reference: &str) -> &str {
-    let last = reference
-        .split('@')
-        .next()
-        .and_then(|name| name.rsplit('/').next());
-    last.and_then(|last| last.split(':').next())
-        .unwrap_or_default()
 }
 
 /// Whether to store a variable as a secret, based on its name or an embedded password. False if a

@@ -18,6 +18,7 @@ use crate::seed::Seed;
 use crate::volume_move::VolumeMove;
 
 mod container;
+mod database;
 mod direct;
 mod document;
 mod engine;
@@ -39,6 +40,7 @@ mod warnings;
 mod workload;
 
 pub use container::{ContainerOptions, ENGINE_SOCKET_PATHS, PID_MAX, ulimit};
+pub use database::{DATABASE_PORTS, is_database_image};
 pub use direct::HOST_NUMBERS;
 pub use document::merge;
 pub use engine::{DeviceRequest, GPU_LABEL, VolumeDriver, runtime_label};
