@@ -406,10 +406,20 @@ impl<'a> TreeBuilder<'a> {
     }
 
     fn document(&mut self) -> Result<Node, ParseError> {
-        let root = self
-            .node(0)?
-            .filter(Node::is_map)
-            .ok_or(ParseError::NotAMap)?;
+        // An override file may have only comments.
+        let Some(root) = self.node(0)? else {
+            return Ok(Node {
+                location: self.location.clone(),
+                value: Value::Map(Vec::new()),
+                replaces: false,
+                is_plain: false,
+                scope: None,
+            });
+        };
+        if !root.is_map() {
+            return Err(ParseError::NotAMap);
+        }
+
         match self.next()? {
             None => Ok(root),
             Some(_) => Err(ParseError::SecondDocument),
