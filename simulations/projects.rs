@@ -408,6 +408,7 @@ impl Simulation {
                 }
                 ReleaseAction::Ran(job) => _ = (self.migrated.insert(id), release.ran.insert(job)),
                 ReleaseAction::Started(component) => _ = release.started.insert(component),
+                ReleaseAction::Tolerate(name, text) => _ = release.tolerated.insert(name, text),
                 ReleaseAction::Route => driver.is_routed = true,
                 ReleaseAction::Enter(stage) => release.stage = stage,
                 ReleaseAction::Pull(_) | ReleaseAction::Probe(_) | ReleaseAction::Stop(_) => {

@@ -169,6 +169,9 @@ pub struct Plan {
     /// it halts in place.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub halts: BTreeMap<ComponentName, HaltReason>,
+    /// The services whose failure does not fail the release.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub optional: BTreeSet<ComponentName>,
 }
 
 impl Plan {
@@ -316,7 +319,18 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
         restarts,
         starts,
         halts: halts(old, &new),
+        optional: optional(&new),
     })
+}
+
+/// The services that others depend on, but none requires.
+fn optional(services: &Services) -> BTreeSet<ComponentName> {
+    let entries = || services.values().flat_map(|service| &service.depends_on);
+    let is_required =
+        |name: &ComponentName| entries().any(|(other, entry)| other == name && !entry.optional);
+
+    let names = entries().map(|(name, _)| name);
+    names.filter(|name| !is_required(name)).cloned().collect()
 }
 
 /// The stopped services that start: all of a wholly stopped project, and otherwise those that change.

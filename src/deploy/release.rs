@@ -109,6 +109,9 @@ pub struct Release {
     pub answers: BTreeMap<ComponentName, u16>,
     /// Jobs that completed successfully for this release.
     pub ran: BTreeSet<ComponentName>,
+    /// The optional services that have failed, with the reason. The release went on without them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tolerated: BTreeMap<ComponentName, String>,
     /// Components that the release's rollback did not revert, with the reason.
     pub kept: BTreeMap<ComponentName, RollbackSkipReason>,
 }
@@ -198,6 +201,7 @@ impl Release {
             started: BTreeSet::new(),
             answers: BTreeMap::new(),
             ran: BTreeSet::new(),
+            tolerated: BTreeMap::new(),
             kept: BTreeMap::new(),
         }
     }

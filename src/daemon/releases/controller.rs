@@ -333,6 +333,9 @@ impl ReleaseProgress {
                 return Ok(());
             }
             ReleaseAction::Ran(name) => record(observed, |it| _ = it.ran.insert(name)),
+            ReleaseAction::Tolerate(name, reason) => {
+                record(observed, |it| _ = it.tolerated.insert(name, reason))
+            }
             ReleaseAction::Probe(name) => {
                 // The unchanged services may still be starting.
                 if sleep_phase(context, observed) != Some(SleepPhase::Waking) {

@@ -24,13 +24,7 @@ impl<'a> Graph<'a> {
         let mut graph = Self::new(names);
         for (name, service) in services {
             for (other, dependency) in &service.depends_on {
-                // The dependent's instance waits instead, and starts anyway after a failure.
-                let condition = if dependency.optional {
-                    Condition::Started
-                } else {
-                    dependency.condition
-                };
-                graph.require(name, other, condition)?;
+                graph.require(name, other, dependency.condition)?;
             }
         }
         Ok(graph)

@@ -246,6 +246,7 @@ impl Scenario {
                 }
             }
             ReleaseAction::Ran(name) => _ = self.release.ran.insert(name),
+            ReleaseAction::Tolerate(name, text) => _ = self.release.tolerated.insert(name, text),
             ReleaseAction::Route => self.driver.is_routed = true,
             ReleaseAction::Enter(stage) => self.enter(stage),
         }

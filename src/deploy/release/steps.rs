@@ -83,6 +83,8 @@ pub enum ReleaseAction {
     Run(ComponentName),
     /// Add the job to [`Release::ran`].
     Ran(ComponentName),
+    /// Add the optional service to [`Release::tolerated`], with the reason why it has failed.
+    Tolerate(ComponentName, String),
     /// Check that the service answers no worse than [`Release::answers`], unless that is in progress.
     Probe(ComponentName),
     /// Write the event sources of the components that exist.
@@ -308,6 +310,7 @@ impl Pass<'_> {
                 return Some(ReleaseFailure::of(name, text));
             }
             let health = match step.operation {
+                _ if self.plan.optional.contains(name) => return None,
                 Operation::Put if self.release.put.contains(name) => &observed.health,
                 Operation::Run => &observed.job,
                 Operation::Put | Operation::Stop | Operation::Remove => return None,
@@ -366,22 +369,27 @@ impl Pass<'_> {
                 Presence::Stopping => Progress::Applied,
                 Presence::Gone => Progress::Done,
             },
+            Operation::Put | Operation::Run if release.tolerated.contains_key(name) => {
+                Progress::Done
+            }
             Operation::Put => {
                 let so_far = if observed.has_started {
                     Progress::Started
                 } else {
                     Progress::Applied
                 };
-                match observed.health {
+                match &observed.health {
                     Health::Pending => so_far,
-                    Health::Failed(_) if is_forward => return (so_far, true),
+                    Health::Failed(text) if is_forward => {
+                        return self.fail_step(name, text, so_far);
+                    }
                     Health::Baking | Health::Ready | Health::Failed(_) => Progress::Done,
                 }
             }
             Operation::Run if release.ran.contains(name) => Progress::Done,
-            Operation::Run => match observed.job {
+            Operation::Run => match &observed.job {
                 Health::Ready => self.act(ReleaseAction::Ran(name.clone())),
-                Health::Failed(_) => return (Progress::Blocked, true),
+                Health::Failed(text) => return self.fail_step(name, text, Progress::Blocked),
                 Health::Pending | Health::Baking => {
                     if !release.started.contains(name) {
                         self.act(ReleaseAction::Started(name.clone()));
@@ -391,6 +399,20 @@ impl Pass<'_> {
             },
         };
         (progress, false)
+    }
+
+    /// The result of a step that has failed after coming `so_far`.
+    fn fail_step(
+        &mut self,
+        name: &ComponentName,
+        text: &str,
+        so_far: Progress,
+    ) -> (Progress, bool) {
+        if !self.plan.optional.contains(name) {
+            return (so_far, true);
+        }
+        let action = ReleaseAction::Tolerate(name.clone(), text.to_owned());
+        (self.act(action), false)
     }
 
     fn act(&mut self, action: ReleaseAction) -> Progress {
