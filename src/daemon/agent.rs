@@ -21,7 +21,7 @@ pub(crate) mod task;
 pub(crate) mod volume_guard;
 pub(crate) mod warm_up;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -89,8 +89,8 @@ pub(crate) struct Agent {
     data_dir: PathBuf,
     watchdogs: Watchdogs,
     recently_used: RecentlyUsed,
-    /// Workers that have listened, but not at their next start.
-    listens_on_demand: parking_lot::Mutex<BTreeSet<ComponentName>>,
+    /// The ports that were open in one run of a component, but stayed closed at its next start.
+    on_demand_ports: parking_lot::Mutex<BTreeMap<ComponentName, BTreeSet<u16>>>,
 }
 
 impl Agent {
@@ -148,7 +148,7 @@ impl Agent {
             lease_demand: LeaseDemand::default(),
             data_dir: config.data_dir.clone(),
             watchdogs: Watchdogs::new(watchdogs, context.clock),
-            listens_on_demand: parking_lot::Mutex::default(),
+            on_demand_ports: parking_lot::Mutex::default(),
             recently_used: RecentlyUsed::new(context.clock),
         });
 

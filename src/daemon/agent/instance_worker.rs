@@ -6,6 +6,7 @@
 
 mod dependencies;
 mod health;
+mod ports;
 mod readiness;
 
 use std::net::SocketAddr;
@@ -267,10 +268,8 @@ impl InstanceTask {
                     // only once all their connections are closed.
                     let _no_idle_connections = self.agent.forwarder.pool().pause(&self.id);
                     if let Some(component) = &component {
-                        self.agent
-                            .ports(&self.id, component)
-                            .record_late_worker()
-                            .await;
+                        let ports = self.agent.ports(&self.id, component);
+                        ports.record_before_sleep().await;
                     }
                     let is_reported = self.stop_until_gone(component.as_deref()).await;
                     // The channel closes once the node task has heard of the exit.

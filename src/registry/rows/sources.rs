@@ -94,12 +94,16 @@ impl SourceRows {
         all.filter_map(move |(name, entry)| (entry.value.component == *component).then_some(name))
     }
 
+    /// The triggers of the sources that send their events to a component.
+    pub fn triggers(&self, component: &ComponentName) -> impl Iterator<Item = &Trigger> {
+        let sources = self.all.values().map(|entry| &*entry.value);
+        sources.filter_map(move |it| (it.component == *component).then_some(&it.trigger))
+    }
+
     /// Whether an HTTP source routes requests to a component.
     pub fn is_routed(&self, component: &ComponentName) -> bool {
-        let mut sources = self.all.values().map(|entry| &entry.value);
-        sources.any(|source| {
-            source.component == *component && matches!(source.trigger, Trigger::Http(_))
-        })
+        self.triggers(component)
+            .any(|trigger| matches!(trigger, Trigger::Http(_)))
     }
 
     /// A host name under which clients reach a component. `None` if it has no route, or only routes

@@ -25,6 +25,7 @@ const CHECK_RETRIES: u32 = 3;
 pub(super) struct ImageCheck {
     pub(super) command: Vec<String>,
     pub(super) timeout: Duration,
+    pub(super) interval: Duration,
     /// The start period, and the intervals of all retries.
     pub(super) patience: Duration,
 }
@@ -143,6 +144,7 @@ fn read(found: &ImageInspect) -> ImageMetadata {
         Some(ImageCheck {
             command,
             timeout: time(check.timeout).unwrap_or(CHECK_TIME),
+            interval,
             patience: tries.saturating_add(time(check.start_period).unwrap_or_default()),
         })
     });

@@ -144,25 +144,67 @@ services:
 
 #[test]
 #[ignore = "requires root and dockerd"]
-fn idle_port_fails_a_release_only_if_it_was_open_before() {
+fn closed_port_fails_a_release_only_if_it_is_routed_and_was_open_before() {
     let machines = DockerHosts::start("idle-port", 1);
     let cluster = machines.cluster();
     let laptop = laptop();
     let node = &cluster.nodes[0];
     let file = "name: p
+x-base: &base {image: 'sample-web:1', init: true}
 services:
-  web: {image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, ports: ['3000:3000', '8081:8080'], init: true, x-maelstrom: {http: {port: 3000}}}
+  web: {<<: *base, command: httpd -f -p 8080 -h /etc, ports: ['3000:3000', '8081:8080'], x-maelstrom: {http: {port: 3000}}}
+  tasks: {<<: *base, entrypoint: busybox sleep 999, expose: [8080]}
+  debuggable: {<<: *base, entrypoint: busybox sleep 999, ports: ['9229:9229'], healthcheck: {test: echo, interval: 1s}}
 ";
     laptop.write("compose.yaml", file);
     laptop.expect(0, node, "deploy");
-
     assert!(TcpStream::connect((machines.hosts.site(0).host, 8081)).is_ok());
     assert_eq!(node.ask("p.localhost", "/passwd").0, 502);
+
     laptop.edit("compose.yaml", "-p 8080", "-p 3000");
-    laptop.edit("compose.yaml", "{http:", "{start_timeout: 2s, http:");
+    laptop.expect(0, node, "deploy");
+    assert_eq!(node.ask("p.localhost", "/passwd").0, 200);
+    assert_has(&laptop.expect(0, node, "project show p"), &["running"]);
+
+    laptop.edit("compose.yaml", "-p 3000", "-p 8080");
+    laptop.edit("compose.yaml", "{http:", "{start_timeout: 10s, http:");
     assert_has(
         &laptop.expect(1, node, "deploy"),
-        &["nothing is listening on port 8080"],
+        &["nothing is listening on port 3000"],
+    );
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn dependents_wait_for_a_new_database_but_not_for_an_optional_service_that_fails() {
+    let machines = DockerHosts::start("init-server", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    // Like that of PostgreSQL, the health check passes before the port opens.
+    let file = "name: p
+x-base: &base {image: 'sample-web:1', init: true}
+x-done: &done {condition: service_completed_successfully}
+services:
+  db: {<<: *base, entrypoint: [sh, -c, 'busybox sleep 4; exec httpd -f -p 5432 -h /etc'], healthcheck: {test: echo}}
+  migrate: {<<: *base, entrypoint: 'busybox wget -O- db:5432/passwd', depends_on: {db: {condition: service_healthy}}}
+  cache: {<<: *base, healthcheck: {test: exit 1, interval: 1s, retries: 1}}
+  warm: {<<: *base, entrypoint: [sh, -c, exit 1]}
+  web:
+    <<: *base
+    expose: [8080]
+    depends_on: {migrate: *done, warm: {<<: *done, required: false}, cache: {condition: service_healthy, required: false}}
+";
+    laptop.write("compose.yaml", file);
+
+    assert_has(
+        &laptop.expect(0, node, "deploy --timeout 2m"),
+        &[
+            "p-migrate: job completed",
+            "p-web: 1 ready",
+            "warning: p-cache has failed",
+            "warning: p-warm has failed",
+        ],
     );
 }
 
@@ -189,4 +231,80 @@ services:
         );
         text.contains("curl: not found") && text.contains("8080 as the container port in `ports`")
     });
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_deploy_tries_each_new_route() {
+    let machines = DockerHosts::start("new-routes", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let file = "name: p
+services:
+  web:
+    image: sample-web:1
+    init: true
+    entrypoint: [sh, -c, 'httpd -p 8443 -h /tmp; httpd -p 443 -h /tmp; echo >/tmp/index.html; exec busybox nc -ll -p 2022 -e echo SSH-2.0-sftp']
+    expose: [443, 2022, 8443]
+";
+    laptop.write("compose.yaml", file);
+
+    let flags = "--host plain.test=web:8443 --host ssh.test=web:2022 --host tls.test=web:443";
+    let text = laptop.expect(0, &cluster.nodes[0], &format!("deploy {flags}"));
+    assert_has(
+        &text,
+        &[
+            "web gives no HTTP response for ssh.test/",
+            "web answers without TLS for tls.test/",
+        ],
+    );
+    assert!(!text.contains("for plain.test/"), "{text}");
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_former_volume_of_an_image_stays_mounted_unless_it_hides_files() {
+    let machines = DockerHosts::start("former-volume", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let file = "name: p
+services:
+  web: {build: ., init: true}
+  db: {build: ., image: 'postgres:0', init: true}
+";
+    laptop.write("compose.yaml", file);
+    let deploy = |version: &str, more: &str| {
+        laptop.write("version", version);
+        laptop.write(
+            "Dockerfile",
+            &format!("FROM sample-web:1\nCOPY version /code/\nCOPY version /moved/old/\n{more}"),
+        );
+        laptop.expect(0, node, "deploy")
+    };
+    let read = |service: &str, path: &str| {
+        laptop.expect(0, node, &format!("exec {service} -- busybox cat {path}"))
+    };
+
+    deploy("v1", "VOLUME /code /data /moved/old");
+    laptop.expect(0, node, "exec web -- busybox cp /code/version /data/");
+    let text = deploy("v2", "VOLUME /moved");
+    assert_has(
+        &text,
+        &["p-web.code is not mounted", "p-web.data stays mounted"],
+    );
+    assert_eq!(read("web", "/code/version"), "v2");
+    assert_eq!(read("web", "/data/version"), "v1");
+    assert_eq!(read("web", "/moved/old/version"), "v1");
+    assert_eq!(read("db", "/code/version"), "v1");
+
+    laptop.expect(0, node, "rollback p --yes");
+    laptop.expect(
+        0,
+        node,
+        "exec web -- busybox cp /code/version /code/written",
+    );
+    deploy("v3", "");
+    laptop.expect(0, node, "rollback p --yes");
+    assert_eq!(read("web", "/code/written"), "v1");
 }

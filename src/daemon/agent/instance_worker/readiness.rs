@@ -1,5 +1,6 @@
 //! Decides when a started instance is ready, and explains why it is not.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, Workload};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
+use maelstrom_model::units::format_duration;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::components;
 use maelstrom_registry::rows::releases::ReleaseSide;
@@ -24,7 +26,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::health::HealthError;
-use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, STOP_RETRY};
+use super::ports::{ANY_PORT, IDLE_AFTER};
+use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, STOP_RETRY, WAKE_POLL_INTERVAL};
 use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
 use crate::agent::task::Message;
 use crate::agent::{Agent, host_ports};
@@ -124,7 +127,7 @@ impl InstanceTask {
                 let component = Arc::clone(component);
                 telemetry::spawn("host ports", async move {
                     host_ports::inspect(&agent, &id, &component, address).await;
-                    agent.ports(&id, &component).record_startup().await;
+                    agent.ports(&id, &component).record().await;
                 });
             }
             // Only report the failure; the node task then sends the command to stop the instance.
@@ -213,12 +216,71 @@ impl InstanceTask {
         mut address: SocketAddr,
         limit: Duration,
     ) -> Result<(), HealthError> {
-        if component.kind == Kind::Worker {
-            return self.until_steady(component, address, limit).await;
-        }
         let clock = Clock::new();
         let left = || limit.saturating_sub(clock.mono().since(Mono(0)));
+        // Half of the time is left for the request that waits.
+        let port_patience = || left().saturating_sub(limit / 2);
+        let mut awaited = self.awaited_ports(component);
+
+        let must_listen = self.agent.ports(&self.id, component).must_listen();
+        if must_listen {
+            let patience = awaited.remove(&address.port()).then(port_patience);
+            match self
+                .until_serving(component, address, patience, &left)
+                .await?
+            {
+                Some(found) => address = found,
+                None => return Ok(()),
+            }
+        } else if awaited.is_empty() {
+            self.until_steady(component, address, limit).await;
+        }
+        self.until_reopened(component, &awaited, port_patience())
+            .await;
+
+        // Check the accept backlog only for services: jobs and functions run behind the supervisor,
+        // which accepts connections immediately.
+        let is_server = component.kind == Kind::Service && component.health.path.is_none();
+        if is_server
+            && self.agent.has_ready_instance(&component.name)
+            && (must_listen || TcpStream::connect(address).await.is_ok())
+        {
+            self.until_accepting(address, &left).await?;
+        }
+
+        // Docker checks only after each interval, and so misses the server without TCP that a new
+        // database runs for its init scripts.
+        let interval = self.check_interval(component).min(limit / 2);
+        let check = || async {
+            if !must_listen && !interval.is_zero() {
+                self.until_listening(component, address, interval).await;
+            }
+            self.last_checks(component, address).await
+        };
+        let time = if must_listen { left() } else { limit };
+        self.until_passing(component, time, check).await?;
+
+        if is_server && !component.health.has_command() {
+            self.until_upstream_answers(component, address, &left).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until a server passes its probe, and returns the address at which it did, or `None` if
+    /// it has turned out to be a worker. No other port stands in for its main one during `patience`.
+    async fn until_serving(
+        &self,
+        component: &Arc<Component>,
+        mut address: SocketAddr,
+        patience: Option<Duration>,
+        left: &impl Fn() -> Duration,
+    ) -> Result<Option<SocketAddr>, HealthError> {
         let ports = self.agent.ports(&self.id, component);
+        let fallback_delay = patience.unwrap_or(PORT_FALLBACK_DELAY);
+        let idle_delay = patience
+            .or_else(|| ports.is_new_revision().then_some(IDLE_AFTER))
+            .unwrap_or_default();
+
         let readiness = loop {
             let target = || self.agent.subject(component, address);
             let report_not_ready = |error: &probe::ProbeError| {
@@ -231,19 +293,20 @@ impl InstanceTask {
                     let _ = self.agent.messages.try_send(message);
                 }
             };
-            let left = left().max(FINAL_PROBE_TIMEOUT.min(limit));
+            let left = left().max(FINAL_PROBE_TIMEOUT.min(component.start_timeout));
             let found = tokio::select! {
                 biased;
                 readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
-                found = self.detect_listen_address(component, address) => found,
-                other = ports.until_idle(address), if component.named_port().is_some() => {
+                found = self.detect_listen_address(component, address, fallback_delay) => found,
+                other = ports.until_idle(address, idle_delay), if component.named_port().is_some() => {
                     let text = format!("nothing is listening on port {}; using port {} for the readiness check instead", address.port(), other.port());
                     self.agent.note(&component.name, Some(&self.id), &text);
                     address = other;
                     break Ok(());
                 }
-                () = self.until_worker(component) => return Ok(()),
+                () = self.until_worker(component) => return Ok(None),
             };
+
             let text = format!(
                 "the process is listening on {found}, not on {address}; routing requests to the detected address"
             );
@@ -253,36 +316,27 @@ impl InstanceTask {
                 .await;
             address = found;
         };
-        if let Err(error) = readiness {
-            if self.is_worker(component).await {
-                return Ok(());
+
+        let Err(error) = readiness else {
+            return Ok(Some(address));
+        };
+        if self.is_worker(component).await {
+            return Ok(None);
+        }
+
+        let advice = timeout(FINAL_PROBE_TIMEOUT, self.advise(component, address)).await;
+        Err(match advice {
+            Ok(PortDiagnosis::Warn(text)) if component.kind == Kind::Function => {
+                HealthError::FunctionPort(text)
             }
-            let advice = timeout(FINAL_PROBE_TIMEOUT, self.advise(component, address)).await;
-            return Err(match advice {
-                Ok(PortDiagnosis::Warn(text)) if component.kind == Kind::Function => {
-                    HealthError::FunctionPort(text)
-                }
-                Ok(PortDiagnosis::Warn(text) | PortDiagnosis::Unreachable(text)) => {
-                    HealthError::WrongPort(error, text)
-                }
-                Ok(PortDiagnosis::Use(found)) => {
-                    HealthError::WrongPort(error, other_port(component, found, address))
-                }
-                Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
-            });
-        }
-        // Check the accept backlog only for services: jobs and functions run behind the supervisor,
-        // which accepts connections immediately.
-        let is_server = component.kind == Kind::Service && component.health.path.is_none();
-        if is_server && self.agent.has_ready_instance(&component.name) {
-            self.until_accepting(address, &left).await?;
-        }
-        self.until_passing(component, left(), || self.last_checks(component, address))
-            .await?;
-        if is_server && !component.health.has_command() {
-            self.until_upstream_answers(component, address, &left).await;
-        }
-        Ok(())
+            Ok(PortDiagnosis::Warn(text) | PortDiagnosis::Unreachable(text)) => {
+                HealthError::WrongPort(error, text)
+            }
+            Ok(PortDiagnosis::Use(found)) => {
+                HealthError::WrongPort(error, other_port(component, found, address))
+            }
+            Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
+        })
     }
 
     /// Waits while a routed service answers 502 or 503. If its previous version did not, the wait has
@@ -388,17 +442,17 @@ impl InstanceTask {
         component: &Arc<Component>,
         address: SocketAddr,
     ) -> Result<(), HealthError> {
-        let agent = &self.agent;
-        let declared = agent.ports(&self.id, component);
-        let mut ports = [address.port()].into();
-        if component.kind == Kind::Worker {
-            ports = declared.reachable().await.unwrap_or_default();
-        } else {
+        let own = self.agent.ports(&self.id, component);
+        let ports = if own.must_listen() {
             self.runtime().check_port(&self.id, address).await?;
-        }
-        if let Some(port) = declared.missing().await {
+            [address.port()].into()
+        } else {
+            own.reachable().await.unwrap_or_default()
+        };
+        if let Some(port) = own.missing(address).await {
             return Err(HealthError::PortClosed(port));
         }
+
         let health = &component.health;
         for port in ports {
             let address = SocketAddr::new(address.ip(), port);
@@ -412,39 +466,123 @@ impl InstanceTask {
         self.check_command(component, address).await
     }
 
-    /// Waits until a worker listens, if it is known to, as a database without `expose` is. It then
-    /// gets the checks of a service. Without a health command, it also needs a minimum uptime, except
-    /// at a wake.
-    async fn until_steady(
-        &self,
-        component: &Arc<Component>,
-        address: SocketAddr,
-        limit: Duration,
-    ) -> Result<(), HealthError> {
-        let ports = self.agent.ports(&self.id, component);
-        // After a rollback, what is known is about another version.
-        let is_new = ports.is_new_revision() || self.is_changed_by_release();
-        if !component.health.has_command() && (is_new || !component.sleeps_with_project()) {
-            tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
-        }
-        let on_demand = &self.agent.listens_on_demand;
+    /// Whether this start is the first of a version, so that the last run was that of another.
+    fn is_new_version(&self, component: &Component) -> bool {
+        self.agent.ports(&self.id, component).is_new_revision() || self.is_changed_by_release()
+    }
+
+    /// The ports of the last run that this start waits for.
+    fn awaited_ports(&self, component: &Component) -> BTreeSet<u16> {
+        let is_new = self.is_new_version(component);
+        let recorded = self.agent.ports(&self.id, component).recorded();
+
+        let mut on_demand = self.agent.on_demand_ports.lock();
         if is_new {
-            on_demand.lock().remove(&component.name);
+            on_demand.remove(&component.name);
+            return BTreeSet::new();
         }
-        let is_awaited = !is_new && !on_demand.lock().contains(&component.name);
-        // Half of the time is left for the request that waits.
-        if is_awaited
-            && component.locality().is_colocated()
-            && timeout(limit / 2, ports.until_worker_listens())
-                .await
-                .is_err()
-        {
-            on_demand.lock().insert(component.name.clone());
-            let text = "has not opened the port of its last run; later starts wait for it only if it is in `expose`";
-            self.agent.note(&component.name, Some(&self.id), text);
+        match on_demand.get(&component.name) {
+            Some(skipped) => &recorded - skipped,
+            None => recorded,
         }
-        let check = || self.last_checks(component, address);
-        self.until_passing(component, limit, check).await
+    }
+
+    /// Waits for up to `limit` until `awaited` are open. Later starts skip those that stay closed.
+    async fn until_reopened(
+        &self,
+        component: &Component,
+        awaited: &BTreeSet<u16>,
+        limit: Duration,
+    ) {
+        let ports = self.agent.ports(&self.id, component);
+        let are_open = || async { ports.closed(awaited).await.is_empty() };
+        if self.poll_ports(awaited, limit, are_open).await {
+            return;
+        }
+
+        let closed = ports.closed(awaited).await;
+        let text = format!(
+            "has not opened the port of its last run ({}); later starts do not wait for it",
+            port_list(&closed)
+        );
+        self.agent.note(&component.name, Some(&self.id), &text);
+
+        let mut on_demand = self.agent.on_demand_ports.lock();
+        let skipped = on_demand.entry(component.name.clone()).or_default();
+        skipped.extend(closed);
+    }
+
+    /// Lets an instance that has neither a health command nor a port to reopen prove itself, by
+    /// listening on a declared port or else by staying up. A wake does not wait for that.
+    async fn until_steady(&self, component: &Component, address: SocketAddr, limit: Duration) {
+        let is_wake = component.sleeps_with_project() && !self.is_new_version(component);
+        if component.health.has_command() || is_wake {
+            return;
+        }
+        if component.kind == Kind::Worker {
+            return tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
+        }
+
+        // A server may take long to start, but so far this one may be no server.
+        let has_served = !self.agent.ports(&self.id, component).served().is_empty();
+        let patience = if has_served { limit } else { IDLE_AFTER };
+        self.until_listening(component, address, patience.min(limit / 2))
+            .await;
+    }
+
+    /// Waits for up to `limit` until the instance listens.
+    async fn until_listening(&self, component: &Component, address: SocketAddr, limit: Duration) {
+        let ports = self.agent.ports(&self.id, component);
+        self.poll_ports(&ports.declared(), limit, || ports.listens(address))
+            .await;
+    }
+
+    /// Polls for up to `limit`, and returns whether `condition` has come to hold. Meanwhile reports
+    /// that the start waits for `ports`.
+    async fn poll_ports<F: Future<Output = bool>>(
+        &self,
+        ports: &BTreeSet<u16>,
+        limit: Duration,
+        condition: impl Fn() -> F,
+    ) -> bool {
+        let clock = Clock::new();
+        let mut is_reported = false;
+        while !condition().await {
+            let waited = clock.mono().since(Mono(0));
+            if waited >= limit {
+                return false;
+            }
+
+            if waited >= WARN_AFTER && !is_reported {
+                is_reported = true;
+                let text = format!(
+                    "waiting up to {} for it to listen on {}",
+                    format_duration(Duration::from_secs(limit.as_secs())),
+                    port_list(ports)
+                );
+                self.report(ActivationInput::NotReady(self.id.clone(), text))
+                    .await;
+            }
+            tokio::time::sleep(WAKE_POLL_INTERVAL.max(waited / 100)).await;
+        }
+        true
+    }
+
+    /// The time that Docker would let pass before each health check of a new version, if others rely on
+    /// the result. Otherwise zero.
+    fn check_interval(&self, component: &Component) -> Duration {
+        let is_awaited = {
+            let definitions = self.agent.context.catalog.read();
+            component.kind == Kind::Service || definitions.is_health_awaited(&component.name)
+        };
+
+        if !is_awaited || !self.is_new_version(component) {
+            Duration::ZERO
+        } else if component.health.has_command() {
+            component.health.interval
+        } else {
+            self.runtime().check_interval(&self.id)
+        }
     }
 
     /// Waits until the component's kind changes to worker.
@@ -510,11 +648,13 @@ impl InstanceTask {
         }
     }
 
-    /// Resolves once the instance is confirmed to listen on a different address, and returns it.
+    /// Resolves once the instance is confirmed to listen on a different address, and returns it. A
+    /// different port counts only after `fallback_delay`.
     async fn detect_listen_address(
         &self,
         component: &Component,
         address: SocketAddr,
+        fallback_delay: Duration,
     ) -> SocketAddr {
         let mut waited = Duration::ZERO;
         let mut has_warned = component.kind != Kind::Service;
@@ -523,7 +663,7 @@ impl InstanceTask {
             tokio::time::sleep(PORT_POLL_INTERVAL).await;
             waited += PORT_POLL_INTERVAL;
             let is_free = !component.port_variable && component.named_port().is_none();
-            if is_free && waited >= PORT_FALLBACK_DELAY {
+            if is_free && waited >= fallback_delay {
                 let listening = self.listening().await;
                 if let Some(found) = first_port(address, &listening.unwrap_or_default()) {
                     return found;
@@ -534,7 +674,7 @@ impl InstanceTask {
                 // Switch ports only after a delay and an HTTP probe, because the process may open a
                 // debugger or metrics port first.
                 PortDiagnosis::Use(found)
-                    if waited >= PORT_FALLBACK_DELAY && probe::speaks_http(found).await =>
+                    if waited >= fallback_delay && probe::speaks_http(found).await =>
                 {
                     return found;
                 }
@@ -612,6 +752,15 @@ impl InstanceTask {
     async fn listening(&self) -> Option<Vec<SocketAddr>> {
         self.runtime().listening(&self.id).await
     }
+}
+
+/// Names ports, as in `port 80, 443`.
+fn port_list(ports: &BTreeSet<u16>) -> String {
+    if ports.first().is_none_or(|port| *port == ANY_PORT) {
+        return "any port".to_owned();
+    }
+    let numbers: Vec<_> = ports.iter().map(u16::to_string).collect();
+    format!("port {}", numbers.join(", "))
 }
 
 /// Formats the hint for a process that listens on an unexpected port.

@@ -1,0 +1,244 @@
+//! Which ports an instance declares, which of them it must open, and which it had open in its last run.
+//!
+//! Compose files often declare ports that are idle, such as that of a debugger or a setup wizard.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use maelstrom_base::id::InstanceId;
+use maelstrom_deploy::ChangeReason;
+use maelstrom_deploy::release::Stage;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, Workload};
+use maelstrom_model::source::Trigger;
+use maelstrom_registry::rows::{observations, revisions};
+use tokio::net::TcpStream;
+
+use super::PORT_POLL_INTERVAL;
+use crate::agent::Agent;
+use crate::context::Context;
+
+/// How long a starting service may take to open a port, before that counts as idle.
+pub(super) const IDLE_AFTER: Duration = Duration::from_secs(8);
+
+/// Stands for the undeclared ports in a record, because they may differ from run to run.
+pub(super) const ANY_PORT: u16 = 0;
+
+/// The ports of one instance.
+pub(super) struct InstancePorts<'a> {
+    context: &'a Context,
+    id: &'a InstanceId,
+    component: &'a Component,
+}
+
+impl Agent {
+    pub(super) fn ports<'a>(
+        &'a self,
+        id: &'a InstanceId,
+        component: &'a Component,
+    ) -> InstancePorts<'a> {
+        InstancePorts {
+            context: &self.context,
+            id,
+            component,
+        }
+    }
+}
+
+impl InstancePorts<'_> {
+    /// Whether the instance is broken unless it listens. An entry of `ports` or `expose` alone does
+    /// not say so, and nor does the TCP source that keeps such an entry open.
+    pub(super) fn must_listen(&self) -> bool {
+        let component = self.component;
+        let definitions = self.context.catalog.read();
+        let mut triggers = definitions.sources.triggers(&component.name);
+
+        let has_only_entries = !component.port_variable
+            && !component.expose.is_empty()
+            && component.port.is_none()
+            && component.health.path.is_none()
+            && triggers.all(|trigger| matches!(trigger, Trigger::Tcp(_)));
+        let starts_for_calls = component.min_instances == 0;
+        match component.kind {
+            Kind::Service => !has_only_entries || starts_for_calls || component.is_database(),
+            Kind::Job | Kind::Function => true,
+            Kind::Worker => false,
+        }
+    }
+
+    /// Whether the instance listens on a declared port, or on any if it declares none.
+    pub(super) async fn listens(&self, main: SocketAddr) -> bool {
+        let declared = self.declared();
+        match self.reachable().await {
+            Some(open) if declared.is_empty() => !open.is_empty(),
+            Some(open) => !open.is_disjoint(&declared),
+            None => !declared.is_empty() && TcpStream::connect(main).await.is_ok(),
+        }
+    }
+
+    /// Those of `ports` that are known to be closed.
+    pub(super) async fn closed(&self, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
+        if ports.is_empty() {
+            return BTreeSet::new();
+        }
+        let Some(mut open) = self.reachable().await else {
+            return BTreeSet::new();
+        };
+
+        if !open.is_empty() {
+            open.insert(ANY_PORT);
+        }
+        ports - &open
+    }
+
+    /// Returns the address to probe if the main port is idle and another declared one is open. That
+    /// never receives the idle port's traffic.
+    pub(super) async fn substitute(&self, main: SocketAddr) -> Option<SocketAddr> {
+        let component = self.component;
+        if component.port_variable || component.expose.is_empty() || component.health.path.is_some()
+        {
+            return None;
+        }
+
+        let open = &self.reachable().await? & &self.declared();
+        let is_idle = self.declared().contains(&main.port()) && !open.contains(&main.port());
+        is_idle.then_some(SocketAddr::new(main.ip(), *open.first()?))
+    }
+
+    /// Resolves to the substitute once there has been one for `patience`.
+    pub(super) async fn until_idle(&self, main: SocketAddr, patience: Duration) -> SocketAddr {
+        let mut waited = Duration::ZERO;
+        loop {
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
+            if let Some(other) = self.substitute(main).await {
+                waited += PORT_POLL_INTERVAL;
+                if waited >= patience {
+                    return other;
+                }
+            }
+        }
+    }
+
+    /// Returns a port that gets traffic, and that the previous revision listened on but this new one
+    /// does not.
+    pub(super) async fn missing(&self, main: SocketAddr) -> Option<u16> {
+        if !self.is_new_revision() {
+            return None;
+        }
+
+        let mut used = BTreeSet::new();
+        // The service mesh sends its calls to each instance that is ready.
+        if self.must_listen() || !self.component.locality().is_direct() {
+            used.insert(main.port());
+            used.extend(self.component.named_port().map(u16::from));
+        }
+        {
+            let definitions = self.context.catalog.read();
+            for trigger in definitions.sources.triggers(&self.component.name) {
+                if let Trigger::Http(http) = trigger {
+                    used.extend(http.port.map(u16::from));
+                }
+            }
+        }
+
+        self.closed(&(&used & &self.served())).await.pop_first()
+    }
+
+    /// The ports that the file declares, and that were open in the last run.
+    pub(super) fn served(&self) -> BTreeSet<u16> {
+        &self.recorded() & &self.declared()
+    }
+
+    /// The ports that were open in the last run: the declared ones, or else [`ANY_PORT`].
+    pub(super) fn recorded(&self) -> BTreeSet<u16> {
+        if !self.is_recorded() {
+            return BTreeSet::new();
+        }
+        let definitions = self.context.catalog.read();
+        definitions.observations.listening(&self.component.name)
+    }
+
+    fn is_recorded(&self) -> bool {
+        match self.component.kind {
+            Kind::Service => !self.component.port_variable,
+            Kind::Worker => self.component.locality().is_colocated(),
+            Kind::Job | Kind::Function => false,
+        }
+    }
+
+    /// Records the ports that are open now, for the next start.
+    pub(super) async fn record(&self) {
+        let component = self.component;
+        if !self.is_recorded() {
+            return;
+        }
+        let Some(open) = self.reachable().await else {
+            return;
+        };
+
+        let recorded = self.recorded();
+        let mut declared = &self.declared() | &recorded;
+        if let Workload::Image(image) = &component.workload
+            && !open.is_subset(&declared)
+        {
+            declared.extend(self.context.runtime.exposed_ports(image).await);
+        }
+        let mut ports = &open & &declared;
+        if ports.is_empty() && !open.is_empty() {
+            ports.insert(ANY_PORT);
+        }
+
+        // A server that has closed all its ports is broken, and no model for its successor.
+        if ports == recorded || (ports.is_empty() && self.must_listen()) {
+            return;
+        }
+        let edit = observations::set_listening(component.name.clone(), ports);
+        if let Err(error) = self.context.registry_writer.edit(edit).await {
+            tracing::debug!(instance = %self.id, %error, "cannot save the instance's listening ports to the cluster state");
+        }
+    }
+
+    /// Records what has changed since the last health check. A new revision may be stopped because
+    /// it lacks a port.
+    pub(super) async fn record_before_sleep(&self) {
+        if self.component.sleeps_with_project() && !self.is_new_revision() {
+            // A hung disk must not delay the stop.
+            _ = tokio::time::timeout(PORT_POLL_INTERVAL, self.record()).await;
+        }
+    }
+
+    /// The ports in `port` and `expose`.
+    pub(super) fn declared(&self) -> BTreeSet<u16> {
+        let exposed = self.component.expose.iter().copied();
+        let ports = exposed.chain(self.component.named_port());
+        ports.map(u16::from).collect()
+    }
+
+    /// The ports on which others can reach the instance. `None` if its sockets cannot be listed.
+    pub(super) async fn reachable(&self) -> Option<BTreeSet<u16>> {
+        let sockets = self.context.runtime.listening(self.id).await?;
+        let reachable = sockets
+            .iter()
+            .filter(|socket| !socket.ip().to_canonical().is_loopback());
+        Some(reachable.map(SocketAddr::port).collect())
+    }
+
+    /// Whether the revision has yet to become healthy. A rollback does not count, and nor does a
+    /// failure that its release has left in place, because nothing would replace the revision.
+    pub(super) fn is_new_revision(&self) -> bool {
+        let definitions = self.context.catalog.read();
+        let name = &self.component.name;
+
+        let is_left = definitions
+            .projects
+            .containing(name)
+            .is_some_and(|(_, it)| {
+                matches!(it.release.stage, Stage::Halted(_))
+                    || it.release.tolerated.contains_key(name)
+            });
+        !is_left
+            && revisions::current_revision(&definitions, name)
+                .is_some_and(|revision| revision.why == ChangeReason::Put && !revision.is_healthy())
+    }
+}
