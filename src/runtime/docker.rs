@@ -41,6 +41,7 @@ mod digest;
 mod events;
 mod exec;
 mod firewall;
+mod former_volumes;
 mod image;
 mod image_load;
 mod instance;
@@ -95,6 +96,7 @@ struct Shared {
     pool: parking::Pool,
     pulls: ImagePuller,
     images: ImageCache,
+    image_files: former_volumes::ImageFiles,
     files: InstanceFiles,
     supervisor_key: SupervisorKey,
     network: PrivateNetwork,
@@ -168,6 +170,7 @@ impl DockerRuntime {
             pool: parking::Pool::default(),
             pulls: ImagePuller::default(),
             images: ImageCache::default(),
+            image_files: former_volumes::ImageFiles::default(),
             files: InstanceFiles::new(&owner),
             supervisor_key: SupervisorKey::open(data_dir)?,
             network: PrivateNetwork::default(),
@@ -508,6 +511,18 @@ impl Runtime for DockerRuntime {
             let check = instance.check.get()?.clone();
             Some(check::run(&self.0, instance.container()?, check.command, check.timeout).await)
         })
+    }
+
+    fn warnings(&self, id: &InstanceId) -> BTreeSet<String> {
+        let instance = self.0.table.get(id);
+        let warnings = instance.and_then(|instance| instance.warnings.get().cloned());
+        warnings.unwrap_or_default()
+    }
+
+    fn check_interval(&self, id: &InstanceId) -> Duration {
+        let instance = self.0.table.get(id);
+        let interval = instance.and_then(|instance| Some(instance.check.get()?.interval));
+        interval.unwrap_or_default()
     }
 
     fn check_patience(&self, id: &InstanceId) -> Duration {

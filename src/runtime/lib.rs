@@ -569,6 +569,18 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { None })
     }
 
+    /// What the user should know about how an instance was started, such as without a former volume.
+    fn warnings(&self, id: &InstanceId) -> BTreeSet<String> {
+        let _ = id;
+        BTreeSet::new()
+    }
+
+    /// The interval of the health check of an instance's image. Zero without such a check.
+    fn check_interval(&self, id: &InstanceId) -> Duration {
+        let _ = id;
+        Duration::ZERO
+    }
+
     /// The time after which Docker would call an instance unhealthy if the health check of its image
     /// never passed. Zero without such a check.
     fn check_patience(&self, id: &InstanceId) -> Duration {

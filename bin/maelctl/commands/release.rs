@@ -303,6 +303,7 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
     print_expiry(view, context);
     if view.state == ReleaseState::Done {
         print_restore_advice(view, context);
+        context.warn_all(&view.warnings);
         let errors = view.answers.iter().filter(|(_, status)| **status >= 500);
         context.warn_all(errors.map(|(service, status)| {
             format!(

@@ -269,6 +269,9 @@ pub struct ProjectView {
     /// The components that the latest release could not roll back, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kept: BTreeMap<String, String>,
+    /// What the latest release has not failed for, but did not go as the file says.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// The HTTP status with which each routed service answered the probe of the latest release.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub answers: BTreeMap<String, u16>,

@@ -24,7 +24,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::volume_move::{VolumeAccess, VolumeMove};
-use maelstrom_registry::rows::image_volumes;
+use maelstrom_registry::rows::{image_volumes, observations};
 use maelstrom_runtime::{Progress, ProgressCallback, Runtime, RuntimeError, probe};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -381,7 +381,25 @@ impl InstanceTask {
         // first request.
         let claim = self.agent.volume_guard.claim(component.writable_volumes());
         self.abandoned.run_until_cancelled(claim).await;
+        self.record_warnings().await;
         self.watch(&component, started.address).await;
+    }
+
+    /// Logs the runtime's warnings about this start, and saves them for its release to show.
+    async fn record_warnings(&self) {
+        let context = &self.agent.context;
+        let name = self.id.component();
+        let warnings = self.runtime().warnings(&self.id);
+        for text in &warnings {
+            self.agent.note(&name, Some(&self.id), text);
+        }
+
+        if warnings != context.catalog.read().observations.warnings(&name) {
+            let edit = observations::set_warnings(name, warnings);
+            if let Err(error) = context.registry_writer.edit(edit).await {
+                tracing::debug!(instance = %self.id, %error, "cannot save the warnings about a start");
+            }
+        }
     }
 
     /// Stops the instance, even if it is still being created. A later stop command finds nothing,

@@ -16,9 +16,9 @@ use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState,
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, RestartPolicy};
 use maelstrom_registry::edit::EditError;
-use maelstrom_registry::rows::previews;
 use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{ReleaseSide, set_field};
+use maelstrom_registry::rows::{Definitions, previews};
 
 use super::{ApiContext, ApiResult, ApiState};
 use crate::agent::rpc::GetLastUse;
@@ -322,6 +322,22 @@ fn state(release: &Release) -> ReleaseState {
     }
 }
 
+/// The optional services that a release has gone on without, and what nodes have said about its images.
+fn release_warnings(definitions: &Definitions, release: &Release) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, reason) in &release.tolerated {
+        warnings.push(format!(
+            "{name} has failed, but is only a dependency with `required: false`: {reason}"
+        ));
+    }
+
+    for name in &release.put {
+        let texts = definitions.observations.warnings(name);
+        warnings.extend(texts.iter().map(|text| format!("{name}: {text}")));
+    }
+    warnings
+}
+
 /// Describes the finished snapshots of a release, by volume name.
 pub(super) fn snapshot_outcomes(release: &Release) -> BTreeMap<String, String> {
     let outcomes = release.snapshots.iter().filter_map(|(volume, state)| {
@@ -475,6 +491,7 @@ impl ApiContext {
                 .map(|content| content.inputs.clone())
                 .unwrap_or_default(),
             kept,
+            warnings: release_warnings(&definitions, release),
             answers: release
                 .answers
                 .iter()

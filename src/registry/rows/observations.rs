@@ -19,8 +19,11 @@ pub struct ObservationRows(BTreeMap<ComponentName, Observations>);
 pub struct Observations {
     /// The instances that have completed, with the fingerprints of their definitions.
     completed: BTreeMap<InstanceId, String>,
-    /// The declared ports on which a ready instance last listened.
+    /// The declared ports on which a ready instance last listened, or 0 if it listened only on others.
     listening: BTreeSet<u16>,
+    /// What the runtime has warned of at the last start.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    warnings: BTreeSet<String>,
 }
 
 impl Rows for ObservationRows {
@@ -34,6 +37,7 @@ impl Rows for ObservationRows {
             .reduce(|mut all, sibling| {
                 all.completed.extend(sibling.completed);
                 all.listening.extend(sibling.listening);
+                all.warnings.extend(sibling.warnings);
                 all
             })
     }
@@ -54,6 +58,11 @@ impl ObservationRows {
             .get(name)
             .map(|row| row.listening.clone())
             .unwrap_or_default()
+    }
+
+    pub fn warnings(&self, name: &ComponentName) -> BTreeSet<String> {
+        let row = self.0.get(name);
+        row.map(|row| row.warnings.clone()).unwrap_or_default()
     }
 
     pub(super) fn contains(&self, name: &ComponentName) -> bool {
@@ -128,6 +137,17 @@ pub fn complete(id: InstanceId, fingerprint: String) -> Edit {
             });
             row.completed.insert(id, fingerprint);
         })?;
+        Ok(EditOutcome::of([write]))
+    })
+}
+
+/// Records what the runtime has warned of when it started an instance of a component.
+pub fn set_warnings(name: ComponentName, warnings: BTreeSet<String>) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.require_component(&name)?;
+        let write = definitions
+            .observations
+            .update(&name, |row| row.warnings = warnings)?;
         Ok(EditOutcome::of([write]))
     })
 }

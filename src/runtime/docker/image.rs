@@ -33,6 +33,7 @@ pub(super) struct ImageCheck {
 /// Runtime configuration declared by an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ImageMetadata {
+    pub(super) id: String,
     /// The TCP ports of `EXPOSE`.
     pub(super) ports: Vec<u16>,
     pub(super) check: Option<ImageCheck>,
@@ -149,6 +150,7 @@ fn read(found: &ImageInspect) -> ImageMetadata {
         })
     });
     ImageMetadata {
+        id: found.id.clone().unwrap_or_default(),
         ports: ports.collect(),
         check: check.filter(|check| !check.command.is_empty()),
         volumes: config.volumes.clone().unwrap_or_default(),

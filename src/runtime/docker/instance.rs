@@ -1,7 +1,7 @@
 //! Per-container state, which ensures that each exit is reported exactly once. Makes no Docker
 //! calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
@@ -43,6 +43,8 @@ pub(super) struct Instance {
     pub(super) architectures: OnceLock<(String, String)>,
     /// Not set for an adopted instance.
     pub(super) image: OnceLock<super::image::ImageMetadata>,
+    /// See [`crate::Runtime::warnings`].
+    pub(super) warnings: OnceLock<BTreeSet<String>>,
     /// Set once the exec supervisor was copied to a remote engine.
     pub(super) has_supervisor: tokio::sync::OnceCell<()>,
     /// Whether a task is waiting to see if the container survives an OOM kill.
@@ -84,6 +86,7 @@ impl Instance {
             check: OnceLock::new(),
             architectures: OnceLock::new(),
             image: OnceLock::new(),
+            warnings: OnceLock::new(),
             has_supervisor: tokio::sync::OnceCell::new(),
             is_oom_pending: AtomicBool::new(false),
             state: Mutex::default(),

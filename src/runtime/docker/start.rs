@@ -23,7 +23,8 @@ use super::instance::Instance;
 use super::project_networks::Endpoints;
 use super::termination::{find_own, kill_unknown, release_with_retries, remove, report};
 use super::{
-    Shared, VolumeCopier, capture, create, events, local_image, parking, pull, retention, volumes,
+    Shared, VolumeCopier, capture, create, events, former_volumes, local_image, parking, pull,
+    retention, volumes,
 };
 use crate::files::{FileAccess, SettingsFiles};
 use crate::mesh_names::MeshNames;
@@ -407,6 +408,9 @@ pub(super) async fn prepare(
             .set((processor.clone(), shared.processor.to_owned()));
     }
     let mut body = create::body(spec, &image, &shared.owner, &shared.log_driver, port)?;
+    let warnings = former_volumes::unmount_hiding(shared, &spec.component, &metadata, &mut body);
+    let warnings = warnings.await.map_err(|error| error.at(Phase::Start))?;
+    _ = instance.warnings.set(warnings);
     add_files(shared, spec, &mut body, progress).await?;
     if spec.component.network.as_deref() == Some(create::HOST)
         && spec.component.kind != Kind::Worker
