@@ -482,13 +482,13 @@ impl Client {
         self.upgrade(request, api::EXEC_PROTOCOL, limit).await
     }
 
-    /// Opens a connection to a port of a component, which may have to start first.
+    /// Opens a connection to a port of a component, or to its main port. It may have to start first.
     pub async fn connect_to(
         &self,
         name: &str,
-        port: NonZeroU16,
+        port: Option<NonZeroU16>,
     ) -> Result<Connection, ClientError> {
-        let port = Some(port.get().into());
+        let port = port.map(|port| port.get().into());
         let path = ["components", name, "connect"];
         let request = self.request(Method::POST, &path, &api::PortQuery { port }, "")?;
         self.upgrade(request, api::TCP_PROTOCOL, INVOKE_DEFAULT_TIMEOUT)

@@ -35,6 +35,16 @@ pub(super) struct Target {
     port: Option<u16>,
 }
 
+/// The route of a `--host` that has a new target, which no deploy has tried yet.
+#[derive(Debug, Clone)]
+pub struct NewRoute {
+    pub host: String,
+    pub component: String,
+    /// `None` if the node detects the port.
+    pub port: Option<NonZeroU16>,
+    pub speaks_tls: bool,
+}
+
 /// Text that is no [`HostFlag`].
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidHost {
@@ -172,10 +182,10 @@ impl Hosts {
                 && let Some(service) = services.iter_mut().find(|it| it.name == target.service)
             {
                 service.warn_about_bypass(&flag.name, &flags[0].name);
-                service.add_host_route(&flag.name, target.port, index == 0);
-                if last != Some(target) {
-                    project.newly_routed.insert(service.component.clone());
-                }
+                let route = service.add_host_route(&flag.name, target.port, index == 0);
+                project
+                    .new_routes
+                    .extend((last != Some(target)).then_some(route));
             }
         }
     }
@@ -433,7 +443,7 @@ impl Service<'_> {
         }
     }
 
-    fn add_host_route(&mut self, host: &str, port: Option<u16>, is_project_host: bool) {
+    fn add_host_route(&mut self, host: &str, port: Option<u16>, is_project_host: bool) -> NewRoute {
         let entry = self.ports().into_iter().find(|it| Some(it.target) == port);
         let at = entry.as_ref().map_or(&self.node, |entry| &entry.node);
         let speaks_tls = match &entry {
@@ -468,5 +478,12 @@ impl Service<'_> {
             name.clear();
         }
         self.host_routes.push((name, route));
+
+        NewRoute {
+            host: host.to_owned(),
+            component: self.component.clone(),
+            port: port.and_then(NonZeroU16::new),
+            speaks_tls,
+        }
     }
 }

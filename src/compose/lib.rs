@@ -49,7 +49,7 @@ pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
 pub use filter::Filter;
-pub use hosts::{HostFlag, Hosts, InvalidHost};
+pub use hosts::{HostFlag, Hosts, InvalidHost, NewRoute};
 pub use inputs::{check_inputs, unset_name};
 pub use mounts::LOCAL_SUFFIX;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
@@ -155,8 +155,7 @@ pub struct Project {
     pub filter: Filter,
     /// The components that served HTTPS themselves under Docker Compose, and now get plain HTTP.
     pub former_tls_servers: Vec<String>,
-    /// The components to which a `--host` leads for the first time.
-    pub newly_routed: BTreeSet<String>,
+    pub new_routes: Vec<NewRoute>,
     /// The sources that are routes, and have no name in the file.
     unnamed_routes: BTreeSet<String>,
 }

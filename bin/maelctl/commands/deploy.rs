@@ -171,7 +171,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         !args.no_build
     };
     let tls_servers = project.former_tls_servers.clone();
-    let newly_routed = project.newly_routed.clone();
+    let new_routes = project.new_routes.clone();
     let mut artifacts = LocalArtifacts::new(project, builds, context).await?;
     let query = ReleaseQuery {
         dry_run: true,
@@ -233,7 +233,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     let time = (!args.detach).then_some(args.time);
     release::begun(&plan, &started, time, context).await?;
     if !args.detach {
-        routes::check_answers(&newly_routed, &artifacts.spec, context).await;
+        routes::check_answers(&new_routes, &artifacts.spec, context).await;
         routes::check_redirects(&tls_servers, &artifacts.spec, context).await?;
     }
     Ok(())
@@ -391,7 +391,9 @@ async fn request_plan(
     if artifacts.add_unresolved(&plan.unresolved, context).await? {
         plan = client.release(name, Some(&artifacts.spec), query).await?;
     }
-    let unknown = plan.unresolved.iter().map(|image| {
+
+    let unknown = plan.unresolved.iter().filter(|it| !artifacts.is_built(it));
+    let unknown = unknown.map(|image| {
         format!("image {image} is not on this machine, and no registry returned it; check its name and tag, because only nodes that have it cached can run it")
     });
     plan.warnings.extend(unknown);

@@ -86,7 +86,7 @@ async fn forward(
     port: NonZeroU16,
     mut stream: TcpStream,
 ) -> Result<(), ClientError> {
-    let mut node = client.connect_to(&name, port).await?;
+    let mut node = client.connect_to(&name, Some(port)).await?;
     let _ = stream.set_nodelay(true);
     // A reset by either side is not an error.
     let _ = tokio::io::copy_bidirectional(&mut stream, &mut node).await;

@@ -936,3 +936,30 @@ fn context_uses_first_reachable_node_with_one_ssh_session_per_release() {
     assert_eq!(run("context rm --yes prod").0, 0);
     assert_eq!(run("context ls -o name").1, "default\n");
 }
+
+#[test]
+fn a_hostname_loses_its_root_only_with_prune() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let app = sample::testapp();
+    let file = format!(
+        "name: shop
+services:
+  web:
+    command: [{}]
+    x-maelstrom: {{http: [{{host: shop.example, path: /}}, {{host: shop.example, path: /api}}]}}
+",
+        app.display()
+    );
+    laptop.write("compose.yaml", &file);
+    laptop.expect(0, node, "deploy");
+
+    laptop.edit("compose.yaml", "path: /}", "path: /app}");
+    let (code, text) = laptop.run(node, "deploy");
+    assert_ne!(code, 0, "{text}");
+    assert_has(&text, &["shop.example/ would no longer be served"]);
+    assert_eq!(node.get("shop.example"), 200);
+
+    laptop.expect(0, node, "deploy --prune");
+    assert_eq!(node.get("shop.example"), 404);
+}

@@ -24,6 +24,8 @@ const UPLOAD_ATTEMPTS: u32 = 3;
 pub(super) struct LocalArtifacts {
     pub(super) spec: ProjectSpec,
     pub(super) permissions: BTreeSet<Permission>,
+    /// The names of the images that the project builds.
+    built: Vec<String>,
     docker: Docker,
     /// CPU architectures of the nodes that run containers.
     architectures: BTreeSet<String>,
@@ -136,16 +138,23 @@ impl LocalArtifacts {
             .into_iter()
             .map(|blob| (blob.digest, blob))
             .collect();
+        let built: Vec<_> = project.builds.into_keys().collect();
         let mut this = Self {
+            built: built.clone(),
             spec: project.spec,
             permissions: project.permissions,
             docker,
             architectures,
             blobs,
         };
-        let built: Vec<_> = project.builds.into_keys().collect();
         this.add_unresolved(&built, context).await?;
         Ok(this)
+    }
+
+    /// Whether the project builds this image.
+    pub(super) fn is_built(&self, image: &str) -> bool {
+        let parse = |name: &str| ImageRef::parse(name).ok();
+        self.built.iter().any(|name| parse(name) == parse(image))
     }
 
     /// Adds those `images` that exist locally to the upload. Returns whether any was added.
