@@ -164,7 +164,7 @@ impl Service<'_> {
         if !self.has_own_source("http") {
             if let Some((name, at)) = find(is_router) {
                 let text = format!(
-                    "`{name}` creates no route: only a proxy in this project reads it, and only for a direct service; to serve {} through the ingress, add `x-maelstrom: {{http: {{host: app.example.com, port: 8080}}}}`",
+                    "`{name}` creates no route: only a proxy in this project reads it, and only for a direct service; to serve {0} through the ingress, deploy with `--host HOST={0}:PORT`",
                     self.name
                 );
                 self.diagnostics.warn(at, text);

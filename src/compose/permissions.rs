@@ -15,6 +15,8 @@ use strum::VariantNames as _;
 use super::ports::public_database_ports;
 use super::service::Service;
 
+const TCP_SOURCE_EFFECTS: &str = "the port then listens on every node, hides the client's address, and bypasses the protections of the routes";
+
 /// A class of permissions, as named by `--allow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -42,6 +44,9 @@ pub enum PermissionKind {
     VolumeDrivers,
     /// Publishing a well-known database port to other machines.
     DatabasePorts,
+    /// Keeping a published port open as a TCP source, in a project that sleeps or fails over. Unlike
+    /// the others, a project can be deployed without it.
+    TcpPorts,
     /// Using another project's volume, network, hostname, component or component name, a shared
     /// secret, or the nodes' identity.
     OtherProjects,
@@ -72,6 +77,8 @@ impl fmt::Display for Permission {
         write!(f, "={}", self.value.escape_debug())?;
         if self.kind == PermissionKind::HostPaths {
             f.write_str(" (bind mount from the node)")?;
+        } else if self.kind == PermissionKind::TcpPorts {
+            write!(f, " ({TCP_SOURCE_EFFECTS})")?;
         } else if self.value.starts_with("component:") && !self.value.contains('@') {
             f.write_str(" (which does not exist)")?;
         } else if self.value.starts_with("aws-credentials:") {

@@ -57,6 +57,11 @@ impl PublishedPort {
         self.target == number || self.published == Some(number)
     }
 
+    /// What follows the number when a message names the port.
+    fn suffix(&self) -> &'static str {
+        if self.is_udp { "/udp" } else { "" }
+    }
+
     fn app_protocol(&self) -> Option<String> {
         self.node
             .get_text("app_protocol")
@@ -222,7 +227,9 @@ impl Service<'_> {
     }
 
     pub(super) fn may_serve_http(&self, port: u16) -> bool {
-        !is_datastore_port(port, self.is_store()) && !NON_HTTP_PORTS.contains(&port)
+        !is_datastore_port(port, self.is_store())
+            && !MAIL_PORTS.contains(&port)
+            && !NON_HTTP_PORTS.contains(&port)
     }
 
     /// The entries of `ports` that could serve HTTP, one for each container port.
@@ -310,8 +317,13 @@ impl Service<'_> {
         &mut self,
         kind: Kind,
         is_direct: bool,
-        is_preview: bool,
+        files: &ComposeFiles,
+        project: &mut Project,
     ) -> Option<u16> {
+        let is_preview = files.preview.is_some();
+        let sleeps = self.doc.get("sleep").is_some();
+        let needs_sources = (sleeps || project.spec.failover_seconds.is_some()) && !is_preview;
+
         let routed = self.read_routed_ports();
         if self.extension("network").and_then(Node::text) == Some("host") {
             return None;
@@ -337,19 +349,28 @@ impl Service<'_> {
             {
                 tls_port = Some(port.target);
                 let text = format!(
-                    "port {} is not published: TLS now ends at the ingress, so {} gets plain HTTP, only for the hostnames of its routes, and must not redirect that to HTTPS; see {OWN_PROXY_RECIPE}",
-                    port.target, self.name
+                    "port {}{} is not published: TLS now ends at the ingress, so {} gets plain HTTP, only for the hostnames of its routes, and must not redirect that to HTTPS; see {OWN_PROXY_RECIPE}",
+                    port.target,
+                    port.suffix(),
+                    self.name
                 );
                 self.diagnostics.warn(&port.node, text);
                 continue;
             }
+
+            let is_convertible =
+                needs_sources && kind == Kind::Service && self.is_convertible(&port);
+            if is_convertible && self.add_tcp_source(&port, files, project) {
+                continue;
+            }
+
             let reason = if is_datastore_port(port.target, self.is_store()) {
                 IS_DATABASE
             } else if kind == Kind::Job {
                 "it belongs to a job"
             } else if is_preview {
                 IN_PREVIEW
-            } else if self.doc.get("sleep").is_some() {
+            } else if sleeps {
                 "Docker cannot wake a project that sleeps"
             } else if !is_direct {
                 "the service is in the service mesh"
@@ -366,20 +387,61 @@ impl Service<'_> {
             } else {
                 "it names no host port"
             };
-            self.keep_private(&port, reason);
+            self.keep_private(&port, reason, is_convertible, needs_sources);
         }
         tls_port
     }
 
-    fn keep_private(&self, port: &PublishedPort, reason: &str) {
+    /// Whether a TCP source may take the place of a published port. The ingress has ports 80 and 443.
+    fn is_convertible(&self, port: &PublishedPort) -> bool {
+        let mut numbers = [port.target].into_iter().chain(port.published);
+        let is_excluded = |number| is_datastore_port(number, false) || MAIL_PORTS.contains(&number);
+
+        port.is_public()
+            && !port.is_udp
+            && !matches!(port.published, Some(80 | 443))
+            && !is_datastore_port(port.target, self.is_store())
+            && !numbers.any(is_excluded)
+    }
+
+    /// Gives a port a TCP source, if the caller consents or the source is deployed. Returns whether so.
+    fn add_tcp_source(
+        &mut self,
+        port: &PublishedPort,
+        files: &ComposeFiles,
+        project: &mut Project,
+    ) -> bool {
+        let (listen, target) = (port.published.unwrap_or(port.target), port.target);
+        let name = format!("{}-tcp-{listen}", self.component);
+        let deployed = files.hosts.last_sources.get(&name);
+
+        let is_allowed = deployed.is_some_and(|doc| doc["tcp"]["port"] == target)
+            || self.request(PermissionKind::TcpPorts, format!("{listen}:{target}"));
+        if is_allowed {
+            let doc =
+                json!({"component": self.component, "tcp": {"listen": listen, "port": target}});
+            project.spec.sources.insert(name.clone(), doc);
+            project.spec.optional_sources.insert(name);
+        }
+        is_allowed
+    }
+
+    fn keep_private(
+        &self,
+        port: &PublishedPort,
+        reason: &str,
+        is_convertible: bool,
+        needs_sources: bool,
+    ) {
         let component = &self.component;
         let target = port.target;
-        let protocol = if port.is_udp { "/udp" } else { "" };
+        let protocol = port.suffix();
         let listen = port.published.unwrap_or(target);
         // A route or a TCP source would serve clients that the file's address keeps out.
         let is_public = port.bound_address().is_none();
         let mut text = format!("port {target}{protocol} is not published, because {reason}");
         if is_public
+            && !port.is_udp
             && self
                 .http_candidates()
                 .iter()
@@ -389,7 +451,11 @@ impl Service<'_> {
         } else if !port.is_udp {
             text += &format!("; to connect, run `maelctl port-forward {component} {target}`");
         }
-        if self.doc.get("sleep").is_some() {
+        if is_convertible {
+            text += &format!(
+                "; to open the port, deploy with `--allow tcp-ports`, or add `x-maelstrom: {{tcp: {{listen: {listen}, port: {target}}}}}`"
+            );
+        } else if needs_sources || self.doc.get("sleep").is_some() {
             // The TCP sources of a preview are disabled.
             if is_public && !port.is_udp && ![IN_PREVIEW, IS_DATABASE].contains(&reason) {
                 text += &format!(

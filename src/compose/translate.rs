@@ -146,7 +146,7 @@ impl ComposeFiles {
             for (index, service) in services.iter_mut().enumerate() {
                 service.join_networks(self, &top, kinds[index], direct[index]);
                 service.set_peers(&peers[index]);
-                let tls_port = service.read_ports(kinds[index], direct[index], is_preview);
+                let tls_port = service.read_ports(kinds[index], direct[index], self, &mut project);
                 if tls_port.is_some() {
                     project.former_tls_servers.push(service.component.clone());
                 }

@@ -10,6 +10,7 @@ pub(crate) mod removal;
 pub(crate) mod rollout;
 pub(crate) mod rpc;
 pub(crate) mod seeds;
+pub(crate) mod taken_ports;
 pub(crate) mod target;
 pub(crate) mod volume_checks;
 pub(crate) mod waiting;

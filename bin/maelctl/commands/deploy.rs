@@ -133,7 +133,7 @@ pub(crate) struct DeployArgs {
     /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
     /// host-process), host-process, host-access, privileged, network, capabilities, devices,
     /// security-options, ulimits, sysctls, logging, host-namespaces, priority, runtime,
-    /// volume-drivers, database-ports, other-projects, or all. Adds to those in `MAEL_ALLOW`. `--yes`
+    /// volume-drivers, database-ports, tcp-ports, other-projects, or all. Adds to those in `MAEL_ALLOW`. `--yes`
     /// grants none
     #[arg(long, value_name = "KIND[=VALUE]", value_delimiter = ',')]
     allow: Vec<AllowRule>,
@@ -314,6 +314,18 @@ impl DeployArgs {
             while consent::obtain(&project.permissions, &mut files.consent, context).await? {
                 project = translate(&mut files, notes)?;
             }
+            let may_ask = context.is_interactive() && !self.confirm.yes;
+            if consent::offer(
+                &project.permissions,
+                &mut files.consent,
+                may_ask,
+                notes,
+                context,
+            )? {
+                project = translate(&mut files, notes)?;
+            }
+
+            project.permissions.retain(|it| files.consent.covers(it));
             for permission in &project.permissions {
                 notes.print(&format!("allowed: {permission}"), context);
             }

@@ -21,6 +21,10 @@ pub struct ProjectSpec {
     /// The project's event source definitions, keyed by name.
     #[schema(value_type = BTreeMap<String, SourceDefinition>)]
     pub sources: BTreeMap<String, Value>,
+    /// The TCP sources among `sources` that stand for published ports. One whose port is taken is left
+    /// out with a warning, unless it is deployed.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub optional_sources: BTreeSet<String>,
     /// The volumes that must already exist. The release is rejected if one is missing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub external_volumes: BTreeSet<String>,

@@ -11,6 +11,14 @@ const SERVICES: &str = "services:
 ";
 
 fn read_with(file: &str, idle: Option<&str>, preview: bool) -> (Option<Project>, String) {
+    translate(file, preview, |files| files.idle = idle.map(str::to_owned))
+}
+
+fn translate(
+    file: &str,
+    preview: bool,
+    set_flags: impl FnOnce(&mut ComposeFiles),
+) -> (Option<Project>, String) {
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("compose.yaml"), file).expect("written");
     let options = Options {
@@ -21,7 +29,7 @@ fn read_with(file: &str, idle: Option<&str>, preview: bool) -> (Option<Project>,
     };
     let diagnostics = Diagnostics::default();
     let mut files = ComposeFiles::open(&options, &diagnostics).expect("a valid file");
-    files.idle = idle.map(str::to_owned);
+    set_flags(&mut files);
     let project = files.translate(true, &diagnostics);
     let notes = diagnostics.take();
     (
@@ -58,6 +66,30 @@ fn the_flag_overrides_the_file_which_overrides_the_default() {
 fn a_port_that_is_not_published_names_its_tcp_source() {
     let (_, text) = read_with(SERVICES, Some("1m"), false);
     assert!(text.contains("{tcp: {listen: 2525, port: 25}}"), "{text}");
+}
+
+#[test]
+fn with_consent_public_ports_become_tcp_sources_if_docker_cannot_publish_them() {
+    let file = "services:
+  git: {image: git, ports: ['2222:22', '127.0.0.1:81:81', '53:53/udp', '82', '80:83', '443:84']}
+  mail: {image: mail, ports: ['2525:25', '587:5870']}
+  db: {image: postgres, ports: ['7000:7000']}
+  pooler: {image: pooler, ports: ['5432:6543']}
+";
+    let converted = |top: &str, allow: &str, preview: bool| {
+        let (project, text) = translate(&format!("{top}\n{file}"), preview, |files| {
+            files.consent.rules = vec![allow.parse().expect("a rule")];
+        });
+        Vec::from_iter(project.expect(&text).spec.optional_sources)
+    };
+
+    for top in ["x-maelstrom: {idle: 1m}", "x-maelstrom: {failover: 5m}"] {
+        assert_eq!(converted(top, "tcp-ports", false), ["p-git-tcp-2222"]);
+        assert!(converted(top, "tcp-ports=2222:23", false).is_empty());
+        assert!(converted(top, "database-ports", false).is_empty());
+        assert!(converted(top, "all", true).is_empty());
+    }
+    assert!(converted("", "all", false).is_empty());
 }
 
 #[test]

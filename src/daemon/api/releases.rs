@@ -22,10 +22,10 @@ use crate::context::event_log::AUTHOR;
 use crate::releases::controller::put_component;
 use crate::releases::locks::{check_unlocked, replaceable};
 use crate::releases::planner::{PlanOptions, Planned, ReleasePlanner};
-use crate::releases::seeds;
 use crate::releases::volume_checks::{
     check_planned_nodes, find_takeovers, locate_data, plan_conflicts, takeover_conflicts,
 };
+use crate::releases::{seeds, taken_ports};
 
 /// Maximum length of a release's git commit; fits a SHA-256 commit ID with a suffix.
 const COMMIT_MAX: usize = 80;
@@ -116,6 +116,7 @@ impl ApiContext {
         let planner = ReleasePlanner::of(self);
         planner.check_names(&owner, &target)?;
         let outside = self.may_release(&owner, &target)?;
+        let closed_ports = taken_ports::leave_out(self, &mut target).await;
         let unnamed = planner.assign_container_names(&owner, &mut target);
         let takeovers = find_takeovers(self, &owner, &target).await;
         let origin = takeovers.first().map(|takeover| takeover.node);
@@ -155,10 +156,11 @@ impl ApiContext {
             // A rollback must not be refused. If it keeps the project from failing over, that is an alert.
             if undo_to.is_none() {
                 let nodes = self.cluster.members.load().known.members(self.me.node);
-                planner.check_failover(name, &target, &components, nodes.len())?;
+                planner.check_failover(name, &target, &components, &closed_ports, nodes.len())?;
             }
             planner.plan_failover(&mut plan, name, &target, &components);
         }
+        plan.warnings.extend(closed_ports);
         let snapshots = planner.plan_snapshots(&mut plan, &mut target, query.no_snapshot);
         check_planned_nodes(self, &mut plan, &snapshots)?;
         if confirmed.is_some_and(|base| base != plan.base) {

@@ -560,9 +560,12 @@ impl Pass<'_> {
             .component(&new.name)
             .cloned();
         let old_port = old.and_then(|old| old.value.port);
-        let sources = self.member_sources().into_iter();
-        for mut source in sources.filter(|source| source.component == new.name) {
-            if new.kind == Kind::Worker {
+        let published = new.workload.published_ports();
+        let is_published = |port| published.iter().any(|it| it.uses_tcp_port(port));
+
+        for mut source in self.member_sources() {
+            let is_own = source.component == new.name;
+            if (is_own && new.kind == Kind::Worker) || source.tcp_port().is_some_and(is_published) {
                 self.edit(sources::remove(source.name, WritePrecondition::Any))
                     .await?;
             } else if let Trigger::Http(Http {
@@ -571,6 +574,7 @@ impl Pass<'_> {
             | Trigger::Tcp(Tcp {
                 port: port @ None, ..
             }) = &mut source.trigger
+                && is_own
                 && new.port != old_port
                 && self.content.sources.values().any(|doc| {
                     let port = doc["http"].get("port").or_else(|| doc["tcp"].get("port"));

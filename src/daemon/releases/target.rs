@@ -92,6 +92,7 @@ pub(crate) async fn check_spec(
         .mounts()
         .filter_map(|mount| Some((mount.source, mount.seed?)))
         .collect();
+    content.optional_sources = spec.optional_sources;
     content.host = spec.host;
     content.hosts = spec.hosts;
     content.idle = spec.idle;

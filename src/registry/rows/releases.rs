@@ -73,6 +73,9 @@ pub struct ProjectState {
     pub policies: BTreeMap<String, PolicyUpdate>,
     /// Volumes that the plan showed as unprotected, whose failed snapshot does not stop the release.
     pub optional_snapshots: BTreeSet<String>,
+    /// See `ProjectSpec::optional_sources` of the admin API. Only planning needs them.
+    #[serde(skip)]
+    pub optional_sources: BTreeSet<String>,
     /// Whether to remove project components absent from this state.
     pub prune: bool,
     pub host: Option<String>,

@@ -1,5 +1,7 @@
 //! Projects that sleep and wake as a whole.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -519,6 +521,86 @@ services:
     node.until("nothing is left", || {
         count() == 0 && !machines.docker(0, "network ls").contains("p_default")
     });
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_wake_waits_for_every_declared_port_that_was_open() {
+    let machines = DockerHosts::start("sleep-ports", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    laptop.write("p/Dockerfile", "FROM sample-web:1\nEXPOSE 4369 7000");
+    laptop.write(
+        "p/compose.yaml",
+        "x-maelstrom: {idle: 5s}
+x-broker: &broker
+  init: true
+  entrypoint: [sh, -c, 'httpd -p 4369 -h /etc; busybox sleep 4; exec httpd -f -p 7000 -h /etc']
+services:
+  in-file: {<<: *broker, image: 'sample-web:1', expose: [7000]}
+  in-image: {<<: *broker, build: .}
+  web: {image: 'sample-web:1', init: true, ports: ['8080:8080']}
+",
+    );
+    laptop.expect(0, node, "deploy -f p/compose.yaml --host p.test");
+    until_asleep(node, "p");
+
+    node.get("p.test");
+    for service in ["in-file", "in-image"] {
+        let filter = format!("ps -q --filter name=p-{service}");
+        let container = machines.docker(0, &filter);
+        let fetch = format!(
+            "exec {} busybox wget -qO- 127.0.0.1:7000/passwd",
+            container.trim()
+        );
+        assert_has(&machines.docker(0, &fetch), &["root"]);
+    }
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn with_consent_a_published_port_stays_open_while_its_project_sleeps() {
+    let machines = DockerHosts::start("sleep-tcp", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let file = "services:
+  git: {image: 'sample-web:1', init: true, ports: ['2222:8080']}
+";
+    laptop.write("compose.yaml", file);
+    let answers = || {
+        let address = (machines.hosts.site(0).host, 2222);
+        let mut response = String::new();
+        TcpStream::connect(address).is_ok_and(|mut stream| {
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n").is_ok()
+                && stream.read_to_string(&mut response).is_ok()
+                && response.starts_with("HTTP/")
+        })
+    };
+
+    let text = laptop.expect(0, node, "deploy -p p --idle 2s");
+    assert_has(
+        &text,
+        &["is not published", "--allow tcp-ports", "every node"],
+    );
+    assert!(!answers());
+
+    laptop.expect(0, node, "deploy -p p --allow tcp-ports");
+    assert_has(&laptop.expect(0, node, "deploy -p p"), &["no changes"]);
+    until_asleep(node, "p");
+    assert!(answers());
+
+    let text = laptop.expect(0, node, "deploy -p q --idle 2s --allow tcp-ports");
+    assert_has(&text, &["taken by event source p-git-tcp-2222"]);
+
+    // Docker takes the port over from the source, and gives it back.
+    for (flags, has_source) in [("never", false), ("2s --allow tcp-ports", true)] {
+        laptop.expect(0, node, &format!("deploy -p p --timeout 1m --idle {flags}"));
+        let sources = laptop.expect(0, node, "es ls");
+        assert_eq!(sources.contains("tcp-2222"), has_source, "{sources}");
+        node.until("the port answers", answers);
+    }
 }
 
 #[test]

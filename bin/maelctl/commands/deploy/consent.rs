@@ -13,6 +13,7 @@ use maelstrom_admin::client::ClientError;
 use maelstrom_compose::{Consent, Permission, PermissionKind};
 use maelstrom_model::{Component, Source};
 
+use super::notes::Notes;
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -92,7 +93,7 @@ pub(super) async fn obtain(
 ) -> Result<bool, Failure> {
     let mut missing: Vec<_> = requested
         .iter()
-        .filter(|permission| !consent.covers(permission))
+        .filter(|permission| !consent.covers(permission) && !is_optional(permission))
         .collect();
     for name in missing
         .iter()
@@ -121,4 +122,36 @@ pub(super) async fn obtain(
     }
     consent.granted.extend(missing.iter().copied().cloned());
     Ok(missing.iter().any(|permission| permission.kind.is_local()))
+}
+
+/// Whether the project can be deployed without this permission.
+fn is_optional(permission: &Permission) -> bool {
+    permission.kind == PermissionKind::TcpPorts
+}
+
+/// Offers the optional permissions among `requested`, unless the current release has declined them.
+/// Returns whether they were granted, in which case the project must be translated again.
+pub(super) fn offer(
+    requested: &BTreeSet<Permission>,
+    consent: &mut Consent,
+    may_ask: bool,
+    notes: &mut Notes,
+    context: &Context,
+) -> Result<bool, Failure> {
+    let mut offered = Vec::new();
+    for permission in requested {
+        if is_optional(permission)
+            && !consent.covers(permission)
+            && notes.print(&format!("to stay open: {permission}"), context)
+        {
+            offered.push(permission.clone());
+        }
+    }
+
+    let is_granted =
+        may_ask && !offered.is_empty() && context.confirm("Keep these ports open? [y/N] ")?;
+    if is_granted {
+        consent.granted.extend(offered);
+    }
+    Ok(is_granted)
 }

@@ -29,10 +29,13 @@ impl Notes {
         is_new
     }
 
-    pub(super) fn print(&mut self, text: &str, context: &Context) {
-        if self.is_new(text) {
+    /// Prints a note if it is new, and returns whether it is.
+    pub(super) fn print(&mut self, text: &str, context: &Context) -> bool {
+        let is_new = self.is_new(text);
+        if is_new {
             context.print_status(text);
         }
+        is_new
     }
 
     /// Prints the new diagnostics. If `result` is `None`, prints all of them and fails.

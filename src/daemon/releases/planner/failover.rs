@@ -14,12 +14,14 @@ use super::{ReleasePlanner, planned};
 use crate::volumes::failover::status::SPLIT_DATA;
 
 impl ReleasePlanner<'_> {
-    /// Refuses failover where it cannot hold. `components` are bound to their nodes.
+    /// Refuses failover where it cannot hold. `components` are bound to their nodes, and
+    /// `closed_ports` say which of their ports could not become TCP sources.
     pub(crate) fn check_failover(
         &self,
         project: &ProjectName,
         target: &ProjectState,
         components: &[Component],
+        closed_ports: &[String],
         nodes: usize,
     ) -> Result<(), ApiError> {
         if target.failover_lease.is_none() {
@@ -27,6 +29,10 @@ impl ReleasePlanner<'_> {
         }
 
         let mut obstacles = self.failover_obstacles(target, components);
+        // Sleep closes such a port with or without failover.
+        if !components.iter().any(Component::sleeps_with_project) {
+            obstacles.extend(closed_ports.iter().cloned());
+        }
         // A cluster that has shrunk gets an alert instead.
         let is_new = self.catalog.read().failover_lease(project).is_none();
         if is_new && nodes < NODES_MIN {
@@ -40,7 +46,14 @@ impl ReleasePlanner<'_> {
 
         let reasons = Vec::from_iter(obstacles).join("; ");
         let message = format!("project {project} cannot fail over: {reasons}");
-        let hint = "give a published port a route or a TCP source, replace a host path with a volume, or use `--failover off`";
+        let mut ports = components
+            .iter()
+            .flat_map(|it| it.workload.published_ports());
+        let hint = if ports.next().is_some() || !closed_ports.is_empty() {
+            "route a port with `--host`, or remove it; `--allow tcp-ports` keeps a public TCP port open, unless it is for mail or taken. Otherwise use `--failover off`"
+        } else {
+            "keep the project's data in ordinary volumes that any node can take, or use `--failover off`"
+        };
         Err(ApiError::invalid(message).hint(hint))
     }
 

@@ -21,6 +21,15 @@ impl ReleasePlanner<'_> {
         target: &ProjectState,
         components: &[Component],
     ) -> Result<(), ApiError> {
+        let removals = plan
+            .changes
+            .iter()
+            .filter(|it| it.action == PlannedAction::Remove);
+        let removed_sources: Vec<_> = removals
+            .filter(|change| change.kind == "source")
+            .map(|change| change.name.clone())
+            .collect();
+
         for change in plan
             .changes
             .iter_mut()
@@ -36,7 +45,7 @@ impl ReleasePlanner<'_> {
             else {
                 continue;
             };
-            self.check_published_ports(component, components, target)?;
+            self.check_published_ports(component, components, target, &removed_sources)?;
             if let Some(text) = describe_ports(component)
                 && has_new_ports
             {
@@ -74,6 +83,8 @@ impl ReleasePlanner<'_> {
                     .iter()
                     .find(|component| component.name == source.component)
                 && let Some(warning) = tcp.warning(component)
+                // The question for consent has said so.
+                && (tcp.is_local_only(component) || !target.optional_sources.contains(name.as_str()))
             {
                 plan.warnings.push(format!("{name}: {warning}"));
             }
@@ -87,12 +98,14 @@ impl ReleasePlanner<'_> {
         component: &Component,
         coming: &[Component],
         target: &ProjectState,
+        removed_sources: &[String],
     ) -> Result<(), ApiError> {
         for mapping in component.workload.published_ports() {
             let listener = self.listener_on(component, mapping);
             let is_ingress = listener.is_some();
-            if let Some(owner) =
-                listener.or_else(|| self.port_owner(component, mapping, coming, target))
+            if let Some(owner) = listener
+                .or_else(|| self.source_on(mapping, removed_sources))
+                .or_else(|| self.port_owner(component, mapping, coming, target))
             {
                 let name = &component.name;
                 let port = mapping.host_port;
@@ -129,6 +142,13 @@ impl ReleasePlanner<'_> {
         Some(format!("a listener of node {}", info.name))
     }
 
+    /// Names a TCP source that has this port, and keeps it.
+    fn source_on(&self, mapping: &PortMapping, removed: &[String]) -> Option<String> {
+        let sources = self.catalog.read().sources.tcp();
+        let name = sources.get(&mapping.host_port.get())?.name.to_string();
+        (!mapping.is_udp && !removed.contains(&name)).then(|| format!("event source {name}"))
+    }
+
     fn port_owner(
         &self,
         component: &Component,
@@ -143,11 +163,6 @@ impl ReleasePlanner<'_> {
         let mut nodes: Vec<_> = self.view.status().nodes.keys().copied().collect();
         nodes.retain(|node| may_run(component, *node));
         let definitions = self.catalog.read();
-        if !mapping.is_udp
-            && let Some(source) = definitions.sources.tcp().get(&mapping.host_port.get())
-        {
-            return Some(format!("event source {}", source.name));
-        }
         // The plan stops a service before another takes its port.
         let stays = |other: &&Component| {
             let mut stopped = target.plan.forward.components(Operation::Stop);

@@ -53,7 +53,7 @@ fn the_setting_is_checked_and_remembered_and_a_saved_project_wakes() {
     fixed["services"]["db"]["x-maelstrom"]["constraints"] = json!(["node=n1"]);
     let mut published = shop.clone();
     published["services"]["db"]["x-maelstrom"]["http"]["port"] = json!(8080);
-    published["services"]["db"]["ports"] = json!(["7070:7070"]);
+    published["services"]["db"]["ports"] = json!(["7070:7070/udp"]);
     let mut bound = shop.clone();
     bound["services"]["web"]["volumes"] = json!(["/srv/uploads:/data"]);
     let mut driven = shop.clone();
