@@ -513,12 +513,6 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn warnings(&self, id: &InstanceId) -> BTreeSet<String> {
-        let instance = self.0.table.get(id);
-        let warnings = instance.and_then(|instance| instance.warnings.get().cloned());
-        warnings.unwrap_or_default()
-    }
-
     fn check_interval(&self, id: &InstanceId) -> Duration {
         let instance = self.0.table.get(id);
         let interval = instance.and_then(|instance| Some(instance.check.get()?.interval));

@@ -170,6 +170,8 @@ pub struct RunningInstance {
     pub address: SocketAddr,
     /// PID or container ID, for display.
     pub handle: String,
+    /// What the user should know about this start, such as that a former volume is not mounted.
+    pub warnings: BTreeSet<String>,
 }
 
 /// An instance of this node that was already running.
@@ -567,12 +569,6 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     fn check<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Result<(), CheckError>>> {
         let _ = id;
         Box::pin(async { None })
-    }
-
-    /// What the user should know about how an instance was started, such as without a former volume.
-    fn warnings(&self, id: &InstanceId) -> BTreeSet<String> {
-        let _ = id;
-        BTreeSet::new()
     }
 
     /// The interval of the health check of an instance's image. Zero without such a check.

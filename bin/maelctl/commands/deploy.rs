@@ -257,10 +257,9 @@ impl DeployArgs {
             view => view.map(Some),
         };
 
-        // After an error, all notes and routes count as new.
         let mut spec = ProjectSpec::default();
         if matches!(before, Ok(Some(_))) {
-            spec = client.project_spec(&files.name).await.unwrap_or_default();
+            spec = client.project_spec(&files.name).await?;
         }
         if !self.dry_run {
             notes.known = spec.notes;

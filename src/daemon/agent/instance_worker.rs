@@ -9,6 +9,7 @@ mod health;
 mod ports;
 mod readiness;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -381,15 +382,14 @@ impl InstanceTask {
         // first request.
         let claim = self.agent.volume_guard.claim(component.writable_volumes());
         self.abandoned.run_until_cancelled(claim).await;
-        self.record_warnings().await;
+        self.record_warnings(started.warnings).await;
         self.watch(&component, started.address).await;
     }
 
     /// Logs the runtime's warnings about this start, and saves them for its release to show.
-    async fn record_warnings(&self) {
+    async fn record_warnings(&self, warnings: BTreeSet<String>) {
         let context = &self.agent.context;
         let name = self.id.component();
-        let warnings = self.runtime().warnings(&self.id);
         for text in &warnings {
             self.agent.note(&name, Some(&self.id), text);
         }

@@ -116,7 +116,7 @@ impl ApiContext {
         let planner = ReleasePlanner::of(self);
         planner.check_names(&owner, &target)?;
         let outside = self.may_release(&owner, &target)?;
-        let closed_ports = taken_ports::leave_out(self, &mut target).await;
+        let closed_ports = taken_ports::leave_out(self, &owner, &mut target).await;
         let unnamed = planner.assign_container_names(&owner, &mut target);
         let takeovers = find_takeovers(self, &owner, &target).await;
         let origin = takeovers.first().map(|takeover| takeover.node);

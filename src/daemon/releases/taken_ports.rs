@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use maelstrom_base::id::NodeId;
 use maelstrom_model::Source;
 use maelstrom_model::address::CALL_PORT;
+use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::docker::Inventory;
 
@@ -12,7 +13,11 @@ use crate::agent::host_checks::GetInventory;
 use crate::context::Context;
 
 /// Removes the new optional sources from `target` that could not listen, and says why of each.
-pub(crate) async fn leave_out(context: &Context, target: &mut ProjectState) -> Vec<String> {
+pub(crate) async fn leave_out(
+    context: &Context,
+    project: &ReleaseOwner,
+    target: &mut ProjectState,
+) -> Vec<String> {
     let mut new = Vec::new();
     for (name, doc) in &target.sources {
         if target.optional_sources.contains(name.as_str())
@@ -29,7 +34,7 @@ pub(crate) async fn leave_out(context: &Context, target: &mut ProjectState) -> V
     let mut reasons = Vec::new();
     for source in new {
         if let Some(port) = source.tcp_port()
-            && let Some(owner) = owner(context, port, target, &hosts)
+            && let Some(owner) = owner(context, port, project, &hosts)
         {
             target.sources.remove(&source.name);
             reasons.push(format!(
@@ -41,11 +46,11 @@ pub(crate) async fn leave_out(context: &Context, target: &mut ProjectState) -> V
     reasons
 }
 
-/// Names what has a port on some node, and will not give it up for `target`.
+/// Names what has a port on some node, unless that belongs to `project`, whose release frees it.
 fn owner(
     context: &Context,
     port: u16,
-    target: &ProjectState,
+    project: &ReleaseOwner,
     hosts: &BTreeMap<NodeId, Inventory>,
 ) -> Option<String> {
     let status = context.view.status();
@@ -56,9 +61,10 @@ fn owner(
     drop(status);
 
     let definitions = context.catalog.read();
+    let row = definitions.projects.of(project);
+    let own = row.map(|it| it.members.clone()).unwrap_or_default();
     if let Some(source) = definitions.sources.tcp().get(&port) {
-        // The file may move the port to another service.
-        let is_own = target.components.contains_key(&source.component);
+        let is_own = own.sources.contains(&source.name);
         return (!is_own).then(|| format!("event source {}", source.name));
     }
 
@@ -66,7 +72,7 @@ fn owner(
     for publisher in definitions.publishers() {
         let mut mappings = publisher.workload.published_ports().iter();
         if mappings.any(|mapping| mapping.uses_tcp_port(port)) {
-            if !target.components.contains_key(&publisher.name) {
+            if !own.components.contains(&publisher.name) {
                 return Some(format!("component {}", publisher.name));
             }
             own_nodes.extend(publisher.home.as_ref().map(|home| home.node));

@@ -79,6 +79,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
         let started = RunningInstance {
             address: create::address(&inspected, port),
             handle: container,
+            warnings: Default::default(),
         };
         let started_at = inspected
             .state

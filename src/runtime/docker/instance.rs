@@ -43,7 +43,7 @@ pub(super) struct Instance {
     pub(super) architectures: OnceLock<(String, String)>,
     /// Not set for an adopted instance.
     pub(super) image: OnceLock<super::image::ImageMetadata>,
-    /// See [`crate::Runtime::warnings`].
+    /// See [`crate::RunningInstance::warnings`].
     pub(super) warnings: OnceLock<BTreeSet<String>>,
     /// Set once the exec supervisor was copied to a remote engine.
     pub(super) has_supervisor: tokio::sync::OnceCell<()>,

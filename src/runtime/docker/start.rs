@@ -64,8 +64,12 @@ pub(super) async fn start(
     };
     let undelivered = match result {
         Ok(address) => {
-            let handle = instance.container().unwrap_or_default().to_owned();
-            if reply.send(Ok(RunningInstance { address, handle })).is_ok() {
+            let started = RunningInstance {
+                address,
+                handle: instance.container().unwrap_or_default().to_owned(),
+                warnings: instance.warnings.get().cloned().unwrap_or_default(),
+            };
+            if reply.send(Ok(started)).is_ok() {
                 if instance.set_started() {
                     report(&shared, instance);
                 }

@@ -220,6 +220,7 @@ impl Inner {
         Ok(RunningInstance {
             address,
             handle: raw.to_string(),
+            warnings: Default::default(),
         })
     }
 }

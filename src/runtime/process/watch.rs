@@ -237,6 +237,7 @@ impl RunningProcess {
             started: RunningInstance {
                 address: self.record.address,
                 handle: self.record.pid.to_string(),
+                warnings: Default::default(),
             },
             started_at: self.record.started_at,
             frozen: self.frozen.load(Ordering::Acquire),

@@ -601,6 +601,10 @@ fn with_consent_a_published_port_stays_open_while_its_project_sleeps() {
         assert_eq!(sources.contains("tcp-2222"), has_source, "{sources}");
         node.until("the port answers", answers);
     }
+
+    laptop.edit("compose.yaml", "git:", "forge:");
+    laptop.expect(0, node, "deploy -p p --prune --allow tcp-ports");
+    node.until("the renamed service has the port", answers);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use maelstrom_deploy::ChangeReason;
 use maelstrom_deploy::release::Stage;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, Workload};
-use maelstrom_model::source::Trigger;
+use maelstrom_model::source::{Http, Tcp, Trigger};
 use maelstrom_registry::rows::{observations, revisions};
 use tokio::net::TcpStream;
 
@@ -136,8 +136,8 @@ impl InstancePorts<'_> {
         {
             let definitions = self.context.catalog.read();
             for trigger in definitions.sources.triggers(&self.component.name) {
-                if let Trigger::Http(http) = trigger {
-                    used.extend(http.port.map(u16::from));
+                if let Trigger::Http(Http { port, .. }) | Trigger::Tcp(Tcp { port, .. }) = trigger {
+                    used.extend(port.map(u16::from));
                 }
             }
         }

@@ -222,9 +222,13 @@ impl InstanceTask {
         let port_patience = || left().saturating_sub(limit / 2);
         let mut awaited = self.awaited_ports(component);
 
-        let must_listen = self.agent.ports(&self.id, component).must_listen();
+        let ports = self.agent.ports(&self.id, component);
+        let must_listen = ports.must_listen();
         if must_listen {
-            let patience = awaited.remove(&address.port()).then(port_patience);
+            // Except at a wake, a port that serves must not wait for one that opens on demand.
+            awaited.retain(|port| *port != address.port() && component.sleeps_with_project());
+            let has_served = ports.recorded().contains(&address.port());
+            let patience = (has_served && !ports.is_new_revision()).then(port_patience);
             match self
                 .until_serving(component, address, patience, &left)
                 .await?
