@@ -164,14 +164,16 @@ impl Hosts {
             is_preview,
             diagnostics,
         };
-        let mut resolved = Vec::new();
+        let mut resolved: Vec<(_, Option<Target>, _)> = Vec::new();
         for flag in flags {
             let mut last = self.last_target(&flag.name);
             // A project that gets another hostname, such as a preview, keeps its site.
             if flag.name == resolver.project_host {
                 last = last.or_else(|| self.last_target(self.last_name.as_ref()?));
             }
-            resolved.push((flag, resolver.resolve(flag, last.as_ref()), last));
+
+            let site = resolved.first().and_then(|(_, site, _)| site.clone());
+            resolved.push((flag, resolver.resolve(flag, last.as_ref(), site), last));
         }
 
         for (index, (flag, target, last)) in resolved.into_iter().enumerate() {
@@ -244,8 +246,14 @@ struct Resolver<'a, 'n> {
 }
 
 impl Resolver<'_, '_> {
-    /// `None` if the flag gets no route. `last` is its target in the last release.
-    fn resolve(&self, flag: &HostFlag, last: Option<&Target>) -> Option<Target> {
+    /// `None` if the flag gets no route. `last` is its target in the last release, and `site` that of
+    /// the project's hostname.
+    fn resolve(
+        &self,
+        flag: &HostFlag,
+        last: Option<&Target>,
+        site: Option<Target>,
+    ) -> Option<Target> {
         let mut roots = self.root_routes().into_iter();
         let own =
             roots.find(|(_, http)| self.host_of(http) == flag.name && http.get("method").is_none());
@@ -274,7 +282,7 @@ impl Resolver<'_, '_> {
             }
             (Some(named), _) => self.complete(&flag.name, named),
             (None, Some(last)) => Some(last.clone()),
-            (None, None) => self.choose(&flag.name),
+            (None, None) => self.choose(&flag.name, site),
         }
     }
 
@@ -305,7 +313,7 @@ impl Resolver<'_, '_> {
     fn complete(&self, host: &str, named: &Target) -> Option<Target> {
         let Some(service) = self.service(named) else {
             let text = format!(
-                "{host} cannot be served, because the project has no service {}; {}",
+                "{host} cannot be served, because the project has no service {}; {}, or pass only the other `--host` flags with `--prune`",
                 named.service,
                 remedy(host, self.services)
             );
@@ -325,9 +333,19 @@ impl Resolver<'_, '_> {
             && !declared.is_empty()
             && !declared.contains(&port)
         {
-            let text =
-                format!("{host} leads to port {port}, which is in neither `ports` nor `expose`");
-            self.diagnostics.warn(&service.node, text);
+            let mut entries = service.ports().into_iter();
+            if let Some(entry) = entries.find(|it| it.has_number(port)) {
+                let text = format!(
+                    "{port} is a port of the host; use the container's: `--host {host}={}:{}`",
+                    service.name, entry.target
+                );
+                self.diagnostics.error(&entry.node, text);
+            } else {
+                let text = format!(
+                    "{host} leads to port {port}, which is in neither `ports` nor `expose`"
+                );
+                self.diagnostics.warn(&service.node, text);
+            }
         }
         if ports.len() > 1 || (ports.is_empty() && !declared.is_empty()) {
             let remedy = remedy(host, std::slice::from_ref(service));
@@ -346,8 +364,9 @@ impl Resolver<'_, '_> {
         })
     }
 
-    /// Chooses the only entry of `ports` that could serve `host`, unless the file has a site of its own.
-    fn choose(&self, host: &str) -> Option<Target> {
+    /// Chooses `site`, or else the only entry of `ports` that could serve `host`, unless the file has a
+    /// site of its own.
+    fn choose(&self, host: &str, site: Option<Target>) -> Option<Target> {
         let mut roots = self.root_routes();
         let covers = |(_, http): &(&str, Node)| {
             let pattern = self.host_of(http);
@@ -360,6 +379,9 @@ impl Resolver<'_, '_> {
             return None;
         }
         roots.retain(|(_, http)| http.get("redirect").is_none());
+        if site.is_some() && roots.is_empty() {
+            return site;
+        }
 
         // A file with routes says what is public: the rest of a routed service and private ports are not.
         let has_routes = self.services.iter().any(|it| it.has_own_source("http"));

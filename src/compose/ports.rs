@@ -53,7 +53,7 @@ impl PublishedPort {
     }
 
     /// Whether this is the port's number on the host or in the container.
-    fn has_number(&self, number: u16) -> bool {
+    pub(super) fn has_number(&self, number: u16) -> bool {
         self.target == number || self.published == Some(number)
     }
 
@@ -413,9 +413,8 @@ impl Service<'_> {
     ) -> bool {
         let (listen, target) = (port.published.unwrap_or(port.target), port.target);
         let name = format!("{}-tcp-{listen}", self.component);
-        let deployed = files.hosts.last_sources.get(&name);
 
-        let is_allowed = deployed.is_some_and(|doc| doc["tcp"]["port"] == target)
+        let is_allowed = files.hosts.last_sources.contains_key(&name)
             || self.request(PermissionKind::TcpPorts, format!("{listen}:{target}"));
         if is_allowed {
             let doc =

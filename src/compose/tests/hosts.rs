@@ -219,3 +219,18 @@ fn an_edit_that_only_adds_something_changes_no_existing_route() {
     }
     assert!(accepted > 800, "{accepted}");
 }
+
+#[test]
+fn a_further_hostname_leads_to_the_site_and_a_host_port_is_refused() {
+    let file = json!({"services": {
+        "front": {"image": "front", "expose": [80]},
+        "store": {"image": "store", "ports": ["127.0.0.1:7001:7000"]},
+    }});
+    let none = ProjectSpec::default();
+
+    let spec = deploy_with(&file, "a.test=front www.a.test", &none).expect("valid");
+    assert!(routes(&spec)["www.a.test/"].ends_with("p-front:80"));
+
+    let refusal = deploy_with(&file, "a.test=store:7001", &none).expect_err("a host port");
+    assert!(refusal.contains("`--host a.test=store:7000`"), "{refusal}");
+}

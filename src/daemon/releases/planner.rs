@@ -266,6 +266,12 @@ impl<'a> ReleasePlanner<'a> {
         for (name, old) in &facts.deployed {
             if request.removed.contains(name) {
                 changes.push(Change::new(PlannedAction::Remove, name, Effect::Stops));
+                plan.warnings.extend(old.component.persistent_image_volumes().map(|volume| {
+                    format!(
+                        "what {name} has stored in its image's `VOLUME {}` stays in volume {}; a service of another name does not get it, unless it mounts that as an external volume",
+                        volume.target, volume.source
+                    )
+                }));
             } else if request.scope == Scope::Project
                 && !request.services.contains_key(name)
                 && !old.component.labels.contains_key(ONE_OFF_LABEL)
