@@ -236,7 +236,8 @@ fn errors_include_line_numbers() {
             "error: compose.yaml:2: the line is indented with a tab",
         ),
         (bomb, "YAML aliases exceed the expansion limit"),
-        (String::new(), "invalid Compose file"),
+        (String::new(), "no service to start"),
+        ("text".to_owned(), "invalid Compose file"),
         (
             service("image: y"),
             "error: compose.yaml:4: duplicate key image",

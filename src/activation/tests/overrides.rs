@@ -216,7 +216,7 @@ fn a_component_that_stops_sleeping_starts_whether_its_plan_or_its_definition_com
     let define = |more: serde_json::Value| {
         let mut doc = serde_json::json!({"image": "app", "min": 1});
         maelstrom_model::component::merge(&mut doc, &more);
-        let component = Component::parse(&"web".parse().expect("a name"), &doc);
+        let component = Component::parse(&"shop-web".parse().expect("a name"), &doc);
         ActivationInput::Define(Arc::new(component.expect("valid")), "v".to_owned())
     };
 

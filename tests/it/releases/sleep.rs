@@ -27,7 +27,7 @@ fn worker(laptop: &Workstation, name: &str, depends_on: &[&str]) -> Value {
         .map(|name| (name.to_string(), json!({"condition": "service_healthy"})));
     json!({
         "command": ["sh", "-c", script],
-        "healthcheck": {"test": format!("test -e {ready}")},
+        "healthcheck": {"test": format!("test -e {ready}"), "interval": "1s", "retries": 30},
         "deploy": {"update_config": {"order": "stop-first"}},
         "depends_on": needs.collect::<Value>(),
     })
