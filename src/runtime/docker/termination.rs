@@ -102,7 +102,8 @@ pub(super) async fn stop(
     let Some(instance) = shared.table.get(id) else {
         return stop_unknown(shared, id, signal, grace).await;
     };
-    let Some(container) = instance.container() else {
+    // A start that was abandoned ends its own container, which has its address until then.
+    let Some(container) = instance.container().filter(|_| instance.is_started()) else {
         let reason = format!("instance {id} is being created and cannot be stopped yet");
         return Err(RuntimeError::new(Phase::Start, reason));
     };

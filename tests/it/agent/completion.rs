@@ -308,3 +308,30 @@ services:
     laptop.expect(0, node, "rollback p --yes");
     assert_eq!(read("web", "/code/written"), "v1");
 }
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn an_instance_that_is_still_starting_gives_its_address_to_its_replacement() {
+    let machines = DockerHosts::start("replace-starting", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let run = |line: &str| laptop.expect(0, &cluster.nodes[0], line);
+    let file = "name: p
+services:
+  db: {image: 'sample-web:1', init: true, expose: [8080], volumes: ['data:/data']}
+volumes: {data: {}}
+";
+    laptop.write("compose.yaml", file);
+    run("deploy");
+
+    // The change must arrive during Docker's call that starts the container.
+    for delay in (0..400).step_by(40) {
+        run("stop db");
+        run("start --detach db");
+        std::thread::sleep(Duration::from_millis(delay));
+        run(&format!("comp set db --env DELAY={delay}"));
+        run("start db");
+    }
+    let events = run("events --tail 1000");
+    assert!(!events.contains("failed"), "{events}");
+}
