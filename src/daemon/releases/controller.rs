@@ -267,6 +267,9 @@ impl ReleaseProgress {
                     Some(wanted) => definitions.differs(name, wanted, members, pass.is_undo()),
                     None => current.is_some(),
                 };
+                seen.is_ready_by_uptime = current.is_some_and(|it| {
+                    it.value.kind == Kind::Worker && !it.value.health.has_command()
+                });
                 if plan.starts.contains(name) {
                     seen.differs |= if pass.is_going_back {
                         !definitions.overrides.of(name).is_stopped

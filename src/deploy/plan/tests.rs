@@ -15,7 +15,9 @@ use maelstrom_model::component::RESTART_LABEL;
 use self::host::{Definitions, Host, Phase, definitions, differs, result};
 use self::project::File;
 use super::*;
-use crate::release::{DriverState, Health, Release, ReleaseAction, ReleaseFailure, Stage};
+use crate::release::{
+    DriverState, Health, Observation, Release, ReleaseAction, ReleaseFailure, Stage,
+};
 
 const SEEDS: u64 = 1_500;
 
@@ -660,5 +662,39 @@ fn a_deploy_starts_a_stopped_project_and_changed_services_but_no_other() {
         };
         let starts = plan(&facts, &request).map(|plan| plan.starts);
         assert_eq!(starts.ok(), started.map(names), "{stopped}, {edited}");
+    }
+}
+
+#[test]
+fn the_uptime_of_a_worker_counts_towards_the_time_that_a_release_must_be_steady() {
+    let request = Request {
+        services: service(&serde_json::json!({"image": "app", "kind": "worker"})),
+        ..Request::default()
+    };
+    let plan = plan(&Facts::default(), &request).unwrap();
+    let name: ComponentName = "db".parse().unwrap();
+    let mut release = Release::new(None, 1, Wall(1), NodeId(1));
+    release.is_locked = true;
+    release.put.insert(name.clone());
+    release.started.insert(name.clone());
+
+    for is_ready_by_uptime in [false, true] {
+        let mut driver = DriverState::default();
+        let mut next = |health, seconds| {
+            let observed = Observation {
+                has_started: true,
+                is_ready_by_uptime,
+                health,
+                probe: Health::Ready,
+                ..Observation::default()
+            };
+            let now = Mono(0).after(Duration::from_secs(seconds));
+            release.next(&plan, &[(name.clone(), observed)].into(), &mut driver, now)
+        };
+
+        assert_eq!(next(Health::Pending, 0), []);
+        assert_eq!(next(Health::Pending, 4), []);
+        let is_over = next(Health::Ready, 5) == [ReleaseAction::Route];
+        assert_eq!(is_over, is_ready_by_uptime);
     }
 }

@@ -20,6 +20,8 @@ pub struct Observation {
     pub presence: Presence,
     /// Whether an instance of the current definition has been started.
     pub has_started: bool,
+    /// Whether it becomes ready by staying up, as a worker without a health check does.
+    pub is_ready_by_uptime: bool,
     /// The health of the current definition.
     pub health: Health,
     /// The result of [`ReleaseAction::Pull`].
@@ -57,7 +59,7 @@ pub enum Health {
 /// rollback begins.
 #[derive(Debug, Default)]
 pub struct DriverState {
-    /// The time since which all components have been ready.
+    /// The time since which all components have been ready, or only had to stay up.
     ready_since: Option<Mono>,
     /// Set by the driver after [`ReleaseAction::Route`].
     pub is_routed: bool,
@@ -100,6 +102,8 @@ enum Progress {
     Blocked,
     Applied,
     Started,
+    /// The instances only have to stay up.
+    Watched,
     Done,
 }
 
@@ -186,15 +190,19 @@ impl Pass<'_> {
         }
         let progress = self.advance(&forward.updates);
         if is_project {
-            if progress < Progress::Done {
+            if progress < Progress::Watched {
                 driver.ready_since = None;
+                return;
+            }
+            // The workers prove themselves during the same time as the others.
+            let is_steady = now.since(*driver.ready_since.get_or_insert(now)) >= MIN_READY_TIME;
+            if progress < Progress::Done {
                 return;
             }
             // After a handover, the old routes may lead to a stopped service.
             if forward.components(Operation::Stop).next().is_some() && !self.route(driver) {
                 return;
             }
-            let is_steady = now.since(*driver.ready_since.get_or_insert(now)) >= MIN_READY_TIME;
             if written.any(|(_, observed)| !is_steady || observed.health == Health::Baking) {
                 return;
             }
@@ -379,6 +387,9 @@ impl Pass<'_> {
                     Progress::Applied
                 };
                 match &observed.health {
+                    Health::Pending if observed.has_started && observed.is_ready_by_uptime => {
+                        Progress::Watched
+                    }
                     Health::Pending => so_far,
                     Health::Failed(text) if is_forward => {
                         return self.fail_step(name, text, so_far);

@@ -668,10 +668,21 @@ impl ObservedRelease {
         let done =
             (stage == Stage::Done && scope == Scope::Project).then(|| Arc::clone(&self.project));
         let note = Edit::new(move |definitions, _| {
-            // Conclude the rollouts that no instance has tried, so that none rolls back afterwards.
-            for name in done.iter().flat_map(|project| &project.release.put) {
+            // Conclude the rollouts that no instance has tried, so that none rolls back afterwards, and
+            // those that the release has watched, because a project may sleep before they are judged.
+            let Some(release) = done.as_ref().map(|project| &project.release) else {
+                return Ok(edit_outcome);
+            };
+            for name in release
+                .put
+                .iter()
+                .filter(|it| !release.tolerated.contains_key(*it))
+            {
+                let is_open = |it: &Revision| {
+                    it.is_pending() || (it.outcome.is_none() && release.started.contains(name))
+                };
                 let revision = revisions::current_revision(definitions, name);
-                if let Some(Revision { number, .. }) = revision.filter(Revision::is_pending) {
+                if let Some(Revision { number, .. }) = revision.filter(is_open) {
                     let marked = revisions::marked(definitions, name, number, Outcome::Healthy)?;
                     edit_outcome.writes.extend(marked);
                 }

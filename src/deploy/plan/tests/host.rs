@@ -246,6 +246,7 @@ impl Host {
             differs: differs(current, goal.get(name)),
             presence,
             has_started: self.has_started(name),
+            is_ready_by_uptime: current.is_some_and(|it| it.component.kind == Kind::Worker),
             health,
             pull: Health::Pending,
             probe: Health::Ready,
