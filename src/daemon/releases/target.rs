@@ -131,6 +131,7 @@ async fn check_component(
     let mut doc = spec.definition;
     if let Some(before) = context.catalog.read().component(name) {
         before.value.unmask(&mut doc);
+        before.value.lend_credentials(&mut doc);
     }
     let (doc, unpinned) = pin(&context.runtime, &context.catalog, name, doc).await;
     let mut component = Component::parse(name, &doc)

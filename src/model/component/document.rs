@@ -10,9 +10,11 @@ use serde_json::{Map, Value, json};
 
 use crate::check_size;
 use crate::component::{
-    Command, Component, Credentials, HealthPolicy, Image, Kind, Singleton, Volume, Workload,
+    Command, Component, Credentials, HealthPolicy, Image, Kind, RESTART_LABEL, Singleton, Volume,
+    Workload,
 };
 use crate::fields::{FieldSet, ToDocValue as _};
+use crate::image::ImageRef;
 use crate::reader::{self, Errors, MASK, Object};
 use crate::schema::{self, FieldSpec};
 use crate::validation::ValidationErrors;
@@ -180,13 +182,9 @@ impl Component {
     }
 
     /// Replaces the `***` mask from [`Self::redacted`] in `doc` with this definition's password, if
-    /// the username matches.
+    /// the username and the registry match.
     pub fn unmask(&self, doc: &mut Value) {
-        let Workload::Image(Image {
-            credentials: Some(login),
-            ..
-        }) = &self.workload
-        else {
+        let Some(login) = self.login_for(doc) else {
             return;
         };
         for group in ["credentials", "image"] {
@@ -197,6 +195,26 @@ impl Component {
                 given["password"] = json!(login.password);
             }
         }
+    }
+
+    /// Gives `doc` this definition's credentials, if it has none and its image is in their registry.
+    pub fn lend_credentials(&self, doc: &mut Value) {
+        let has_own = !doc["credentials"].is_null() || !doc["image"]["username"].is_null();
+        if let Some(login) = self.login_for(doc).filter(|_| !has_own) {
+            doc["credentials"] = json!({"username": login.username, "password": login.password});
+        }
+    }
+
+    /// This definition's credentials, if the image of `doc` is in the registry that they are for.
+    fn login_for(&self, doc: &Value) -> Option<&Credentials> {
+        let Workload::Image(image) = &self.workload else {
+            return None;
+        };
+        let registry = |reference: &str| Some(ImageRef::parse(reference).ok()?.listed().registry);
+
+        let other = doc["image"].get("reference").unwrap_or(&doc["image"]);
+        let is_same = registry(other.as_str()?) == registry(&image.reference);
+        image.credentials.as_ref().filter(|_| is_same)
     }
 
     fn part(&self, part: FieldSet) -> Map<String, Value> {

@@ -61,6 +61,27 @@ fn registry_password_does_not_follow_the_image_to_another_registry() {
 }
 
 #[test]
+fn a_deploy_keeps_a_registry_password_while_the_image_stays_in_that_registry() {
+    let node = &Daemon::start("process");
+    let deploy = |image: &str| {
+        let definition = json!({"kind": "job", "image": image, "pull": "never"});
+        let spec = json!({"components": {"shop-task": {"definition": definition}}});
+        let (status, text) = node.api("PUT", "/v1/projects/shop", &spec.to_string());
+        assert_eq!(status, 200, "{text}");
+        expect(0, node, "project show shop --wait");
+        node.get_json("/v1/components/shop-task")["definition"]["credentials"].clone()
+    };
+
+    deploy("a.test/shop:1");
+    let patch = json!({"credentials": {"username": "u", "password": "hush"}});
+    let (_, text) = node.api("PATCH", "/v1/components/shop-task", &patch.to_string());
+    assert!(!text.contains("overwrites"), "{text}");
+
+    assert_eq!(deploy("a.test/shop:2")["username"], "u");
+    assert_eq!(deploy("b.test/shop:2"), Value::Null);
+}
+
+#[test]
 fn scoped_token_must_upload_a_blob_to_use_it() {
     let node = &Daemon::start("process");
     let [shop, bank] = ["shop", "bank"].map(|name| token(node, name, "deploy", &[name]));
