@@ -89,6 +89,22 @@ impl fmt::Display for Permission {
 }
 
 impl Permission {
+    /// Says that the caller has consented to this.
+    pub fn granted(&self) -> String {
+        match self.value.split_once(':') {
+            Some((what @ ("secret" | "volume" | "network"), name))
+                if self.kind == PermissionKind::OtherProjects =>
+            {
+                format!(
+                    "allowed: {} may use the {what} {}, which is not its own",
+                    self.component,
+                    name.escape_debug()
+                )
+            }
+            _ => format!("allowed: {self}"),
+        }
+    }
+
     /// The permissions that a component needs on the nodes, with those of `sources` that are its own.
     pub fn required_by(component: &Component, sources: &[Source]) -> Vec<Self> {
         let new = |kind, value| Self {

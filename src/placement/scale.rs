@@ -160,7 +160,7 @@ pub enum ScaleReason {
 impl fmt::Display for ScaleReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unused => f.write_str("no recent requests or other events"),
+            Self::Unused => f.write_str("no events need an instance now; one that runs stops once it has been idle long enough"),
             Self::Minimum => f.write_str("the configured minimum"),
             Self::ColdStart => {
                 f.write_str("scaling from zero, based on the number of queued events")

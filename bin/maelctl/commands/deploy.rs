@@ -204,7 +204,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     // A warning may show that what needs consent is a typo.
     obtained.inspect_err(|_| context.warn_all(&plan.warnings))?;
     for permission in &outside {
-        context.print_status(&format!("allowed: {permission}"));
+        context.print_status(&permission.granted());
     }
 
     artifacts.spec.notes = notes.seen;
@@ -326,7 +326,7 @@ impl DeployArgs {
 
             project.permissions.retain(|it| files.consent.covers(it));
             for permission in &project.permissions {
-                notes.print(&format!("allowed: {permission}"), context);
+                notes.print(&permission.granted(), context);
             }
             if let Err(error) = consent::remember(&files.dir, &project.permissions) {
                 context.print_status(&format!(

@@ -63,6 +63,16 @@ pub struct ProjectSpec {
     pub preview_ttl_seconds: Option<u64>,
 }
 
+impl PlannedChange {
+    /// The effect of a change that replaces no instance.
+    pub const KEEPS_RUNNING: &str = "no restart needed";
+
+    /// Whether it only follows from the change of another service, and has no effect of its own.
+    pub fn is_incidental(&self) -> bool {
+        self.fields.is_empty() && self.effect == Self::KEEPS_RUNNING
+    }
+}
+
 impl ProjectSpec {
     /// Separates a project's name from its preview's, so that a token's scope can cover only previews.
     pub const PREVIEW_SEPARATOR: &str = "--";

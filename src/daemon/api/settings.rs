@@ -108,10 +108,7 @@ fn usage_note(definitions: &Definitions, key: &CfgKey) -> String {
         .chain(sources.map(|source| format!("event source {source}")))
         .collect();
     if users.is_empty() {
-        format!(
-            "nothing uses {name} yet; attach it with `maelctl comp set COMPONENT --cfg {name}`. \
-             A Compose project takes its variables from `.env` on each `maelctl deploy`"
-        )
+        format!("nothing uses {name} yet")
     } else {
         format!("{name} is used by {}", users.join(", "))
     }

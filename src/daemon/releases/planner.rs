@@ -12,6 +12,7 @@ mod change;
 mod differences;
 mod facts;
 mod failover;
+mod file_keys;
 mod history;
 mod networking;
 mod notes;
@@ -390,8 +391,13 @@ impl<'a> ReleasePlanner<'a> {
         let new = &new.component;
         let was = &comparison.before.components[&new.name];
         let wanted = &comparison.target.components[&new.name];
+
         let mut fields = fields(old, new);
+        if !wanted.service.is_empty() {
+            fields = file_keys::rename(fields, old, new);
+        }
         fields.extend(project_fields(was, wanted));
+
         let count = self
             .view
             .status()
@@ -534,7 +540,7 @@ fn planned(action: PlannedAction, kind: &str, name: &impl ToString, effect: &str
 fn shown(value: &Value) -> String {
     match value.as_str() {
         Some(text) => text.to_owned(),
-        None if value.is_null() => "none".to_owned(),
+        None if value.is_null() || *value == json!([]) => "none".to_owned(),
         None => value.to_string(),
     }
 }
@@ -581,11 +587,9 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
             .iter()
             .any(|start| path.starts_with(start))
         {
-            all.push(format!(
-                "{path}: {} -> {}",
-                value(&before, &path),
-                value(&after, &path)
-            ));
+            let (before, after) = (value(&before, &path), value(&after, &path));
+            // One of the documents only spells out a default.
+            all.extend((before != after).then(|| format!("{path}: {before} -> {after}")));
         } else if path
             .strip_prefix("env.")
             .is_some_and(|name| !new.env.contains_key(name))

@@ -340,6 +340,9 @@ async fn execute(
     if needs_expired_leases {
         manager.await_lost_leases(names, progress).await?;
     }
+    if !existing.is_empty() {
+        progress.phase("stopping instances that write to the volume", None);
+    }
     displace(manager, &mut takeover, &mut lock, progress).await?;
     progress.phase("committing", None);
     copier.keep(import).await?;
@@ -434,7 +437,6 @@ async fn displace(
     lock: &mut VolumeLock,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
-    progress.phase("stopping instances that write to the volume", None);
     takeover.stop_writers().await?;
     if !lock.volumes.is_empty() {
         let created =

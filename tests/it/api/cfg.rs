@@ -372,7 +372,7 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
     );
     let (code, text, note) = run(&["put", "LEVEL=debug"], "");
     assert_eq!((code, &*text), (0, "setting LEVEL created\n"));
-    assert!(note.contains("comp set COMPONENT --cfg LEVEL"), "{note}");
+    assert!(note.contains("nothing uses LEVEL yet"), "{note}");
     assert_eq!(
         run(&["put", "LEVEL=debug"], "").1,
         "setting LEVEL unchanged\n"

@@ -4,7 +4,6 @@ use maelstrom_admin::api::{ComponentView, NodeBindingView, RolloutState, Rollout
 use maelstrom_model::Component;
 use serde_json::Value;
 
-use crate::cli;
 use crate::commands::comp::ls;
 use crate::commands::comp::metrics::ComponentMetrics;
 use crate::commands::{events, targets};
@@ -19,7 +18,7 @@ use crate::output::{DetailView, optional};
 )]
 pub(crate) struct Args {
     /// Name of the component
-    #[arg(value_parser = cli::name, add = names::components())]
+    #[arg(value_parser = targets::name, add = names::components())]
     name: String,
 }
 
@@ -61,9 +60,12 @@ fn describe_rollout(rollout: &RolloutView) -> String {
 fn describe_binding(component: &ComponentView, binding: &NodeBindingView) -> String {
     let NodeBindingView { id, node, .. } = binding;
     let reason = match binding.volumes.as_slice() {
-        [] if binding.paths.is_empty() => {
-            "required by a placement constraint or published ports".to_owned()
-        }
+        [] if binding.paths.is_empty() => match &component.project {
+            Some(project) if component.definition["publish"][0].is_null() => {
+                format!("runs with the other services and the volumes of project {project}")
+            }
+            _ => "required by a placement constraint or published ports".to_owned(),
+        },
         [] => format!("stores host path {}", binding.paths.join(", ")),
         volumes => format!("stores volume {}", volumes.join(", ")),
     };

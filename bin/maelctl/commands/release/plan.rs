@@ -24,9 +24,14 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
         Detail::Summary if change.kind == "component" => change.name.clone(),
         Detail::Summary => format!("{} {}", change.kind, change.name),
     };
-    let widths = plan.changes.iter().map(|change| label(change).len());
+    let mut changes: Vec<_> = plan.changes.iter().collect();
+    if !changes.iter().all(|change| change.is_incidental()) {
+        changes.retain(|change| !change.is_incidental());
+    }
+
+    let widths = changes.iter().map(|change| label(change).len());
     let width = widths.max().unwrap_or(0);
-    for change in &plan.changes {
+    for change in changes {
         let action = match change.action {
             PlannedAction::Create => "+ create",
             PlannedAction::Change => "~ change",

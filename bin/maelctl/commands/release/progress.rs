@@ -12,6 +12,8 @@ const SLOW_POLLS: u32 = 50;
 pub(super) struct Progress {
     /// The components that the release is known to change or to wait for.
     involved: BTreeSet<String>,
+    /// Those among them whose instances stay.
+    kept: BTreeSet<String>,
     settled: BTreeSet<String>,
     failing: BTreeSet<String>,
     /// The number of polls that have found each step unfinished.
@@ -22,8 +24,14 @@ pub(super) struct Progress {
 impl Progress {
     /// A change can be finished before the first poll, so the plan has to name its component.
     pub(super) fn new(changes: &[PlannedChange]) -> Self {
-        let components = changes.iter().filter(|change| change.kind == "component");
+        let components = changes
+            .iter()
+            .filter(|it| it.kind == "component" && !it.is_incidental());
+        let kept = components
+            .clone()
+            .filter(|it| it.effect == PlannedChange::KEEPS_RUNNING);
         Self {
+            kept: kept.map(|change| change.name.clone()).collect(),
             involved: components.map(|change| change.name.clone()).collect(),
             ..Self::default()
         }
@@ -74,7 +82,16 @@ impl Progress {
                 counts => counts.ends_with(" ready") && !is_awaited,
             };
             if is_settled && self.involved.contains(name) && self.settled.insert(name.clone()) {
-                lines.push(format!("{name}: {state}"));
+                // Its route has answered before the release, and so leads to it already.
+                let serves = view.state == ReleaseState::Rolling
+                    && view.answers.contains_key(name)
+                    && !self.kept.contains(name);
+                let remark = if serves {
+                    "; the new version is serving"
+                } else {
+                    ""
+                };
+                lines.push(format!("{name}: {state}{remark}"));
             }
         }
         lines

@@ -27,8 +27,6 @@ pub(super) fn describe(plan: &mut ProjectPlan, comparison: &Comparison<'_>) {
             format_duration(idle)
         ));
     }
-    let mut meshed = Vec::new();
-    let mut loses_udp = false;
     for (name, Service { component, .. }) in &request.services {
         if !component.has_peers() || !component.accepts_connections() || target.preview.is_some() {
             continue;
@@ -47,22 +45,12 @@ pub(super) fn describe(plan: &mut ProjectPlan, comparison: &Comparison<'_>) {
                 "all replicas of {name} run on the node of their volume, and fail together with it"
             ));
         }
-        let has_udp = target.components[name].udp;
-        let is_known =
-            has_mesh_callers(&facts.deployed, name) && before.components[name].udp == has_udp;
-        if has_mesh_callers(&request.services, name) && !is_known {
-            meshed.push(name.as_str());
-            loses_udp |= has_udp;
+        let is_known = has_mesh_callers(&facts.deployed, name) && before.components[name].udp;
+        if target.components[name].udp && has_mesh_callers(&request.services, name) && !is_known {
+            plan.warnings.push(format!(
+                "other services reach {name} through the service mesh, where UDP is lost; {STOP_FIRST_ADVICE}"
+            ));
         }
-    }
-    let text = format!(
-        "other services reach {} through the service mesh, where UDP is lost and a wait for a port ends at once",
-        meshed.join(", ")
-    );
-    if loses_udp {
-        plan.warnings.push(format!("{text}; {STOP_FIRST_ADVICE}"));
-    } else if !meshed.is_empty() {
-        plan.notes.push(text);
     }
 }
 

@@ -77,11 +77,21 @@ pub(super) fn plan(
         if let Ok(in_file) = Source::parse(&source.name, &target.sources[&source.name])
             && in_file != *source
         {
-            plan.notes.push(format!(
-                "source {} keeps the pause or protection from `maelctl es` (file -> cluster): {}",
-                source.name,
-                changed_fields(&in_file, source).join(", ")
-            ));
+            let name = &source.name;
+            let (pauses, protections): (Vec<_>, Vec<_>) = changed_fields(&in_file, source)
+                .into_iter()
+                .partition(|field| field.starts_with("enabled") || field.starts_with("http.hold"));
+            if !pauses.is_empty() {
+                let text =
+                    format!("{name} is still paused; resume it with `maelctl es resume {name}`");
+                plan.notes.push(text);
+            }
+            if !protections.is_empty() {
+                let fields = protections.join(", ");
+                plan.notes.push(format!(
+                    "{name} keeps the protection that `maelctl es put` gave it: {fields}"
+                ));
+            }
         }
     }
     let is_removed = |source: &Source| {
