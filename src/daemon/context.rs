@@ -88,7 +88,7 @@ impl Context {
             is_replaced.then(|| revisions::label(&definitions, name))
         };
         if let Some(label) = started {
-            let text = format!("updating instances to {label}");
+            let text = format!("rolling out {label}");
             log.note(EventKind::Rollout, subject, component, &text);
         }
     }

@@ -84,6 +84,8 @@ pub struct DeleteResponse {
     /// The number of queued events and dead letters that were deleted with a component.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queued_events: Option<usize>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A setting. The value and the size of a secret are never shown.

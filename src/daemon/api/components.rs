@@ -20,7 +20,6 @@ use maelstrom_crdt::Sibling;
 use maelstrom_deploy::release::{Presence, Release};
 use maelstrom_model::Component;
 use maelstrom_model::alert::ProblemKind;
-use maelstrom_model::component::RESTART_LABEL;
 use maelstrom_model::failure::Phase;
 use maelstrom_node::status::StatusView;
 use maelstrom_registry::rows::projects::ReleaseOwner;
@@ -182,6 +181,8 @@ pub(super) async fn delete_component(
     let planned = context
         .plan_release(owner, target, None, &ReleaseQuery::default())
         .await?;
+    let planner = ReleasePlanner::of(&context);
+    let warning = planner.overwrite_warning(|members| members.components.contains(&name));
     let (_, edited) = context.submit(planned, precondition).await?;
     if old.data_sources().next().is_some() || old.workload.publishes_ports() {
         // The next command may give its volumes or ports to another component.
@@ -197,6 +198,7 @@ pub(super) async fn delete_component(
         sources: edited.sources.iter().map(ToString::to_string).collect(),
         settings: edited.settings.iter().map(ToString::to_string).collect(),
         queued_events: Some(edited.queued_events).filter(|count| *count > 0),
+        warnings: warning.into_iter().collect(),
     }))
 }
 
@@ -260,10 +262,22 @@ async fn put(
         ..ReleaseQuery::default()
     };
     let owner = ReleaseOwner::Component(name.clone());
-    let planned = context
+    let mut planned = context
         .plan_release(owner.clone(), target, None, &options)
         .await?;
     notes.extend(plan_notes(context, &planned, query.dry_run));
+
+    let restarts = planned.begin.target.plan.restarts.iter();
+    let warnings = &mut planned.plan.warnings;
+    warnings.extend(restarts.map(|(name, reason)| format!("restarting {name}, because {reason}")));
+    if old
+        .as_ref()
+        .is_some_and(|old| !outlasts_deploy(&old.value, &new))
+    {
+        let planner = ReleasePlanner::of(context);
+        warnings.extend(planner.overwrite_warning(|members| members.components.contains(&name)));
+    }
+
     if query.dry_run {
         return Ok(PutResponse {
             notes,
@@ -308,6 +322,13 @@ async fn put(
     })
 }
 
+/// Whether a deploy keeps the change from `old` to `new`, as it does a restart and a registry login.
+fn outlasts_deploy(old: &Component, new: &Component) -> bool {
+    let (removed, changed) = old.differences(new);
+    let mut fields = removed.iter().chain(&changed);
+    new.is_restart_of(old) || fields.all(|field| field.starts_with("credentials."))
+}
+
 /// Refuses to multiply the only writer of a volume, because two database servers on the same files
 /// lose committed data. In a project, only the file can allow that.
 fn check_single_writer(
@@ -344,11 +365,7 @@ fn check_single_writer(
 /// What a project's plan would show, apart from the change itself.
 fn plan_notes(context: &ApiContext, planned: &PlannedRelease, is_dry_run: bool) -> Vec<String> {
     let target = &planned.begin.target;
-    let restarts = target.plan.restarts.iter();
-    let mut notes: Vec<_> = restarts
-        .map(|(name, reason)| format!("restarting {name}, because {reason}"))
-        .collect();
-    notes.extend(planned.plan.notes.iter().cloned());
+    let mut notes = planned.plan.notes.clone();
     let at_risk = context.catalog.read().volumes_at_risk(target);
     for PlannedVolume {
         name,
@@ -405,10 +422,6 @@ impl ApiContext {
         let mut notes: Vec<_> = note.map(|reason| reason.note).into_iter().collect();
         notes.extend(planner.notes(&new, &doc, dry_run));
         notes.extend(describe_ports(&new).map(|text| format!("{name} {text}")));
-        if !matches!(change, ComponentUpdate::Patch(patch) if patch["labels"].get(RESTART_LABEL).is_some())
-        {
-            notes.extend(planner.overwrite_note(name));
-        }
         let mut doc = new.to_doc();
         if has_explicit_kind {
             doc["kind"] = json!(new.kind);

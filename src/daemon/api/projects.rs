@@ -249,10 +249,7 @@ pub(super) async fn undo_project(
     let (to, mut target) = undo_target(&context.catalog.read(), &owner, &project, query.to)?;
     target.preview = context.catalog.read().previews.0.get(&name).cloned();
     let kept = keep_current_secrets(&context.catalog.read(), &mut target);
-    // Outside a project, a restart is a release of its own, as in Kubernetes.
-    if matches!(owner, ReleaseOwner::Project(_)) {
-        keep_restart_labels(&context.catalog.read(), &mut target);
-    }
+    keep_restart_labels(&context.catalog.read(), &mut target);
     let mut plan = context.release(owner, target, Some(to), &query).await?;
     plan.undo_to = Some(to);
     for change in plan

@@ -253,11 +253,13 @@ impl ApiContext {
             precondition,
             ..put_component(self, &begin.target, name, is_undo)?
         };
-        // The history leaves out what replaces no instance, such as scaling, and implies the creation.
+        // The history leaves out restarts and what replaces no instance, such as scaling, and implies
+        // the creation.
         let is_recorded = {
             let definitions = self.catalog.read();
             let new = definitions.fingerprint(&put.component);
             match definitions.component(name) {
+                Some(old) if put.component.is_restart_of(&old.value) => false,
                 Some(old) => is_undo || definitions.fingerprint(&old.value) != new,
                 None => begin.base.0.is_some(),
             }

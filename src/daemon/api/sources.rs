@@ -19,6 +19,7 @@ use maelstrom_registry::rows::{Definitions, Entry, sources};
 
 use super::{ApiContext, ApiResult, ApiState, change, schedules};
 use crate::cluster::rpc::Rpc;
+use crate::releases::planner::ReleasePlanner;
 use crate::sources::pollers::{ListPollers, ListQueueErrors};
 use crate::sources::queue_advice::queue_advice;
 
@@ -116,6 +117,12 @@ pub(super) async fn put_source(
         let hint = format!("use another name, or first remove it with `maelctl es rm {name}`");
         return Err(ApiError::invalid(message).hint(hint));
     }
+    let is_undone = {
+        let definitions = context.catalog.read();
+        let old = definitions.sources.get(&name);
+        old.is_some_and(|old| without_manual_fields(&old.value) != without_manual_fields(&new))
+    };
+
     let mut response = if dry_run {
         let definitions = context.catalog.read();
         let old = definitions.sources.get(&name);
@@ -125,6 +132,11 @@ pub(super) async fn put_source(
         context.put(new.name.as_str(), edit).await?
     };
     response.warnings.extend(dropped);
+    if is_undone {
+        let planner = ReleasePlanner::of(&context);
+        let warning = planner.overwrite_warning(|members| members.sources.contains(&name));
+        response.warnings.extend(warning);
+    }
     response.notes = schedules::notes(&new);
     let (warnings, notes) = queue_advice(&context.queues, &new).await;
     response.warnings.extend(warnings);
@@ -138,6 +150,15 @@ pub(super) async fn put_source(
     }
     response.notes.extend(notes);
     Ok(response)
+}
+
+/// The part of a source that a deploy resets. It keeps pauses and protections.
+fn without_manual_fields(source: &Source) -> serde_json::Value {
+    let mut doc = source.to_doc();
+    for field in PAUSE_FIELDS.into_iter().chain(PROTECTION_FIELDS) {
+        set_field(&mut doc, field, None);
+    }
+    doc
 }
 
 /// Removes an event source.
@@ -155,9 +176,12 @@ pub(super) async fn delete_source(
 ) -> ApiResult<DeleteResponse> {
     let sources = vec![name.to_string()];
     let precondition = change::expected(precondition)?;
+    let planner = ReleasePlanner::of(&context);
+    let warning = planner.overwrite_warning(|members| members.sources.contains(&name));
     context.edit(sources::remove(name, precondition)).await?;
     Ok(Json(DeleteResponse {
         sources,
+        warnings: warning.into_iter().collect(),
         ..DeleteResponse::default()
     }))
 }

@@ -287,6 +287,12 @@ impl Component {
         relabelled.fingerprint(None) != old.fingerprint(None) || self.cfg != old.cfg
     }
 
+    /// Whether this is `old` with another time of its last restart, and nothing else.
+    pub fn is_restart_of(&self, old: &Self) -> bool {
+        let (removed, changed) = old.differences(self);
+        removed.is_empty() && changed == [format!("labels.{RESTART_LABEL}")]
+    }
+
     /// Converts a service to a worker with the same fingerprint. Returns `None` if it is explicitly
     /// defined as a server.
     pub fn as_worker(&self) -> Option<Self> {

@@ -160,7 +160,7 @@ pub fn release_number(definitions: &Definitions, name: &ComponentName) -> Option
 pub fn label(definitions: &Definitions, name: &ComponentName) -> String {
     match release_number(definitions, name) {
         Some(number) => format!("release {number}"),
-        None => "the latest definition".to_owned(),
+        None => "the latest change".to_owned(),
     }
 }
 

@@ -199,7 +199,7 @@ fn changes_by_operators_and_their_effects_are_shown_with_a_reason() {
     );
     cluster.until("the old one is replaced", || {
         let events = events(other, "component=api");
-        has(&events, "rollout", "n0", "updating instances to release 2")
+        has(&events, "rollout", "n0", "rolling out release 2")
             && has(&events, "stopped", &name, "replaced by the current")
     });
     assert_eq!(maelctl(other, &["node", "drain", &name, "--wait"]).0, 0);

@@ -441,7 +441,7 @@ fn the_services_of_a_project_have_no_releases_of_their_own() {
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
     laptop.expect(0, node, "deploy");
     let events = laptop.expect(0, node, "events --component shop-api");
-    assert_has(&events, &["updating instances to release 2"]);
+    assert_has(&events, &["rolling out release 2"]);
     assert!(
         !events.contains("release 4") && !events.contains("revision"),
         "{events}"

@@ -64,6 +64,8 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
                 .client
                 .delete(DefinitionKind::Component, name, &expect)
                 .await?;
+            context.warn_all(&removed.warnings);
+
             let mut lines = vec![format!("component {name} removed")];
             let sources = removed.sources.iter();
             lines.extend(sources.map(|source| format!("event source {source} removed")));

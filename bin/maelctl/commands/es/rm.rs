@@ -32,6 +32,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
                 .client
                 .delete(DefinitionKind::Source, name, &expect)
                 .await?;
+            context.warn_all(&removed.warnings);
             context.show(&removed, name, format!("event source {name} removed"))
         })
         .await

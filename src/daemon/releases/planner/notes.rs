@@ -1,6 +1,6 @@
 //! Advice about the definition of a component that is changed on its own.
 
-use maelstrom_base::id::ComponentName;
+use maelstrom_deploy::release::ProjectResources;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, ServiceDependency};
 use maelstrom_model::units::format_duration;
@@ -10,10 +10,14 @@ use serde_json::Value;
 use super::ReleasePlanner;
 
 impl ReleasePlanner<'_> {
-    /// Says that a direct change to a project's component does not last.
-    pub(crate) fn overwrite_note(&self, name: &ComponentName) -> Option<String> {
+    /// Says that a direct change to a project's component or event source does not last.
+    pub(crate) fn overwrite_warning(
+        &self,
+        is_member: impl Fn(&ProjectResources) -> bool,
+    ) -> Option<String> {
         let definitions = self.catalog.read();
-        let (project, _) = definitions.projects.containing(name)?;
+        let mut projects = definitions.projects.iter();
+        let (project, _) = projects.find(|(_, project)| is_member(&project.members))?;
         Some(format!(
             "the next `maelctl deploy` of project {project} overwrites this change; to keep it, make it in the Compose file"
         ))

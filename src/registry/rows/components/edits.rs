@@ -80,6 +80,9 @@ impl From<PutComponent> for Edit {
             let text = match fields.as_deref() {
                 // The release has only stopped the component, or changed its settings.
                 Some("") if is_undo => "rolled back".to_owned(),
+                _ if before.is_some_and(|old| component.is_restart_of(old)) => {
+                    "restarted".to_owned()
+                }
                 fields => format!("{}{}", verb(created), fields.unwrap_or_default()),
             };
             let entry = AuditEntry::put(definitions, name, text);
