@@ -76,7 +76,7 @@ pub(crate) struct PutArgs {
     #[arg(long, value_parser = one_of::<AlertFormat>())]
     format: Option<AlertFormat>,
     /// Time window for grouping firing alerts into one notification [default: 10s]
-    #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
+    #[arg(long = "group-wait", value_name = "DURATION", value_parser = cli::duration)]
     wait: Option<Duration>,
     /// How long to wait after an alert condition clears, in case it recurs, before sending the
     /// resolved notification [default: 5m]

@@ -31,7 +31,7 @@ fn sender_failure_and_recovery_are_each_notified_once() {
     for (name, url) in [("hangs", hanging_url), ("team", url)] {
         alert(
             &cluster.nodes[0],
-            &format!("put {name} {url} --on node --wait 1s --quiet 1s"),
+            &format!("put {name} {url} --on node --group-wait 1s --quiet 1s"),
             0,
         );
     }
@@ -96,7 +96,7 @@ fn mail_and_heartbeats_are_sent_and_urls_stay_secret() {
 
     alert(
         &node,
-        &format!("put {beat} --format heartbeat --on crash --wait 1s"),
+        &format!("put {beat} --format heartbeat --on crash --group-wait 1s"),
         0,
     );
     assert!(alert(&node, "put mailto:hush@example.com", 0).contains("alert mail created"));
@@ -134,7 +134,7 @@ fn an_alert_fails_over_when_the_disk_of_its_leader_is_full() {
     let (url, requests) = receiver(200);
     alert(
         &cluster.nodes[0],
-        &format!("put team {url} --on disk --wait 1s"),
+        &format!("put team {url} --on disk --group-wait 1s"),
         0,
     );
     let leader = |index: usize| view(&cluster.nodes[index], "team")["node"].clone();
@@ -156,7 +156,7 @@ fn node_show_has_the_last_error_of_a_controller() {
     let (url, _) = receiver(404);
     alert(
         &node,
-        &format!("put beat {url} --format heartbeat --on crash --wait 1s"),
+        &format!("put beat {url} --format heartbeat --on crash --group-wait 1s"),
         0,
     );
     let own = || node.get_json("/v1/nodes")["items"][0].clone();

@@ -79,7 +79,10 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
     });
 
     let (url, requests) = webhook::receiver_on(netns::SWITCH, 200);
-    fleet.ok(peer, &format!("alert put team {url} --on node --wait 1s"));
+    fleet.ok(
+        peer,
+        &format!("alert put team {url} --on node --group-wait 1s"),
+    );
     fleet.power_off(owner);
     let (_, listing) = await_output(&fleet, peer, "volume ls", &format!("n{owner} (down)"));
     assert!(
