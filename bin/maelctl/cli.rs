@@ -60,6 +60,10 @@ pub(crate) struct GlobalOptions {
     /// Context to use for this command; overrides --node and the current context
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) context: Option<String>,
+    /// Project whose services the names refer to [default: `name` in the Compose file, otherwise the
+    /// directory name]
+    #[arg(short = 'p', long, global = true, value_name = "NAME", value_parser = name)]
+    pub(crate) project_name: Option<String>,
     /// API token from `maelctl token create`. Prefer the environment variable, because other local
     /// users can see command-line arguments
     #[arg(long, global = true, env = "MAEL_TOKEN", hide_env_values = true)]
@@ -179,6 +183,7 @@ fn without_global_options(mut error: clap::Error) -> clap::Error {
         for option in [
             " --node <URL>",
             " --context <NAME>",
+            " --project-name <NAME>",
             " --token <TOKEN>",
             " --output <FORMAT>",
             " --no-headers",

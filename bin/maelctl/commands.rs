@@ -25,6 +25,7 @@ mod exec;
 mod explain;
 mod help;
 mod invoke;
+mod lifecycle;
 mod logs;
 mod node;
 mod port_forward;
@@ -32,9 +33,9 @@ mod project;
 mod ps;
 mod queue;
 mod release;
-mod restart;
 mod run;
 mod scale;
+mod start;
 mod status;
 mod stop;
 mod targets;
@@ -98,14 +99,14 @@ pub(crate) enum Command {
     Doctor,
     /// List instances
     Ps(ps::Args),
-    /// Restart projects or components by replacing their instances
-    Restart(restart::Args),
+    /// Restart services or projects by replacing their instances
+    Restart(start::Restart),
     /// Set a component's instance count or autoscaling range
     Scale(scale::Args),
-    /// Stop projects, components or individual instances
+    /// Stop services, projects or individual instances
     Stop(stop::Stop),
-    /// Start stopped projects or components
-    Start(stop::Start),
+    /// Start services with their dependencies, or projects
+    Start(start::Start),
     /// Show, follow or search component logs
     Logs(logs::Args),
     /// Back up volumes and the cluster state
@@ -148,9 +149,36 @@ impl Command {
             Self::Context(_) | Self::DialStdio | Self::Help(_) | Self::Completions(_)
         )
     }
+
+    /// Whether `-p` would have no effect.
+    fn ignores_project(&self) -> bool {
+        use {comp::ComponentCommand as Comp, es::EventSourceCommand as Es};
+
+        matches!(
+            self,
+            Self::Project(project::ProjectCommand::Ls)
+                | Self::Comp(Comp::Ls | Comp::Put(_))
+                | Self::Es(Es::Ls)
+                | Self::Queue(queue::QueueCommand::Ls)
+                | Self::Node(_)
+                | Self::Volume(_)
+                | Self::Cert(_)
+                | Self::Alert(_)
+                | Self::Token(_)
+                | Self::Cluster(_)
+                | Self::Backup(_)
+                | Self::Ui(_)
+                | Self::Status
+                | Self::Doctor
+        )
+    }
 }
 
 pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failure> {
+    if context.project.is_some() && command.ignores_project() {
+        return Err(Failure::usage("-p does not apply to this command"));
+    }
+
     match command {
         Command::Deploy(args) => deploy::run(*args, context).await,
         Command::Rollback(args) => project::rollback(args, context).await,
@@ -173,10 +201,10 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Status => status::run(context).await,
         Command::Doctor => doctor::run(context).await,
         Command::Ps(args) => ps::run(&args, context).await,
-        Command::Restart(args) => restart::run(&args, context).await,
+        Command::Restart(args) => start::restart(&args, context).await,
         Command::Scale(args) => scale::run(args, context).await,
         Command::Stop(args) => stop::stop(&args, context).await,
-        Command::Start(args) => stop::start(&args, context).await,
+        Command::Start(args) => start::start(&args, context).await,
         Command::Logs(args) => logs::run(args, context).await,
         Command::Backup(command) => backup::run(command, context).await,
         Command::Events(args) => events::run(args, context).await,

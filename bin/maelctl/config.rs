@@ -34,6 +34,8 @@ pub(crate) fn local_nodes() -> Vec<String> {
 pub(crate) struct ClientConfig {
     pub(crate) nodes: Vec<Target>,
     pub(crate) token: Option<String>,
+    /// The name of the context that the nodes come from.
+    pub(crate) context: Option<String>,
 }
 
 impl ClientConfig {
@@ -54,7 +56,11 @@ impl ClientConfig {
             nodes.extend(addresses.filter_map(|address| format!("https://{address}").parse().ok()));
         }
         if context.is_none() && !nodes.is_empty() {
-            return Ok(Self { nodes, token });
+            return Ok(Self {
+                nodes,
+                token,
+                context: None,
+            });
         }
         let all = Contexts::read()?;
         let stored = all
@@ -63,6 +69,7 @@ impl ClientConfig {
         Ok(Self {
             nodes: all.nodes(context)?,
             token: token.or_else(|| stored.cloned()),
+            context: context.or(all.current.as_deref()).map(str::to_owned),
         })
     }
 }

@@ -23,6 +23,10 @@ const STALE_MS: u64 = 10_000;
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) token: Option<String>,
+    /// The name of the context in use.
+    name: Option<String>,
+    /// The value of `-p`.
+    pub(crate) project: Option<String>,
     pub(crate) format: Format,
     pub(crate) terminal: bool,
     pub(crate) style: Style,
@@ -35,7 +39,11 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(
         global: &GlobalOptions,
-        ClientConfig { nodes, token }: ClientConfig,
+        ClientConfig {
+            nodes,
+            token,
+            context,
+        }: ClientConfig,
     ) -> Result<Self, Failure> {
         let terminal = io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
@@ -43,6 +51,8 @@ impl Context {
         let client = Client::new(nodes, token.as_deref())?;
         Ok(Self {
             token,
+            name: context,
+            project: global.project_name.clone(),
             format: global.output,
             terminal,
             style: Style {
@@ -69,6 +79,8 @@ impl Context {
         Self {
             client: client.with_call(call.parse().ok()),
             token: None,
+            name: None,
+            project: None,
             format: Format::Table,
             terminal: false,
             style: Style {
@@ -78,6 +90,14 @@ impl Context {
             },
             now: Wall::default().after(now),
             redirect,
+        }
+    }
+
+    /// Names the cluster that the command acts on.
+    pub(crate) fn cluster(&self) -> String {
+        match &self.name {
+            Some(name) => format!("context {name}"),
+            None => self.client.target().to_string(),
         }
     }
 

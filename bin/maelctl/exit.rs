@@ -85,7 +85,7 @@ impl From<Exit> for ExitCode {
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
     /// Error message. Empty if already printed.
-    message: String,
+    pub(crate) message: String,
     /// Lines below the message, such as one for each invalid field.
     details: Vec<String>,
     hint: Option<String>,

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::FileType;
+
 use crate::exit::Failure;
 
 /// Reads the input, failing if it exceeds `max` bytes.
@@ -30,4 +33,19 @@ pub(crate) fn environment() -> BTreeMap<String, String> {
     let all = std::env::vars_os();
     all.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
         .collect()
+}
+
+/// Whether stdin is a file or a pipe that may have input. Does not wait for it.
+pub(crate) fn is_redirected() -> bool {
+    let stdin = io::stdin();
+    let kind = rustix::fs::fstat(&stdin).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    // A terminal and /dev/null are devices.
+    if matches!(kind, Ok(FileType::CharacterDevice) | Err(_)) {
+        return false;
+    }
+
+    let mut polled = [PollFd::new(&stdin, PollFlags::IN)];
+    let is_closed = poll(&mut polled, Some(&Timespec::default())).is_ok()
+        && polled[0].revents() == PollFlags::HUP;
+    !is_closed
 }

@@ -65,6 +65,7 @@ fn main() -> ExitCode {
             config::ClientConfig {
                 nodes: config::Contexts::default().nodes(None)?,
                 token: cli.global.token.clone().filter(|token| !token.is_empty()),
+                context: None,
             }
         } else {
             cli.global.access()?

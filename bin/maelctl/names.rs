@@ -75,7 +75,7 @@ fn fetch_items<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -
         .split_terminator(',')
         .map(|target| target.parse().ok())
         .collect();
-    let ClientConfig { nodes, token } =
+    let ClientConfig { nodes, token, .. } =
         ClientConfig::choose(None, &nodes?, token.as_deref()).ok()?;
     // Skip completion over ssh: the login is too slow and may prompt for a password.
     if nodes.iter().any(|node| matches!(node, Target::Ssh { .. })) {

@@ -90,7 +90,7 @@ services:
     <<: *service
     command: [haproxy, -f, /etc/postgres-ha/haproxy.cfg]
     expose: [5432]
-    # For `maelctl exec -it db -- psql`.
+    # For `maelctl exec db -- psql`.
     environment: {PGHOST: 127.0.0.1, PGPASSWORD: "${DB_PASSWORD}"}
     networks: [default, clients]
     deploy: {mode: global}

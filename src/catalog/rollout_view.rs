@@ -74,6 +74,9 @@ pub fn status(
             },
         )
         .collect();
+    let failures = view.start_failures(name);
+    let failures = failures.filter(|it| it.fingerprint == revision.fingerprint);
+    let failures = failures.fold(0, |sum: u32, it| sum.saturating_add(it.count));
     drop(view);
     shown.sort_by(|a, b| a.node.cmp(&b.node));
     let sum = |count: fn(&RolloutNode) -> u32| shown.iter().map(count).sum();
@@ -107,6 +110,7 @@ pub fn status(
         old,
         healthy: revision.is_healthy(),
         min,
+        failures,
         nodes: shown,
         restore_commands,
         problem,

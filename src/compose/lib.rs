@@ -33,6 +33,7 @@ mod package;
 mod permissions;
 mod ports;
 mod preview;
+mod print;
 mod schema;
 mod service;
 mod sleep;
@@ -305,6 +306,11 @@ impl ComposeFiles {
         services
             .any(|(name, _)| self.component_name(name) == component)
             .then_some(component)
+    }
+
+    /// The value of a variable of the shell or of the project's env files.
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        self.variables.get(name)
     }
 
     fn component_name(&self, service: &str) -> String {

@@ -20,8 +20,8 @@ pub(crate) const GROUPS: &[(&str, &[&str])] = &[
 /// The flags that `-h` shows for commands with too many for one screen.
 #[rustfmt::skip]
 const COMMON_FLAGS: &[(&str, &[&str])] = &[
-    ("maelctl", &["output"]),
-    ("maelctl deploy", &["file", "project-name", "env-file", "host", "preview", "prune", "handler", "dry-run", "detach", "yes"]),
+    ("maelctl", &["output", "project-name"]),
+    ("maelctl deploy", &["file", "env-file", "host", "preview", "prune", "handler", "dry-run", "detach", "yes"]),
     ("maelctl comp put", COMPONENT_FLAGS),
     ("maelctl comp set", COMPONENT_FLAGS),
     ("maelctl es put", &["component", "http-host", "http-path", "tcp", "cron", "sqs", "path", "file"]),

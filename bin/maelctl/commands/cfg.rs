@@ -90,7 +90,7 @@ pub(crate) async fn run_secret(command: SecretCommand, context: &Context) -> Res
 pub(crate) struct ScopeArgs {
     /// Operate on the given component's configuration values or secrets. A value stored for one
     /// component overrides a cluster-wide value of the same name for that component
-    #[arg(short, long, value_name = "COMPONENT", add = names::components())]
+    #[arg(short, long, value_name = "COMPONENT", value_parser = targets::component_name, add = names::components())]
     component: Option<ComponentName>,
 }
 

@@ -5,8 +5,7 @@ use clap::Subcommand;
 use crate::context::Context;
 use crate::exit::Failure;
 
-pub(super) use put::change;
-pub(super) use rollout::wait;
+pub(super) use put::patch;
 pub(super) use show::repin_advice;
 
 mod flags;
@@ -33,7 +32,7 @@ pub(crate) enum ComponentCommand {
     #[command(before_help = put::SET_EXAMPLES,
         after_help = "Fields that you do not specify keep their current values. Flags such as --env, --cfg \
                       and --volume add to the existing entries.")]
-    Set(Box<put::Args>),
+    Set(Box<put::SetArgs>),
     /// List components
     #[command(
         before_help = "Examples:\n  maelctl comp ls\n  maelctl comp ls -o name | xargs -n1 maelctl comp show\n"

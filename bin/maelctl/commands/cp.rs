@@ -2,12 +2,12 @@
 
 use std::io;
 
+use maelstrom_model::instance::InstanceState;
 use maelstrom_session::file_copy::{Destination, pack, root_name};
 use maelstrom_session::{Exec, FileCopy};
 use tokio::task::spawn_blocking;
 
 use super::exec::session;
-use super::stop::name_or_instance;
 use super::targets;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -51,7 +51,30 @@ pub(crate) struct Args {
 fn remote(argument: &str) -> Option<(String, String)> {
     let (name, path) = argument.split_once(':')?;
     let path = if path.is_empty() { "." } else { path };
-    Some((name_or_instance(name).ok()?, path.to_owned()))
+    // The dots of `./a:b` would pass for those of a service's name.
+    let name = targets::name(name)
+        .ok()
+        .filter(|_| !name.starts_with('.'))?;
+    Some((name, path.to_owned()))
+}
+
+/// Replaces the name of a component that has several instances with one of their IDs, and says so.
+async fn choose_replica(name: &mut String, context: &Context) -> Result<(), Failure> {
+    let mut instances = context.client.instances(None).await?.items;
+    instances.retain(|it| it.component == *name && it.state == InstanceState::Ready);
+
+    if let [first, others @ ..] = &instances[..]
+        && !others.is_empty()
+    {
+        let others: Vec<_> = others.iter().map(|it| it.id.as_str()).collect();
+        context.warn_all([format!(
+            "copying only to {}; to reach another replica, name it: {}",
+            first.id,
+            others.join(", ")
+        )]);
+        name.clone_from(&first.id);
+    }
+    Ok(())
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -76,6 +99,10 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     for (name, _) in from.iter_mut().chain(&mut to) {
         targets::expand([name], context).await?;
     }
+    if let Some((name, _)) = to.as_mut().filter(|_| !new) {
+        choose_replica(name, context).await?;
+    }
+
     let mut local = None;
     let code = match (from, to) {
         (Some((instance, path)), None) => {

@@ -16,11 +16,11 @@ use maelstrom_compose::{
 use maelstrom_model::seed::OnConflict;
 use strum::VariantNames as _;
 
+use super::lifecycle::Waiting;
 use super::release::{self, Detail};
 use crate::cli::{self, Confirmation};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
-use crate::wait::WaitOptions;
 
 mod consent;
 mod git;
@@ -70,9 +70,6 @@ pub(crate) struct DeployArgs {
     /// Compose file; repeat the flag to merge several files
     #[arg(short, long = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Project name [default: `name` in the Compose file, otherwise the directory name]
-    #[arg(short = 'p', long, value_name = "NAME")]
-    project_name: Option<String>,
     /// Environment file for variable interpolation [default: .env next to the Compose file]
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
@@ -98,10 +95,10 @@ pub(crate) struct DeployArgs {
     #[arg(long)]
     dry_run: bool,
     /// With --dry-run, build images locally to detect changes in them. This runs the project's
-    /// Dockerfiles
-    #[arg(long, requires = "dry_run", conflicts_with = "no_build")]
+    /// Dockerfiles, as any other deployment does
+    #[arg(long, conflicts_with = "no_build")]
     build: bool,
-    /// Print the Compose file instead of deploying it
+    /// Print the merged Compose file instead of deploying it, without the values of secrets
     #[arg(long, conflicts_with = "dry_run")]
     print: bool,
     /// Compose profile to enable
@@ -115,7 +112,7 @@ pub(crate) struct DeployArgs {
     #[arg(long, value_name = "DURATION", requires = "preview", default_value = "48h", value_parser = cli::duration)]
     ttl: Duration,
     /// Remove the services and hostnames that are no longer in the project, but keep their volumes
-    #[arg(long)]
+    #[arg(long, alias = "remove-orphans")]
     prune: bool,
     /// Deploy without a variable, env file, Compose file or profile that an earlier release had
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
@@ -143,11 +140,8 @@ pub(crate) struct DeployArgs {
     /// a container [default: list them and change nothing]
     #[arg(long, value_name = "ACTION", value_parser = on_conflict_parser())]
     on_conflict: Option<OnConflict>,
-    /// Start the release and exit without waiting for it to finish
-    #[arg(short, long)]
-    detach: bool,
     #[command(flatten)]
-    time: WaitOptions,
+    waiting: Waiting,
     #[command(flatten)]
     service: ServiceArgs,
 }
@@ -192,7 +186,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     {
         context.require_confirmation("A release is in progress. Replace it?", yes)?;
         context.print_status("replacing the release that is still in progress");
-        release::abort(&files.name, open, true, args.time, context).await?;
+        release::abort(&files.name, open, true, args.waiting.time, context).await?;
         plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
     }
     let outside = consent::outside(&plan);
@@ -230,9 +224,9 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     if !is_changed {
         return release::unchanged(&plan, context).await;
     }
-    let time = (!args.detach).then_some(args.time);
+    let time = (!args.waiting.detach).then_some(args.waiting.time);
     release::begun(&plan, &started, time, context).await?;
-    if !args.detach {
+    if !args.waiting.detach {
         routes::check_answers(&new_routes, &artifacts.spec, context).await;
         routes::check_redirects(&tls_servers, &artifacts.spec, context).await?;
     }

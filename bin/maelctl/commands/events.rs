@@ -31,7 +31,7 @@ pub(crate) struct Args {
     #[arg(short, long)]
     follow: bool,
     /// Filter events by component
-    #[arg(long, value_name = "NAME", add = names::components())]
+    #[arg(long, value_name = "NAME", value_parser = targets::component_name, add = names::components())]
     component: Option<ComponentName>,
     /// Filter events by node name or ID
     #[arg(long, value_name = "NODE", add = names::nodes())]

@@ -14,7 +14,6 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::run::CLIENT_FAILURE_EXIT_CODE;
-use super::stop::name_or_instance;
 use super::targets;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -25,9 +24,9 @@ const EXAMPLES: &str = "\
 Examples:
   maelctl exec web
   maelctl exec -u root web
-  maelctl exec -it db -- psql -U postgres
+  maelctl exec db -- psql -U postgres
   maelctl exec db -- pg_dump -U postgres > dump.sql
-  maelctl exec -i db -- psql -U postgres < dump.sql
+  maelctl exec db -- psql -U postgres < dump.sql
 ";
 
 const AFTER_HELP: &str = "\
@@ -51,15 +50,18 @@ const RESET: &[u8] = b"\x1b[?1047l\x1b[?25h\x1b[m\x1b[?1;1000;1002;1003;1006;200
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
-    /// Component name, or an instance ID from `maelctl ps`
-    #[arg(value_parser = name_or_instance, add = names::components())]
+    /// Name of a service or component, or an instance ID from `maelctl ps`
+    #[arg(value_parser = targets::name, add = names::components())]
     name: String,
-    /// Pass standard input to the command
+    /// Read from a terminal even without a pseudo-terminal. Redirected input is always passed on
     #[arg(short, long, alias = "stdin")]
     interactive: bool,
-    /// Allocate a pseudo-terminal
+    /// Allocate a pseudo-terminal, even if the output is redirected
     #[arg(short, long)]
     tty: bool,
+    /// Do not allocate a pseudo-terminal, even in a terminal
+    #[arg(short = 'T', long, alias = "no-TTY", conflicts_with = "tty")]
+    no_tty: bool,
     /// User in the container, by name or ID [default: the container's user]
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
@@ -79,9 +81,11 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 /// Runs the exec session and returns the command's exit code.
 async fn exec(mut args: Args, context: &Context) -> Result<u8, Failure> {
     targets::expand([&mut args.name], context).await?;
-    let is_shell = args.command.is_empty();
-    let has_input = args.interactive || is_shell;
-    let has_terminal = args.tty || (is_shell && context.is_interactive());
+
+    let has_terminal = args.tty || (context.is_interactive() && !args.no_tty);
+    // Reading a terminal would stop a command that runs in the background.
+    let has_input =
+        args.interactive || has_terminal || args.command.is_empty() || !io::stdin().is_terminal();
     let exec = Exec {
         command: args.command,
         user: args.user,
@@ -98,7 +102,7 @@ pub(super) async fn attach(
     mut has_terminal: bool,
     context: &Context,
 ) -> Result<u8, Failure> {
-    if has_terminal && has_input && !io::stdin().is_terminal() {
+    if has_terminal && crate::input::is_redirected() {
         context.print_status(
             "cannot allocate a TTY: standard input is not a terminal; continuing without a TTY",
         );

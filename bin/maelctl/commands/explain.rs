@@ -4,7 +4,6 @@ use maelstrom_admin::api::{LogQuery, NodePlacementView, error_line};
 use maelstrom_model::terminal::sanitized;
 
 use super::targets;
-use crate::cli;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
@@ -15,7 +14,7 @@ use crate::output::{DetailView, optional};
 pub(crate) struct Args {
     /// Error ID from the response to a failed request, or the name of a component to explain its
     /// scaling and placement
-    #[arg(value_name = "ID|NAME", value_parser = cli::name, add = names::components())]
+    #[arg(value_name = "ID|NAME", value_parser = targets::name, add = names::components())]
     subject: String,
 }
 

@@ -29,7 +29,7 @@ Examples:
 #[command(before_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Name of the component
-    #[arg(value_parser = cli::name, add = names::components())]
+    #[arg(value_parser = targets::name, add = names::components())]
     name: String,
     /// HTTP method [default: GET, or POST if there is a body]
     #[arg(short = 'X', long)]

@@ -1,13 +1,18 @@
 //! `maelctl logs`: prints and searches the output of components, and their access logs.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use clap::builder::RangedI64ValueParser;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use maelstrom_admin::api::{CONTEXT_MAX, LogLine, LogQuery, TAIL_MAX};
 use maelstrom_base::id::InstanceId;
 use maelstrom_model::terminal::sanitized;
 
-use crate::cli::{self, Format};
+use super::ps::Selection;
+use super::targets::Scope;
+use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
@@ -26,12 +31,14 @@ Examples:
   maelctl logs hello -o json | jq -r .text
 ";
 
+/// Time between two looks for new services of a project that is being followed.
+const NEW_SERVICE_INTERVAL: Duration = Duration::from_secs(2);
+
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Names of projects or components [default: all]
-    #[arg(value_name = "NAME", value_parser = cli::name, add = names::components())]
-    names: Vec<String>,
+    #[command(flatten)]
+    selection: Selection,
     /// Stream new log lines as they are written
     #[arg(short, long)]
     follow: bool,
@@ -60,8 +67,9 @@ pub(crate) struct Args {
     /// Show the HTTP access log, which the component's `access_log` field enables
     #[arg(long, conflicts_with_all = ["stream", "instance", "run"])]
     access: bool,
-    /// Number of most recent lines to show [default: 100, or 100000 with --since or --run]
-    #[arg(short = 'n', long, value_name = "LINES", value_parser = clap::value_parser!(u32).range(0..=i64::from(TAIL_MAX)))]
+    /// Number of most recent lines to show, or `all` for up to 100000 [default: 100, or all with --since
+    /// or --run]
+    #[arg(short = 'n', long, value_name = "LINES", value_parser = tail)]
     tail: Option<u32>,
     /// Filter logs by instance
     #[arg(long, value_name = "ID", add = names::instances())]
@@ -73,8 +81,18 @@ pub(crate) struct Args {
     #[arg(short, long)]
     timestamps: bool,
     /// Omit the node and instance prefix from each line
-    #[arg(long, conflicts_with = "timestamps")]
+    #[arg(long, alias = "no-log-prefix", conflicts_with = "timestamps")]
     raw: bool,
+}
+
+fn tail(text: &str) -> anyhow::Result<u32> {
+    let lines = if text == "all" {
+        Some(TAIL_MAX)
+    } else {
+        text.parse().ok()
+    };
+    let lines = lines.filter(|lines| *lines <= TAIL_MAX);
+    lines.ok_or_else(|| anyhow::anyhow!("must be `all`, or a number up to {TAIL_MAX}"))
 }
 
 fn context_lines() -> RangedI64ValueParser<u32> {
@@ -87,25 +105,66 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .hint("use -o json, which prints one object per line"));
     }
     let (since, until) = time_spec::range(args.since, args.until, context.now)?;
-    let targets = super::targets::resolve(&args.names, context).await?;
-    let components: Vec<_> = targets.into_iter().map(|target| target.name).collect();
+    let mut components = args
+        .selection
+        .components(&Scope::gather(context).await?, context)
+        .await?;
     let query = LogQuery {
         components: Some(components.join(",")),
         since,
         until,
-        grep: args.grep,
+        grep: args.grep.clone(),
         before: args.before_context.or(args.context_lines),
         after: args.after_context.or(args.context_lines),
-        run: args.run,
+        run: args.run.clone(),
         tail: args.tail,
         follow: args.follow,
-        instance: args.instance,
+        instance: args.instance.clone(),
         stream: args
             .stream
+            .clone()
             .or_else(|| args.access.then(|| "access".to_owned())),
     };
+    if !args.follow {
+        return print(query, &args, context).await;
+    }
+
+    // A project can get further services, each of which then has its own stream.
+    let mut streams = FuturesUnordered::from_iter([print(query.clone(), &args, context)]);
+    let mut ticks = tokio::time::interval(NEW_SERVICE_INTERVAL);
+    loop {
+        tokio::select! {
+            Some(ended) = streams.next() => return ended,
+            _ = ticks.tick(), if !components.is_empty() => {}
+        }
+        // The streams report it if the node is gone.
+        let Ok(scope) = Scope::gather(context).await else {
+            continue;
+        };
+        for name in args
+            .selection
+            .components(&scope, context)
+            .await
+            .unwrap_or_default()
+        {
+            if !components.contains(&name) {
+                let query = LogQuery {
+                    components: Some(name.clone()),
+                    since: Some(context.now),
+                    tail: None,
+                    ..query.clone()
+                };
+                streams.push(print(query, &args, context));
+                components.push(name);
+            }
+        }
+    }
+}
+
+/// Prints the lines of one query.
+async fn print(query: LogQuery, args: &Args, context: &Context) -> Result<(), Failure> {
     let mut lines = context.client.all_logs(&query).await?;
-    let mut count = 0;
+    let mut is_empty = true;
     let mut partial = false;
     while let Some(line) = lines.next().await? {
         partial |= line.missing;
@@ -114,18 +173,17 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             context.print_status(&line.text);
             continue;
         }
-        count += 1;
+        is_empty = false;
         let text = text(&line, args.raw, args.timestamps, context);
         context.stream(&line, &text, &text)?;
     }
+
     if args.follow {
         context.print_status("the node closed the connection; rerun the command to keep following");
-    } else if count == 0 {
-        context.print_status(&no_lines_message(&components, args.access));
-    } else if count == TAIL_MAX && args.tail.is_none() {
-        context.print_status(&format!(
-            "showing the last {TAIL_MAX} lines; use --until to see earlier lines"
-        ));
+    } else if is_empty {
+        let names = query.components.unwrap_or_default();
+        let names: Vec<_> = names.split_terminator(',').collect();
+        context.print_status(&no_lines_message(&names, args.access));
     }
     if partial {
         Err(Failure::silent(Exit::Partial))
@@ -134,7 +192,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
 }
 
-fn no_lines_message(names: &[String], access: bool) -> String {
+fn no_lines_message(names: &[&str], access: bool) -> String {
     let of = match names {
         [] => String::new(),
         [name] => format!(" for component {name}"),

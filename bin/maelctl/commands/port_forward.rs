@@ -8,7 +8,6 @@ use maelstrom_admin::client::{Client, ClientError};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::cli;
 use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -33,7 +32,7 @@ const CONNECTIONS_MAX: usize = 40;
 #[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
     /// Name of the component
-    #[arg(value_parser = cli::name, add = names::components())]
+    #[arg(value_parser = targets::name, add = names::components())]
     name: String,
     /// Component port, optionally preceded by a different local port. Use :PORT to pick a free
     /// local port

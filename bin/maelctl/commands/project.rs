@@ -10,7 +10,8 @@ use super::release::{
     abort, begun, confirm_plan, follow, is_address, print_restore_advice, problem, report_outcome,
     unchanged, url_lines,
 };
-use crate::cli::{self, Confirmation};
+use super::targets::{self, Kind, Scope};
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
@@ -87,17 +88,41 @@ pub(crate) struct RollbackArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ProjectNameArg {
     /// Name of the project [default: the one that `maelctl deploy` selects in this directory]
-    #[arg(value_parser = cli::name, add = names::projects())]
+    #[arg(value_parser = targets::name, add = names::projects())]
     name: Option<String>,
 }
 
 impl ProjectNameArg {
-    fn resolve(self) -> Result<String, Failure> {
-        let name = self.name.or_else(|| Some(local_project()?.name));
-        name.ok_or_else(|| {
-            Failure::usage("no project specified, and this directory has no valid Compose file")
-                .hint("add the name of the project; `maelctl project ls` lists them")
-        })
+    /// Resolves to one of `kinds`. A component counts as a project only outside any project.
+    async fn resolve(self, kinds: &[Kind], context: &Context) -> Result<String, Failure> {
+        let Some(name) = self.name else {
+            return local_project(context)
+                .map(|files| files.name)
+                .ok_or_else(|| {
+                    Failure::usage(
+                        "no project specified, and this directory has no valid Compose file",
+                    )
+                    .hint("add the name of the project; `maelctl project ls` lists them")
+                });
+        };
+
+        let scope = Scope::gather(context).await?;
+        if scope.current() == Some(&name) {
+            return Ok(name);
+        }
+        let found = scope.resolve(&name, kinds, &[], context).await?;
+        match scope
+            .project_of(&found.name)
+            .filter(|_| found.kind == Kind::Component)
+        {
+            Some(ProjectView { name: project, .. }) => Err(Failure::usage(format!(
+                "{name} is a service of project {project}, whose releases cover all its services"
+            ))
+            .hint(format!(
+                "to roll back the whole project, run `maelctl rollback {project}`"
+            ))),
+            None => Ok(found.name),
+        }
     }
 }
 
@@ -105,7 +130,10 @@ pub(crate) async fn run(command: ProjectCommand, context: &Context) -> Result<()
     match command {
         ProjectCommand::Ls => list(context).await,
         ProjectCommand::Show { which, wait, time } => {
-            let view = context.client.project(&which.resolve()?).await?;
+            let view = context
+                .client
+                .project(&which.resolve(&[Kind::Project], context).await?)
+                .await?;
             if wait {
                 let view = follow(&view.name, &view.release, &[], time, context).await?;
                 report_outcome(&view, context).await
@@ -114,7 +142,12 @@ pub(crate) async fn run(command: ProjectCommand, context: &Context) -> Result<()
             }
         }
         ProjectCommand::Rm { which, confirm } => {
-            remove(&which.resolve()?, confirm.yes, context).await
+            remove(
+                &which.resolve(&[Kind::Project], context).await?,
+                confirm.yes,
+                context,
+            )
+            .await
         }
     }
 }
@@ -270,7 +303,10 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
 }
 
 pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<(), Failure> {
-    let name = &args.which.resolve()?;
+    let name = &args
+        .which
+        .resolve(&[Kind::Project, Kind::Component], context)
+        .await?;
     let yes = args.confirm.yes;
     let time = args.time;
     let query = ReleaseQuery {

@@ -3,34 +3,78 @@
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::instance::InstanceState;
 
-use super::targets::Target;
+use super::targets::{self, Scope};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 use crate::output::{age, bytes, optional};
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = "Examples:\n  maelctl ps\n  maelctl ps hello -o wide\n")]
+#[command(
+    before_help = "Examples:\n  maelctl ps\n  maelctl ps --all-projects\n  maelctl ps hello -o wide\n"
+)]
 pub(crate) struct Args {
-    /// Filter instances by project or component
-    #[arg(value_name = "NAME", add = names::components())]
-    component: Option<ComponentName>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Print only the IDs of the instances, like `-o name`
+    #[arg(short, long)]
+    quiet: bool,
+    /// What happens anyway: the services without an instance are named too
+    #[arg(short = 'a', long = "all", hide = true)]
+    _all: bool,
+}
+
+/// The components that `ps` and `logs` show.
+#[derive(Debug, clap::Args)]
+pub(super) struct Selection {
+    /// Names of services, components or projects [default: the project of this directory, or else all]
+    #[arg(value_name = "NAME", value_parser = targets::name, add = names::components())]
+    names: Vec<String>,
+    /// Show the whole cluster, even in a project's directory
+    #[arg(long, conflicts_with_all = ["names", "project_name"])]
+    all_projects: bool,
+}
+
+impl Selection {
+    /// Returns no components for the whole cluster.
+    pub(super) async fn components(
+        &self,
+        scope: &Scope,
+        context: &Context,
+    ) -> Result<Vec<String>, Failure> {
+        if self.all_projects {
+            return Ok(Vec::new());
+        }
+        let named = scope.resolve_all(&self.names, context).await?;
+        scope.components(&named, context).await
+    }
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let names: Vec<_> = args.component.iter().map(ToString::to_string).collect();
-    let targets = super::targets::resolve(&names, context).await?;
-    let is_project = targets.iter().any(|target| target.spec.is_some());
-    let first_target = if is_project { None } else { targets.first() };
-    let component: Option<ComponentName> = first_target.and_then(|target| target.name.parse().ok());
-    let mut list = context.client.instances(component.as_ref()).await?;
-    if is_project {
-        list.items.retain(|instance| {
-            targets
-                .iter()
-                .any(|target| target.name == instance.component)
-        });
+    let scope = Scope::gather(context).await?;
+    let components = args.selection.components(&scope, context).await?;
+    for name in components
+        .iter()
+        .filter(|it| scope.project_of(it).is_none())
+    {
+        context.client.component(name).await?;
     }
+
+    let only: Option<ComponentName> = match &components[..] {
+        [name] => name.parse().ok(),
+        _ => None,
+    };
+    let mut list = context.client.instances(only.as_ref()).await?;
+    list.items
+        .retain(|instance| components.is_empty() || components.contains(&instance.component));
+    if args.quiet {
+        context.warn_missing(&list.missing_nodes);
+        return list
+            .items
+            .iter()
+            .try_for_each(|instance| context.print(&instance.id));
+    }
+
     let table = context
         .table(&list.items, |instance| &instance.id)
         .column("INSTANCE", |instance| &instance.id)
@@ -55,14 +99,15 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .wide("HANDLE", |instance| optional(instance.handle.as_ref()))
         .wide("VERSION", |instance| &instance.version)
         .column("AGE", |instance| context.ago(&instance.started_at));
+
     let mut empty = "no instances; to start one, send a request or run `maelctl invoke NAME`";
-    for name in targets.iter().map(|target| &target.name) {
+    for name in &components {
         if list
             .items
             .iter()
             .all(|instance| instance.component != *name)
             && let Ok(view) = context.client.component(name).await
-            && view.stopped
+            && (view.stopped || view.completed > 0)
         {
             let state = if view.completed > 0 {
                 "has completed"
@@ -75,12 +120,13 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             empty = "no instances";
         }
     }
-    let projects = context.client.projects().await?.items;
-    let asleep: Vec<_> = projects
+
+    let asleep: Vec<_> = scope
+        .projects()
         .iter()
         .filter(|project| {
-            let is_listed = |target: &Target| project.components.contains_key(&target.name);
-            project.asleep && (targets.is_empty() || targets.iter().any(is_listed))
+            let is_listed = |name: &String| project.components.contains_key(name);
+            project.asleep && (components.is_empty() || components.iter().any(is_listed))
         })
         .map(|project| project.name.as_str())
         .collect();

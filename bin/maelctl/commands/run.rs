@@ -1,21 +1,24 @@
 //! `maelctl run`: runs a job, or a one-off instance of a service like `docker compose run`.
 
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, header};
 use maelstrom_admin::ErrorCode;
-use maelstrom_admin::api::{InvokeRequest, MULTIPLEXED_STREAM};
+use maelstrom_admin::api::{BODY_MAX, ComponentView, InvokeRequest, MULTIPLEXED_STREAM};
 use maelstrom_admin::client::ClientError;
+use maelstrom_compose::{ComposeFiles, Diagnostics, read_env_file};
 use maelstrom_model::shell_words;
 use maelstrom_session::Exec;
 
 use crate::cli;
-use crate::commands::deploy::{local_project, one_off};
+use crate::commands::deploy::{local_project, one_off, report_diagnostics};
 use crate::commands::{exec, invoke, targets};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::input;
 use crate::interrupt;
 use crate::names;
 
@@ -24,13 +27,14 @@ Examples:
   maelctl run web -- python manage.py createsuperuser
   maelctl run backup
   maelctl run --entrypoint sh backup
-  maelctl run import --data @customers.csv
-  maelctl run migrate -- --to 42 --verbose
+  maelctl run import < customers.csv
+  maelctl run migrate -- ./migrate --to 42
 ";
 
 const AFTER: &str = "\
     A service runs in a temporary instance with its image, entrypoint, environment and volumes, \
-    which receives no traffic. A service of an inactive profile is first added to the project, in \
+    which receives no traffic. So does a job, if you redirect its input or change how it runs. \
+    A service of an inactive profile is first added to the project, in \
     a release that starts nothing. maelctl exits with the command's exit code, or with 125 if it \
     could not start. Press Ctrl-C to cancel a job and wait for it to stop, and again to exit \
     immediately.";
@@ -47,32 +51,35 @@ const RESULT_POLL_FAILURES_MAX: u32 = 40;
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
     /// Name of the service or job
-    #[arg(value_parser = cli::name, add = names::components())]
+    #[arg(value_parser = targets::name, add = names::components())]
     name: String,
     /// Standard input for a job. Use @FILE to read a file, or @- to read stdin
-    #[arg(short, long, value_name = "DATA")]
+    #[arg(long, value_name = "DATA")]
     data: Option<String>,
-    /// Set an environment variable, or pass on a local one (repeatable)
+    /// Set an environment variable, or pass on one of the shell or of `.env` (repeatable)
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
+    /// Set the environment variables of a file (repeatable)
+    #[arg(long, value_name = "FILE")]
+    env_from_file: Vec<String>,
     /// User in the container, by name or ID
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
     /// Working directory of the command
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Replace the entrypoint. A job then runs in a temporary instance, like a service
+    /// Replace the entrypoint
     #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
     /// Do not allocate a pseudo-terminal, even in a terminal
     #[arg(short = 'T', long, alias = "no-TTY")]
     no_tty: bool,
     /// Flags of Docker Compose that ask for what happens anyway
-    #[arg(long = "rm", short = 'i', short_alias = 't', hide = true, action = clap::ArgAction::Count)]
+    #[arg(long = "rm", aliases = ["no-deps", "interactive"], short = 'i', short_alias = 't', hide = true, action = clap::ArgAction::Count)]
     _defaults: u8,
     #[command(flatten)]
     load: one_off::LoadArgs,
-    /// Command that replaces that of a service, or arguments to append to that of a job
+    /// Command that replaces that of the service. For a job outside a project, arguments to append
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     arguments: Vec<String>,
 }
@@ -88,6 +95,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 /// Returns the exit code of the command.
 async fn start(mut args: Args, context: &Context) -> Result<u8, Failure> {
     targets::expand([&mut args.name], context).await?;
+
     let mut found = context.client.component(&args.name).await;
     let is_undeployed = match &found {
         Ok(view) => one_off::kind(&view.definition).is_some(),
@@ -97,32 +105,86 @@ async fn start(mut args: Args, context: &Context) -> Result<u8, Failure> {
         }
         Err(_) => false,
     };
+    let files = local_project(context);
     if is_undeployed
-        && let Some(files) = local_project()
+        && let Some(files) = &files
         && let Some(service) = args.name.strip_prefix(&format!("{}-", files.name))
         && files.component(service).is_some()
     {
         one_off::define(&files.name, &args.name, &args.load, context).await?;
         found = context.client.component(&args.name).await;
+    } else if found.is_ok() && !args.load.is_empty() {
+        let problem = "--env-file and --allow apply only to a service that is not deployed";
+        return Err(Failure::usage(problem).hint("to add variables, use --env-from-file"));
     }
-    let definition = found?.definition;
-    let kind = one_off::kind(&definition).unwrap_or_else(|| &definition["kind"]);
-    if kind == "job" && args.entrypoint.is_none() {
-        job(args, context).await
-    } else {
-        service(args, context).await
+
+    let ComponentView {
+        definition,
+        project,
+        ..
+    } = found?;
+    let is_job = one_off::kind(&definition).unwrap_or_else(|| &definition["kind"]) == "job";
+    let env = variables(&args, files.as_ref(), context)?;
+    let is_changed = !args.env.is_empty()
+        || !args.env_from_file.is_empty()
+        || [&args.user, &args.workdir, &args.entrypoint]
+            .iter()
+            .any(|it| it.is_some())
+        || (project.is_some() && !args.arguments.is_empty());
+
+    if args.data.is_some() && (!is_job || is_changed) {
+        let problem = "--data applies only to a job that runs as it is defined";
+        return Err(Failure::usage(problem).hint("use standard input"));
     }
+    // An event has its whole body before the job starts, which an open pipe would delay.
+    if is_job && !is_changed && (args.data.is_some() || !input::is_redirected()) {
+        return job(args, context).await;
+    }
+    if is_job && project.is_none() && args.entrypoint.is_none() && !args.arguments.is_empty() {
+        let command = serde_json::from_value::<Vec<String>>(definition["command"].clone());
+        let problem = || Failure::usage("cannot append arguments to the command of an image here");
+        let hint = "pass input with `--data @-`, or none with `</dev/null`, or use --entrypoint";
+        args.arguments
+            .splice(..0, command.ok().ok_or_else(|| problem().hint(hint))?);
+    }
+    temporary(args, env, context).await
 }
 
-async fn service(args: Args, context: &Context) -> Result<u8, Failure> {
-    if args.data.is_some() {
-        return Err(Failure::usage("--data applies only to jobs").hint("use standard input"));
+/// The variables of `--env-from-file` and `-e`, of which the latter win.
+fn variables(
+    args: &Args,
+    files: Option<&ComposeFiles>,
+    context: &Context,
+) -> Result<BTreeMap<String, String>, Failure> {
+    let mut all = BTreeMap::new();
+    for path in &args.env_from_file {
+        let bytes = input::read(path, BODY_MAX)?;
+        let diagnostics = Diagnostics::default();
+        let text = String::from_utf8_lossy(&bytes);
+        let read = read_env_file(&text, path, input::environment(), &diagnostics);
+        let read = Some(read).filter(|_| !diagnostics.has_errors());
+        all.extend(report_diagnostics(read, &diagnostics, context)?);
     }
-    let variable = |text: String| {
-        cli::pair(&text)
+
+    for text in &args.env {
+        let known = || files?.variable(text).map(str::to_owned);
+        match cli::pair(text)
             .ok()
-            .or_else(|| Some((text.clone(), std::env::var(text).ok()?)))
-    };
+            .or_else(|| Some((text.clone(), known()?)))
+        {
+            Some((name, value)) => _ = all.insert(name, value),
+            None => context.warn_all([format!("-e {text} has no value in the shell or in `.env`")]),
+        }
+    }
+    Ok(all)
+}
+
+/// Runs the command in a temporary instance.
+async fn temporary(
+    args: Args,
+    env: BTreeMap<String, String>,
+    context: &Context,
+) -> Result<u8, Failure> {
     let entrypoint = args
         .entrypoint
         .as_deref()
@@ -132,7 +194,7 @@ async fn service(args: Args, context: &Context) -> Result<u8, Failure> {
         command: args.arguments,
         new: true,
         user: args.user,
-        env: args.env.into_iter().filter_map(variable).collect(),
+        env,
         workdir: args.workdir,
         entrypoint: entrypoint.map_err(|error| Failure::usage(format!("--entrypoint {error}")))?,
         ..Exec::default()
@@ -142,11 +204,6 @@ async fn service(args: Args, context: &Context) -> Result<u8, Failure> {
 }
 
 async fn job(args: Args, context: &Context) -> Result<u8, Failure> {
-    if !args.env.is_empty() || args.user.is_some() || args.workdir.is_some() {
-        return Err(Failure::usage(
-            "for a job, -e, -u and -w require --entrypoint",
-        ));
-    }
     let body = args.data.as_deref().map(invoke::data).transpose()?;
     let mut headers = HeaderMap::new();
     headers.insert(header::ACCEPT, HeaderValue::from_static(MULTIPLEXED_STREAM));

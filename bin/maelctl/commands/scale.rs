@@ -1,26 +1,48 @@
 //! `maelctl scale`: sets the number of instances of a component.
 
-use maelstrom_admin::api::{PutQuery, VersionPrecondition};
+use maelstrom_admin::api::{PutQuery, PutResponse, VersionPrecondition};
 use serde_json::{Value, json};
 
-use crate::cli;
-use crate::commands::{comp, targets};
+use super::lifecycle::{self, Request, Wait, Waiting};
+use super::targets::{self, Kind, Scope};
+use super::{comp, stop};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl scale hello 3\n  maelctl scale hello 1-10\n  maelctl scale hello 0\n"
+    before_help = "Examples:\n  maelctl scale web=3 worker=2\n  maelctl scale hello 1-10\n  maelctl scale hello 0\n",
+    after_help = "N is a fixed instance count, an autoscaling range (MIN-MAX), or 0 to scale to zero \
+                  until the next request or other event starts an instance. Any other N also starts \
+                  a service that is stopped."
 )]
 pub(crate) struct Args {
-    /// Name of the component
-    #[arg(value_parser = cli::name, add = names::components())]
-    name: String,
-    /// A fixed instance count (N), an autoscaling range (MIN-MAX), or 0 to scale to zero until the
-    /// next request or other event starts an instance
-    #[arg(value_name = "N", value_parser = changes)]
-    changes: Value,
+    /// Services or components with their counts, or one name followed by its count
+    #[arg(required = true, value_name = "NAME=N", add = names::components())]
+    counts: Vec<String>,
+    /// What happens anyway
+    #[arg(long = "no-deps", hide = true)]
+    _no_deps: bool,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+/// Parses `NAME N`, or any number of `NAME=N`, into names with their patches.
+fn parse(words: &[String]) -> Result<Vec<(String, Value)>, Failure> {
+    let pairs = match words {
+        [name, count] if !name.contains('=') => Some(vec![(name.as_str(), count.as_str())]),
+        _ => words.iter().map(|word| word.split_once('=')).collect(),
+    };
+    let pairs = pairs.ok_or_else(|| Failure::usage("expected NAME=N, such as web=3"))?;
+
+    let parse = |(name, count): (&str, &str)| {
+        let invalid = |text: &str, error: String| Failure::usage(format!("{text} {error}"));
+        let patch = changes(count).map_err(|error| invalid(count, error.to_string()))?;
+        let name = targets::name(name).map_err(|error| invalid(name, error.to_string()))?;
+        Ok((name, patch))
+    };
+    pairs.into_iter().map(parse).collect()
 }
 
 /// Parses a count or range into a patch for the definition.
@@ -41,29 +63,85 @@ fn scale_to_zero_patch() -> Value {
     json!({"instances": {"min": 0}, "min": null})
 }
 
-pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
-    targets::expand([&mut args.name], context).await?;
-    let name = &args.name;
-    let changes = &args.changes;
+pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let mut requests = parse(&args.counts)?;
+    let scope = Scope::gather(context).await?;
+    // All are checked first, so that a wrong one changes nothing.
+    for (name, changes) in &mut requests {
+        *name = scope
+            .resolve(name, &[Kind::Component], &[], context)
+            .await?
+            .name;
+        targets::load(&scope, std::slice::from_ref(name), false, context).await?;
+        patch(name, changes, true, context).await?;
+    }
+
+    let mut waits = Vec::new();
+    let mut ending = Vec::new();
+    for (name, changes) in &requests {
+        let is_to_zero = *changes == scale_to_zero_patch();
+        if is_to_zero && !args.waiting.detach {
+            let instances = context.client.instances(name.parse().ok().as_ref()).await?;
+            ending.extend(instances.items);
+        }
+        let response = patch(name, changes, false, context).await?;
+        if !is_to_zero && context.client.component(name).await?.stopped {
+            context.client.set_stopped(name, false).await?;
+        }
+        waits.push(Wait::new(Request::Scale, response, context));
+    }
+
+    // An event may start another instance at any time, so only the old ones count.
+    let time = args.waiting.time;
+    for instance in ending {
+        stop::until_gone(&instance.id, &instance.node, time, context).await?;
+    }
+    for mut wait in waits {
+        if args.waiting.detach {
+            wait.detach(context).await?;
+        } else {
+            lifecycle::until(time, async || wait.poll(context).await).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn patch(
+    name: &str,
+    changes: &Value,
+    dry_run: bool,
+    context: &Context,
+) -> Result<PutResponse, Failure> {
     let query = PutQuery {
+        dry_run,
         end_instances: *changes == scale_to_zero_patch(),
         single_writer: true,
         ..PutQuery::default()
     };
-    comp::change(
-        name,
-        changes,
-        &VersionPrecondition::Any,
-        &query,
-        None,
-        context,
-    )
-    .await
+    comp::patch(name, changes, &VersionPrecondition::Any, &query, context).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_count_follows_its_name_after_a_space_or_an_equals_sign() {
+        let names = |line: &str| {
+            let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            let pairs = parse(&words).ok()?;
+            Some(
+                pairs
+                    .into_iter()
+                    .map(|(name, _)| name)
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            )
+        };
+        assert_eq!(names("web 2").as_deref(), Some("web"));
+        assert_eq!(names("web=2 mailQueue=0").as_deref(), Some("web mailqueue"));
+        assert_eq!((names("web"), names("web=2 3")), (None, None));
+    }
 
     #[test]
     fn count_or_range_sets_min_and_max() {

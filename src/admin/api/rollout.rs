@@ -27,6 +27,9 @@ pub struct RolloutView {
     pub healthy: bool,
     /// The minimum instance count.
     pub min: u32,
+    /// The failed starts in a row of the current definition, on all nodes.
+    #[serde(default)]
+    pub failures: u32,
     /// The nodes that have instances, by name.
     pub nodes: Vec<RolloutNode>,
     /// The reason the last start failed or the previous definition was rolled back.

@@ -111,7 +111,7 @@ impl Client {
     }
 
     /// The node that gets the next request.
-    pub(super) fn target(&self) -> &Target {
+    pub fn target(&self) -> &Target {
         &self.targets[self.current.load(Ordering::Relaxed) % self.targets.len()]
     }
 

@@ -90,6 +90,7 @@ async fn send(
         select_run(context, run, &mut selection).await?;
     }
     let follow = query.follow && query.until.is_none();
+    let tail = selection.tail;
     let mut found = gather(&context.agent, selection, follow).await;
     for name in names
         .iter()
@@ -100,7 +101,21 @@ async fn send(
             return Err(context.unknown_component(name));
         }
     }
+
     found.notes.extend(retired_nodes(context, query.since));
+    // A caller that has asked for some lines knows that there may be more.
+    if found.lines.len() >= tail && query.tail.is_none_or(|tail| tail == TAIL_MAX) {
+        let remedy = if tail < TAIL_MAX as usize {
+            "--tail all"
+        } else {
+            "--until"
+        };
+        let text = format!("showing only the last {tail} lines; use `{remedy}` for earlier ones");
+        found
+            .notes
+            .push(logs::diagnostic_line(context.name.as_str(), text));
+    }
+
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     maelstrom_io::telemetry::spawn("logs", found.send(sender));
     Ok(permit.lines(receiver))

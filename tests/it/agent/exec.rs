@@ -399,8 +399,13 @@ services:
     assert_eq!(node.instances().len(), 1);
     assert_eq!(node.instances()[0]["id"], instance);
     assert_has(&run(0, "run web printenv PASSWORD"), &["old-secret"]);
-    assert_has(&run(0, "run job -- more"), &["fixed more"]);
-    assert_has(&run(125, "run -e A=1 job"), &["--entrypoint"]);
+    assert_has(&run(0, "run job"), &["fixed"]);
+    let replaced = run(0, "run -e A=more job -- printenv A");
+    assert!(replaced.ends_with("more\n") && !replaced.contains("fixed"));
+    assert_has(
+        &run(125, "run --env-file more.env web"),
+        &["--env-from-file"],
+    );
     assert_has(&run(125, "run typo"), &["component typo"]);
     assert!(!run(0, "deploy").contains("no longer in the project"));
     run(0, "deploy --prune");

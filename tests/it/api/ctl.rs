@@ -345,13 +345,16 @@ fn service_names_are_implied_in_the_directory_of_a_project() {
     );
     run(0, "comp put shop-web --command true");
     assert_has(&run(0, "comp show web"), &["shop-web"]);
-    assert_has(&run(0, "scale web 0-3"), &["component shop-web"]);
+    assert_has(&run(0, "scale web 0-3"), &["shop-web: "]);
     assert_has(&run(0, "explain web"), &["shop-web"]);
     run(0, "secret put KEY=1 --component web");
     assert_has(&run(0, "secret ls"), &["shop-web"]);
-    // Creating takes a full name, and an existing name means itself.
+
+    // Creating takes a full name, which makes the short one ambiguous.
     run(0, "comp put web --command true");
-    assert_has(&run(0, "scale web 0-2"), &["component web"]);
+    assert_has(&run(6, "scale web 0-2"), &["shop-web, component/web"]);
+    assert!(run(0, "scale component/web 0-2").starts_with("web: "));
+    assert!(run(0, "-p shop scale web=0-2").starts_with("shop-web: "));
 }
 
 #[test]
@@ -384,9 +387,10 @@ fn every_command_takes_short_names_also_from_included_files() {
     );
     run(5, "es rm other");
     run(5, "comp rm other");
-    // A service with two event sources stands for neither.
+    // A service with two event sources stands only for the one that the command can act on.
     run(0, "es put second --component nightly --http-path /second");
-    run(5, "es rm nightly");
+    assert_has(&run(6, "es rm nightly"), &["second, shop-nightly-cron"]);
+    run(0, "es run nightly");
     run(0, "es rm second");
     for line in [
         "invoke web",
@@ -417,6 +421,48 @@ fn every_command_takes_short_names_also_from_included_files() {
     ] {
         run(0, line);
     }
+}
+
+#[test]
+fn a_habit_of_compose_works_or_changes_nothing() {
+    let daemon = Daemon::start("process");
+    let laptop = Workstation::new();
+    let run = |code: i32, line: &str| laptop.expect(code, &daemon, line);
+    let program = env!("CARGO_BIN_EXE_maelstromd");
+    let file = format!(
+        "name: shop
+services:
+  db: {{x-maelstrom: {{command: [{program}, hello], kind: service}}}}
+  web:
+    depends_on: [db]
+    environment: {{MODE: '${{MODE}}', TOKEN: written, URL: 'db://u:${{PASSWORD}}@db'}}
+    x-maelstrom: {{command: [{program}, hello], http: {{host: h.localhost}}}}
+"
+    );
+    laptop.write("compose.yaml", &file);
+    laptop.write(".env", "MODE=fast\nPASSWORD=hunter2");
+    laptop.write("web/Dockerfile", "FROM scratch");
+
+    let printed = run(0, "deploy --print");
+    assert_has(&printed, &["MODE: fast"]);
+    assert!(!printed.contains("hunter2") && !printed.contains("written"));
+    assert_has(&run(2, "deploy web"), &["web is a service of project shop"]);
+    run(0, "deploy");
+    assert_has(&run(2, "rollback web --yes"), &["maelctl rollback shop"]);
+    assert_has(&run(0, "es rm web"), &["the next `maelctl deploy`"]);
+
+    assert_has(&run(2, "stop"), &["project shop", "--yes"]);
+    run(5, "stop web typo");
+    assert_eq!(run(0, "ps -q").lines().count(), 2);
+    run(0, "stop --yes");
+    assert_eq!(run(0, "restart web"), "shop-web: 1 ready\n");
+    assert_eq!(run(0, "ps -q").lines().count(), 1);
+    assert_has(&run(0, "start web"), &["shop-db: 1 ready"]);
+
+    run(0, "restart db");
+    assert_has(&run(0, "events"), &["restarted"]);
+    run(0, "comp set web --unset MODE");
+    run(2, "comp set web --unset MODE");
 }
 
 #[test]

@@ -208,18 +208,21 @@ fn actions_have_the_role_scope_and_name_of_the_caller() {
     let created: Value = serde_json::from_str(&created).expect("JSON");
     let ui = Ui::with_token(node, created["token"].as_str().expect("a token"));
     assert_has(&ui.act("GET", ""), &["allowed"]);
-    assert_has(&ui.act("POST", "/project/bank/stop"), &[" 403 ", "alice"]);
+    assert_has(
+        &ui.act("POST", "/project/bank/stop"),
+        &["alice", "may not", "exit code 4"],
+    );
     assert!(!is_stopped(node, "shop-web") && !is_stopped(node, "bank-web"));
     assert_has(&ui.act("POST", "/project/shop/stop"), &["exit code 0"]);
     assert!(is_stopped(node, "shop-web"));
     let events = Workstation::new().expect(0, node, "events --component shop-web");
     assert_has(&events, &["alice"]);
 
-    // To the commands, this name would mean the service of the other project.
+    // This is also the name of the other project's service.
     deploy(node, "bank-web", "1");
     let ui = Ui::start(command(&address(node), &["ui", "--no-open"]));
-    assert_has(&ui.act("POST", "/project/bank-web/stop"), &[" 409 "]);
-    assert!(!is_stopped(node, "bank-web"));
+    assert_has(&ui.act("POST", "/project/bank-web/stop"), &["exit code 0"]);
+    assert!(is_stopped(node, "bank-web-web") && !is_stopped(node, "bank-web"));
 }
 
 #[test]
@@ -261,7 +264,7 @@ fn a_rollback_does_not_undo_a_restart() {
     assert_has(&ui.act("POST", "/project/shop/restart"), &["exit code 0"]);
     for to in ["previous", "1"] {
         let changes = &ui.rollback_plan("shop", to)["changes"];
-        assert_eq!(changes[0]["fields"], json!(["env.VERSION"]));
+        assert_eq!(changes[0]["fields"], json!(["environment.VERSION"]));
     }
     assert_eq!(ui.rollback_plan("shop", "2")["changes"], json!([]));
 }

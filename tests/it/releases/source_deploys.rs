@@ -226,7 +226,7 @@ fn bad_code_is_refused_and_the_running_version_stays() {
         (1, "link.zip --command x", "not a directory"),
         (1, "text.zip --command x", "invalid Zip archive"),
         (1, "linked --print", "outside the project directory"),
-        (2, "--print -f a.yaml -f b.yaml", "cannot merge"),
+        (1, "--print -f a.yaml -f b.yaml", "cannot read a.yaml"),
     ] {
         assert_has(
             &laptop.expect(code, &node, &format!("deploy -p site {arguments}")),

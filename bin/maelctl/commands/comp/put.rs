@@ -38,6 +38,7 @@ Examples:
 pub(super) const SET_EXAMPLES: &str = "\
 Examples:
   maelctl comp set hello --env LEVEL=debug
+  maelctl comp set hello --unset LEVEL
   maelctl comp set hello --image hello:3 --wait
   maelctl comp set hello --memory 512MiB --dry-run
 ";
@@ -52,6 +53,13 @@ pub(crate) struct Args {
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
     #[command(flatten)]
+    flags: Flags,
+}
+
+/// The flags of both `put` and `set`.
+#[derive(Debug, clap::Args)]
+struct Flags {
+    #[command(flatten)]
     fields: FieldFlags,
     #[command(flatten)]
     put: PutFlags,
@@ -65,7 +73,19 @@ pub(crate) struct Args {
     no_snapshot: bool,
 }
 
-impl Args {
+#[derive(Debug, clap::Args)]
+pub(crate) struct SetArgs {
+    /// Name of the service or component
+    #[arg(value_parser = targets::name, add = names::components())]
+    name: String,
+    #[command(flatten)]
+    flags: Flags,
+    /// Remove an environment variable (repeatable)
+    #[arg(long, value_name = "NAME")]
+    unset: Vec<String>,
+}
+
+impl Flags {
     fn query(&self) -> PutQuery {
         PutQuery {
             dry_run: self.put.dry_run,
@@ -75,8 +95,10 @@ impl Args {
     }
 }
 
-pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let name = args.name.clone();
+pub(crate) async fn run(
+    Args { name, flags: args }: Args,
+    context: &Context,
+) -> Result<(), Failure> {
     let dry_run = args.put.dry_run;
     let expect = args.put.expect();
     let wait = args.wait.then_some(args.time);
@@ -118,9 +140,14 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// `maelctl comp set`: changes the given values and keeps the others.
-pub(crate) async fn set(mut args: Args, context: &Context) -> Result<(), Failure> {
-    targets::expand([&mut args.name], context).await?;
-    let name = args.name.clone();
+pub(crate) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
+    let SetArgs {
+        mut name,
+        flags: args,
+        unset,
+    } = args;
+    targets::expand([&mut name], context).await?;
+
     let mut expect = args.put.expect();
     let wait = args.wait.then_some(args.time);
     let query = args.query();
@@ -134,7 +161,27 @@ pub(crate) async fn set(mut args: Args, context: &Context) -> Result<(), Failure
             expect = VersionPrecondition::Version(current.version);
         }
     }
-    let changes = document(args, changes)?;
+    // A variable of the definition would win over `--unset-env`.
+    let hidden = args
+        .fields
+        .values
+        .get("unset_env")
+        .and_then(Value::as_array);
+    for variable in hidden.into_iter().flatten().filter_map(Value::as_str) {
+        changes.set(&format!("env.{variable}"), Value::Null);
+    }
+
+    let mut changes = document(args, changes)?;
+    for variable in unset {
+        let definition = context.client.component(&name).await?.definition;
+        if definition["env"].get(&variable).is_none() {
+            let problem = format!("--unset: {name} has no variable {variable}");
+            return Err(Failure::usage(problem).hint(format!(
+                "`maelctl comp show {name}` lists its variables and secrets"
+            )));
+        }
+        changes.set(&format!("env.{variable}"), Value::Null);
+    }
     if changes.is_empty() {
         return Err(Failure::usage("no changes specified")
             .hint("pass the new values as flags; see `maelctl comp set --help` for examples"));
@@ -146,21 +193,21 @@ pub(crate) async fn set(mut args: Args, context: &Context) -> Result<(), Failure
     };
     let validate = async |doc: &Value| context.client.change(&name, doc, &expect, &check).await;
     upload_local_image(&mut changes, validate, query.dry_run, context).await?;
-    change(&name, &changes, &expect, &query, wait, context).await
+    let change = || context.client.change(&name, &changes, &expect, &query);
+    let response = retry_while_busy(change, context).await?;
+    finish(&name, response, query.dry_run, wait, context).await
 }
 
-/// Patches a component. With `wait`, waits for the rollout to finish.
-pub(crate) async fn change(
+/// Patches a component, as soon as no other deploy of it is in progress.
+pub(crate) async fn patch(
     name: &str,
     changes: &Value,
     expect: &VersionPrecondition,
     query: &PutQuery,
-    wait: Option<WaitOptions>,
     context: &Context,
-) -> Result<(), Failure> {
+) -> Result<PutResponse, Failure> {
     let change = || context.client.change(name, changes, expect, query);
-    let response = retry_while_busy(change, context).await?;
-    finish(name, response, query.dry_run, wait, context).await
+    Ok(retry_while_busy(change, context).await??)
 }
 
 /// Retry interval while another deploy holds the lock.
@@ -232,7 +279,7 @@ async fn finish(
 }
 
 /// Applies the flags to a document.
-fn document(args: Args, mut doc: Document) -> Result<Document, Failure> {
+fn document(args: Flags, mut doc: Document) -> Result<Document, Failure> {
     for (path, value) in args.fields.values {
         doc.set(path, value);
     }
@@ -298,7 +345,7 @@ mod tests {
         let args = TestCli::try_parse_from(line.split_whitespace())
             .expect("flags")
             .args;
-        let doc = document(args, Document::default())
+        let doc = document(args.flags, Document::default())
             .expect("a document")
             .into_value();
         let name: ComponentName = "api".parse().expect("a name");
@@ -338,7 +385,8 @@ mod tests {
     fn flags_have_short_options_and_typed_values() {
         let parse = |flags: &str| TestCli::try_parse_from(format!("put api {flags}").split(' '));
         let line = parse("-e A=1 -e B=2 -v a:/a --cwd /w --expose 81,82 --init --min 2");
-        let doc = document(line.expect("flags").args, Document::default()).expect("a document");
+        let doc =
+            document(line.expect("flags").args.flags, Document::default()).expect("a document");
         let expected = json!({
             "env": {"A": "1", "B": "2"}, "volumes": ["a:/a"], "cwd": "/w", "expose": [81, 82],
             "init": "true", "instances": {"min": 2},
@@ -361,7 +409,7 @@ mod tests {
         let line = "put api --image orders:3 --kind function --handler app.handler --events 1.0 \
                     --event-timeout 5s --dead-letter keeper";
         let line = TestCli::try_parse_from(line.split_whitespace()).expect("flags");
-        let doc = document(line.args, Document::default())
+        let doc = document(line.args.flags, Document::default())
             .expect("a document")
             .into_value();
         let component = Component::parse(&"api".parse().expect("a name"), &doc);

@@ -2,7 +2,7 @@
 
 use maelstrom_admin::client::DefinitionKind;
 
-use crate::cli::{self, Confirmation, RmPrecondition};
+use crate::cli::{Confirmation, RmPrecondition};
 use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -12,7 +12,7 @@ use crate::names;
 #[command(before_help = "Examples:\n  maelctl comp rm hello\n  maelctl comp rm hello twin\n")]
 pub(crate) struct Args {
     /// Names of the components
-    #[arg(required = true, value_name = "NAME", value_parser = cli::name, add = names::components())]
+    #[arg(required = true, value_name = "NAME", value_parser = targets::name, add = names::components())]
     names: Vec<String>,
     #[command(flatten)]
     precondition: RmPrecondition,

@@ -14,11 +14,7 @@ const STABLE_POLLS: u32 = 15;
 
 /// Waits until a rollout is done or has failed, and prints the result. If no instance runs, this
 /// starts one to test the definition.
-pub(in crate::commands) async fn wait(
-    name: &str,
-    time: WaitOptions,
-    context: &Context,
-) -> Result<(), Failure> {
+pub(super) async fn wait(name: &str, time: WaitOptions, context: &Context) -> Result<(), Failure> {
     let mut printed = String::new();
     let mut stable_polls = 0;
     let mut is_start_requested = false;

@@ -23,6 +23,12 @@ pub(crate) struct LoadArgs {
     allow: Vec<AllowRule>,
 }
 
+impl LoadArgs {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.env_files.is_empty() && self.allow.is_empty()
+    }
+}
+
 /// Returns the kind of the service, if [`define`] created this definition.
 pub(crate) fn kind(definition: &Value) -> Option<&Value> {
     definition["labels"].get(ONE_OFF_LABEL)
@@ -98,7 +104,7 @@ pub(crate) async fn define(
     query.base = Some(plan.base);
     let started = client.release(name, Some(&artifacts.spec), &query).await?;
     let id = started.release.unwrap_or_default();
-    let view = release::follow(name, &id, &plan.changes, args.time, context).await?;
+    let view = release::follow(name, &id, &plan.changes, args.waiting.time, context).await?;
     if view.state == ReleaseState::Failed {
         return Err(Failure::other(release::problem(&view)));
     }

@@ -74,10 +74,7 @@ pub(super) struct ServiceArgs {
 /// Returns `None` after printing the Compose file for `--print`. Makes the paths in `args` absolute,
 /// and allows those that a generated file refers to.
 pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<Source>, Failure> {
-    if args.print && args.files.len() > 1 {
-        return Err(Failure::usage("--print cannot merge several Compose files")
-            .hint("pass -f once, or use --dry-run to see the plan for the merged files"));
-    }
+    check_not_service(args.path.as_deref(), context)?;
     let given_path = args.path.clone().unwrap_or_else(|| ".".into());
     let path = given_path.canonicalize().map_err(unreadable(&given_path))?;
     if !path.is_dir()
@@ -109,7 +106,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
             files: args.files.clone(),
             generated: None,
             env_files: args.env_files.clone(),
-            name: args.project_name.clone(),
+            name: context.project.clone(),
             preview: args.preview.clone(),
             profiles: args.profiles.clone(),
             one_off: None,
@@ -120,35 +117,27 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
     };
     let has_service_flags = args.service != ServiceArgs::default();
     let found = args.files.first().cloned().or_else(|| compose_file(&path));
-    if let Some(file) = &found {
-        if has_service_flags {
-            return Err(
-                Failure::usage(format!("cannot configure the service with flags: {} already defines the project", file.display()))
-                    .hint("edit the Compose file instead of passing flags such as --handler, --command and --env"),
-            );
-        }
+    if let Some(file) = found.as_ref().filter(|_| has_service_flags) {
+        return Err(Failure::usage(format!(
+            "cannot configure the service with flags: {} already defines the project",
+            file.display()
+        ))
+        .hint(
+            "edit the Compose file instead of passing flags such as --handler, --command and --env",
+        ));
+    }
+    let is_inferred = path.is_dir()
+        && !has_service_flags
+        && uses_compose_files(&source.options, args.path.is_none());
+    if found.is_some() || is_inferred {
         if !args.print {
             return Ok(Some(source));
         }
-        // A link in a stranger's project must not reveal a file of this machine.
-        let target = file.canonicalize().map_err(unreadable(file))?;
-        if args.files.is_empty() && !target.starts_with(&dir) {
-            let problem = format!("{} resolves outside the project directory", file.display());
-            return Err(Failure::other(problem)
-                .hint("if you trust this path, specify the Compose file with -f"));
-        }
-        context.data(&fs::read(file).map_err(unreadable(file))?)?;
+        print_merged(&source.options, args, context)?;
         return Ok(None);
     }
-    if path.is_dir()
-        && !has_service_flags
-        && !args.print
-        && uses_compose_files(&source.options, args.path.is_none())
-    {
-        return Ok(Some(source));
-    }
 
-    let file = generate_file(args, &path, &dir)?;
+    let file = generate_file(args, context.project.clone(), &path, &dir)?;
     let text = serde_saphyr::to_string(&file).map_err(|error| Failure::other(error.to_string()))?;
     if args.print {
         context.show(&file, "app", text.trim_end())?;
@@ -169,18 +158,52 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
     Ok(Some(source))
 }
 
+/// Refuses the habit `docker compose up SERVICE`, which would make a project of that service's directory.
+fn check_not_service(path: Option<&Path>, context: &Context) -> Result<(), Failure> {
+    let Some(word) = path
+        .and_then(Path::to_str)
+        .map(|it| it.trim_end_matches('/'))
+    else {
+        return Ok(());
+    };
+    let files = local_project(context).filter(|files| !files.is_generated);
+    match files.filter(|files| files.component(word).is_some()) {
+        Some(files) => Err(Failure::usage(format!("{word} is a service of project {}", files.name))
+            .hint(format!("`maelctl deploy` updates only the services that have changed; to deploy a directory as a project of its own, name it ./{word}"))),
+        None => Ok(()),
+    }
+}
+
+fn print_merged(options: &Options, args: &DeployArgs, context: &Context) -> Result<(), Failure> {
+    let diagnostics = Diagnostics::default();
+    let merged = ComposeFiles::open(options, &diagnostics).and_then(|mut files| {
+        files.consent.rules.clone_from(&args.allow);
+        files.consent.granted = super::consent::load()
+            .remove(&files.dir)
+            .unwrap_or_default();
+        Some((files.merged(&diagnostics)?, files.name))
+    });
+
+    let (file, name) = super::report_diagnostics(merged, &diagnostics, context)?;
+    let text = serde_saphyr::to_string(&file).map_err(|error| Failure::other(error.to_string()))?;
+    context.show(&file, name, text.trim_end())
+}
+
 /// Returns the project that a deployment of the current directory selects.
-pub(in crate::commands) fn local_project() -> Option<ComposeFiles> {
+pub(in crate::commands) fn local_project(context: &Context) -> Option<ComposeFiles> {
     let mut options = Options {
+        name: context.project.clone(),
         environment: crate::input::environment(),
         working_dir: std::env::current_dir().ok()?,
         ..Options::default()
     };
-    if !uses_compose_files(&options, true) {
-        // The flags of a deployment change neither the name of its project nor that of its service.
-        options.generated = Some("services: {app: {}}".to_owned());
-    }
-    let mut files = ComposeFiles::open(&options, &Diagnostics::default())?;
+    let open = |options: &Options| ComposeFiles::open(options, &Diagnostics::default());
+
+    let written = uses_compose_files(&options, true).then(|| open(&options));
+    // The flags of a deployment change neither the name of its project nor that of its service. A
+    // file with a typo should not make its names mean something else either.
+    options.generated = Some("services: {app: {}}".to_owned());
+    let mut files = written.flatten().or_else(|| open(&options))?;
     files.consent.granted = super::consent::load()
         .remove(&files.dir)
         .unwrap_or_default();
@@ -205,7 +228,12 @@ fn compose_file(dir: &Path) -> Option<PathBuf> {
 }
 
 /// Returns a Compose file for the code at `path`, in the project directory `dir`.
-fn generate_file(args: &DeployArgs, path: &Path, dir: &Path) -> Result<Value, Failure> {
+fn generate_file(
+    args: &DeployArgs,
+    name: Option<String>,
+    path: &Path,
+    dir: &Path,
+) -> Result<Value, Failure> {
     let mut app = args.service.generate(path, dir)?;
     if !args.env_files.is_empty() {
         app["env_file"] = args
@@ -215,7 +243,7 @@ fn generate_file(args: &DeployArgs, path: &Path, dir: &Path) -> Result<Value, Fa
             .collect();
     }
     let mut file = json!({"services": {"app": app}});
-    let name = args.project_name.clone().or_else(|| {
+    let name = name.or_else(|| {
         if !path.is_file() {
             return None;
         }

@@ -32,7 +32,7 @@ pub(crate) struct Args {
     #[arg(value_parser = cli::name, add = names::sources())]
     name: String,
     /// Component that receives the events
-    #[arg(long, short, value_name = "NAME", add = names::components())]
+    #[arg(long, short, value_name = "NAME", value_parser = targets::name, add = names::components())]
     component: Option<String>,
     /// Component port that receives the HTTP or TCP traffic [default: the `port` in the component's
     /// definition]

@@ -2,7 +2,7 @@
 
 use maelstrom_admin::client::DefinitionKind;
 
-use crate::cli::{self, Confirmation, RmPrecondition};
+use crate::cli::{Confirmation, RmPrecondition};
 use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -12,7 +12,7 @@ use crate::names;
 #[command(before_help = "Examples:\n  maelctl es rm web\n  maelctl es rm web nightly\n")]
 pub(crate) struct Args {
     /// Names of the event sources
-    #[arg(required = true, value_name = "NAME", value_parser = cli::name, add = names::sources())]
+    #[arg(required = true, value_name = "NAME", value_parser = targets::name, add = names::sources())]
     names: Vec<String>,
     #[command(flatten)]
     precondition: RmPrecondition,
@@ -21,7 +21,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
-    targets::expand_sources(&mut args.names, context).await?;
+    targets::expand_sources(&mut args.names, |_| true, context).await?;
     let expect = args.precondition.expect(&args.names)?;
     // Scripts need no `--yes`, because one command creates it again.
     let yes = args.confirm.yes || !context.is_interactive();

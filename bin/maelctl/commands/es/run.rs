@@ -1,6 +1,5 @@
 //! `maelctl es run`: triggers a run of a schedule.
 
-use crate::cli;
 use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -10,12 +9,12 @@ use crate::names;
 #[command(before_help = "Examples:\n  maelctl es run nightly\n")]
 pub(crate) struct Args {
     /// Name of the schedule
-    #[arg(value_parser = cli::name, add = names::sources())]
+    #[arg(value_parser = targets::name, add = names::sources())]
     name: String,
 }
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
-    targets::expand_sources([&mut args.name], context).await?;
+    targets::expand_sources([&mut args.name], |it| it.kind == "cron", context).await?;
     let run = context.client.trigger_run(&args.name).await?;
     let text = format!(
         "run {} triggered; check its result with `maelctl es show {}`",

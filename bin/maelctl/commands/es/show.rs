@@ -5,7 +5,6 @@ use maelstrom_base::time::Wall;
 use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
 
-use crate::cli;
 use crate::commands::es::ls;
 use crate::commands::targets;
 use crate::context::Context;
@@ -25,7 +24,7 @@ const PROBLEM_MAX: usize = 60;
 )]
 pub(crate) struct Args {
     /// Name of the event source
-    #[arg(value_parser = cli::name, add = names::sources())]
+    #[arg(value_parser = targets::name, add = names::sources())]
     name: String,
     /// Include the last part of each run's output
     #[arg(long)]
@@ -42,7 +41,7 @@ struct SourceDetails {
 }
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
-    targets::expand_sources([&mut args.name], context).await?;
+    targets::expand_sources([&mut args.name], |_| true, context).await?;
     let source = context.client.source(&args.name).await?;
     let mut text = describe(&source, context).to_string();
     let runs = match source.kind.as_str() {

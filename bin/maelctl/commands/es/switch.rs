@@ -3,7 +3,6 @@
 use maelstrom_admin::api::{PutOutcome, PutResponse, SourceView, VersionPrecondition};
 use maelstrom_admin::client::DefinitionKind;
 
-use crate::cli;
 use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -12,7 +11,7 @@ use crate::names;
 #[derive(Debug, clap::Args)]
 pub(crate) struct SourceNames {
     /// Names of the event sources
-    #[arg(required = true, value_name = "NAME", value_parser = cli::name, add = names::sources())]
+    #[arg(required = true, value_name = "NAME", value_parser = targets::name, add = names::sources())]
     names: Vec<String>,
 }
 
@@ -31,7 +30,8 @@ pub(crate) struct PauseArgs {
 }
 
 pub(crate) async fn pause(mut args: PauseArgs, context: &Context) -> Result<(), Failure> {
-    targets::expand_sources(&mut args.which.names, context).await?;
+    let can_pause = |source: &SourceView| !args.hold || source.kind == "http";
+    targets::expand_sources(&mut args.which.names, can_pause, context).await?;
     let pause = async |name: &String| {
         if !args.hold {
             let response = context.client.set_source_enabled(name, false).await?;
@@ -49,7 +49,8 @@ pub(crate) async fn pause(mut args: PauseArgs, context: &Context) -> Result<(), 
 }
 
 pub(crate) async fn resume(mut args: SourceNames, context: &Context) -> Result<(), Failure> {
-    targets::expand_sources(&mut args.names, context).await?;
+    let is_paused = |it: &SourceView| !it.enabled || it.definition["http"]["hold"] == true;
+    targets::expand_sources(&mut args.names, is_paused, context).await?;
     let resume = async |name: &String| {
         let source = context.client.source(name).await?;
         let response = if source.definition["http"]["hold"] == true {

@@ -18,7 +18,7 @@ use http::Method;
 use http_body_util::Either;
 use hyper::body::{Body, Frame};
 use maelstrom_admin::api::ReleaseQuery;
-use maelstrom_admin::client::{Client, ClientError};
+use maelstrom_admin::client::Client;
 use maelstrom_admin::{ApiError, ErrorCode};
 use maelstrom_base::id::check_name;
 use tokio::sync::mpsc;
@@ -45,10 +45,7 @@ pub(super) async fn handle(
     check_name(name).map_err(|_| denied())?;
     let command = match (method, action) {
         (&Method::POST, [verb @ ("start" | "stop" | "restart")]) => {
-            check_kind(kind, name, client).await?;
-            let mut words = vec![*verb];
-            words.extend((*verb != "stop").then_some("--wait"));
-            parse(&words, name)?
+            parse(&[verb], &format!("{kind}/{name}"))?
         }
         (&Method::GET, ["rollback", to]) => {
             let query = ReleaseQuery {
@@ -64,7 +61,7 @@ pub(super) async fn handle(
             if release_number(to)?.is_some() {
                 words.extend(["--to", to]);
             }
-            let mut command = parse(&words, name)?;
+            let mut command = parse(&words, &format!("{kind}/{name}"))?;
             if let Command::Rollback(args) = &mut command {
                 args.shown = Some((*shown).to_owned());
             }
@@ -82,21 +79,6 @@ pub(super) async fn handle(
 fn release_number(text: &str) -> Result<Option<u32>, ApiError> {
     let number = (text != "previous").then(|| text.parse()).transpose();
     number.map_err(|_| ApiError::invalid("the release must be a number or `previous`"))
-}
-
-/// The commands prefer a component to a project of the same name, so they could act on something
-/// other than what the page has shown.
-async fn check_kind(kind: &str, name: &str, client: &Client) -> Result<(), ApiError> {
-    let checked = match (kind, client.component(name).await) {
-        ("component", found) => found.map(drop),
-        (_, Err(ClientError::Api(_))) => client.project(name).await.map(drop),
-        (_, Err(error)) => Err(error),
-        (_, Ok(_)) => {
-            let message = format!("a component is also named {name}; use the project's services");
-            Err(ApiError::new(ErrorCode::Conflict, message).into())
-        }
-    };
-    checked.map_err(api_error)
 }
 
 fn parse(words: &[&str], name: &str) -> Result<Command, ApiError> {
