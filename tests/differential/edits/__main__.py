@@ -1,6 +1,6 @@
 """Applies random sequences of edits to small projects, under Maelstrom and under Docker Compose.
 
-There are three kinds of sequence. In the first two, Docker's events must show that Maelstrom kept the rules in rules.py.
+There are four kinds of sequence. In the first two, Docker's events must show that Maelstrom kept the rules in rules.py.
 After each, `maelctl project rm` must leave no container or network.
 
 `topology` (projects.py) rearranges services, volumes, ports and networks. After each edit, both tools must agree on
@@ -13,6 +13,9 @@ site must serve the same versions whenever it does under Compose, and no written
 `restarts` (restart_trial.py) lets the same site sleep, crash, stop and reboot. In addition, its containers must keep
 the same files outside their volumes as under Compose, where `stop` and `start` stand for a sleep or a reboot.
 
+`commands` (command_trial.py) runs the everyday commands, with input and variables. Both tools must agree on the exit
+status, on the output that a script would read, and on what runs afterwards.
+
 The intended differences, which docs/guides/compose.md lists too:
 
 1. A failed release is rolled back to the previous file, unless it is the first or may have upgraded data.
@@ -22,6 +25,8 @@ The intended differences, which docs/guides/compose.md lists too:
 5. A service that was stopped on its own stays stopped, unless the edit changes it.
 6. A moved tag is followed, unless a service with that tag has a writable volume.
 7. A container that fails three starts in a row is created anew.
+8. `cp` refuses a stopped service.
+9. `stop` and `restart` without a name ask first.
 
 tests/it/releases/compose_parity.rs provides two hosts with the image of ../Dockerfile, and these variables:
 
@@ -40,12 +45,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import rules
+from command_trial import CommandTrial
 from engine import Engine
 from restart_trial import RestartTrial
 from shop_trial import ShopTrial
 from trial import TopologyTrial
 
-TRIALS = {"topology": TopologyTrial, "shop": ShopTrial, "restarts": RestartTrial}
+TRIALS = {"topology": TopologyTrial, "shop": ShopTrial, "restarts": RestartTrial, "commands": CommandTrial}
 
 
 def main():

@@ -18,21 +18,22 @@ class Tool:
         self.file = Path(directory, self.NAME, "compose.yaml")
         self.file.parent.mkdir()
         self.timeout = timeout
-        self.transcript = ""
+        self.transcript = self.output = ""
 
-    def run(self, *command):
+    def run(self, *command, input=None):
+        """Returns the exit code, and keeps the standard output in `self.output`."""
         result = subprocess.run(
             command,
             cwd=self.file.parent,
             env={**os.environ, "DOCKER_HOST": self.engine.docker_host},
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
+            **({"stdin": subprocess.DEVNULL} if input is None else {"input": input}),
+            capture_output=True,
             text=True,
             # The tools' own timeouts come first, and give better messages.
             timeout=2 * self.timeout,
         )
-        self.transcript += f"$ {' '.join(command)}\n{result.stdout}exit code {result.returncode}\n"
+        self.output = result.stdout
+        self.transcript += f"$ {' '.join(command)}\n{result.stdout}{result.stderr}exit code {result.returncode}\n"
         return result.returncode
 
     def volumes(self, project):
@@ -74,8 +75,8 @@ class Compose(Tool):
 class Maelstrom(Tool):
     NAME = "maelstrom"
 
-    def maelctl(self, *arguments):
-        return self.run(os.environ["MAELCTL"], *arguments)
+    def maelctl(self, *arguments, input=None):
+        return self.run(os.environ["MAELCTL"], *arguments, input=input)
 
     def apply(self, project):
         self.file.write_text(project.text())

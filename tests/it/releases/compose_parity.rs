@@ -59,6 +59,18 @@ fn random_restarts_behave_as_under_docker_compose() {
     compare_edits("restarts", &format!("restarts {}", random_sequences()));
 }
 
+#[test]
+#[ignore = "requires root, dockerd, docker-compose, docker-registry and Python 3"]
+fn random_commands_behave_as_under_docker_compose() {
+    compare_edits("commands", &format!("commands {}", random_sequences()));
+}
+
+#[test]
+#[ignore = "requires root, dockerd, docker-compose, docker-registry and Python 3"]
+fn a_series_of_commands_behaves_as_under_docker_compose() {
+    compare_edits("day", "commands --from 1");
+}
+
 /// The flags for new sequences, or for those that the environment names.
 fn random_sequences() -> String {
     let setting =
