@@ -1,10 +1,13 @@
 //! What `start`, `stop`, `restart` and `scale` share: their services, and the wait for the requested state.
 
-use maelstrom_admin::api::{ComponentView, PutResponse, RolloutState, RolloutView};
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use maelstrom_admin::api::{ComponentView, PutOutcome, PutResponse, RolloutState, RolloutView};
 
 use super::targets::{self, Kind, Named, Scope};
 use crate::context::Context;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::names;
 use crate::wait::WaitOptions;
 
@@ -13,6 +16,10 @@ const FAILED_STARTS_MAX: u32 = 3;
 
 /// Number of polls (about ten seconds) after which a wait says what it is for.
 const SLOW_POLLS: u32 = 50;
+
+/// Time for which new instances must stay ready, as in a release. Many processes open their port, and
+/// then exit on first use of a missing dependency.
+const WATCH_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Services {
@@ -88,11 +95,16 @@ pub(super) enum Request {
 /// The wait until one component is as requested.
 pub(super) struct Wait {
     pub(super) request: Request,
+    /// Whether its failure is only a warning.
+    pub(super) is_optional: bool,
     response: PutResponse,
     /// The failed starts at the first poll, which may be from before the request.
     old_failures: Option<u32>,
     has_reported_failure: bool,
-    polls: u32,
+    /// The number of polls at which an instance was missing.
+    short_polls: u32,
+    /// When the requested state was reached, and its description.
+    settled: Option<(Instant, String)>,
 }
 
 impl Wait {
@@ -100,52 +112,70 @@ impl Wait {
         context.warn_all(&response.warnings);
         Self {
             request,
+            is_optional: false,
             response,
             old_failures: None,
             has_reported_failure: false,
-            polls: 0,
+            short_polls: 0,
+            settled: None,
         }
     }
 
-    /// Leaves the component to the cluster.
-    pub(super) async fn detach(&self, context: &Context) -> Result<(), Failure> {
-        let (component, rollout) = self.observe(context).await?;
-        let state = settled(self.request, &component, &rollout);
-        self.report(state.as_deref().unwrap_or("in progress"), context)
+    pub(super) fn name(&self) -> &str {
+        &self.response.name
     }
 
-    /// Looks at the component, and asks for an instance if one is needed that nothing else would start.
-    async fn observe(&self, context: &Context) -> Result<(ComponentView, RolloutView), Failure> {
+    /// Waits until the requested state has held for `period`, and describes it. A component that
+    /// needed no new instance is not watched.
+    pub(super) async fn until_settled(
+        &mut self,
+        period: Duration,
+        time: WaitOptions,
+        context: &Context,
+    ) -> Result<String, Failure> {
+        let problem = format!("{} is not as requested yet", self.name());
+        let hint = "what has begun continues in the background; check it with `maelctl ps`";
+        let wait = time.until(&problem, hint, async || {
+            let state = match self.poll(context).await {
+                Err(failure) if self.is_optional && failure.exit == Exit::Failure => {
+                    return Ok(Some(format!("not required, and {}", failure.message)));
+                }
+                state => state?,
+            };
+            let is_watched = matches!(&self.settled, Some((at, _)) if at.elapsed() >= period);
+            Ok(state.filter(|_| is_watched || !self.has_new_instances()))
+        });
+        crate::interrupt::detach_on_interrupt(wait, hint).await
+    }
+
+    fn has_new_instances(&self) -> bool {
+        // A process can be ready before the first poll.
+        let is_changed = self.response.changed != PutOutcome::Unchanged;
+        self.short_polls > 0 || (is_changed && self.request != Request::Scale)
+    }
+
+    /// Polls once and prints any progress. Describes the state if it is the requested one.
+    async fn poll(&mut self, context: &Context) -> Result<Option<String>, Failure> {
         let name = &self.response.name;
         let component = context.client.component(name).await?;
         let rollout = context.client.rollout(name).await?;
-
-        let is_empty = rollout.min + rollout.ready + rollout.coming + rollout.old == 0;
-        if is_empty && settled(self.request, &component, &rollout).is_none() {
-            context.client.start(name).await?;
-        }
-        Ok((component, rollout))
-    }
-
-    /// Prints the state in which the command leaves the component.
-    fn report(&self, state: &str, context: &Context) -> Result<(), Failure> {
-        let name = &self.response.name;
-        context.show(&self.response, name, format!("{name}: {state}"))
-    }
-
-    /// Polls once and prints any progress. Returns whether the requested state holds.
-    pub(super) async fn poll(&mut self, context: &Context) -> Result<bool, Failure> {
-        let name = &self.response.name.clone();
-        let (component, rollout) = self.observe(context).await?;
-        if component.stopped && self.request != Request::Scale {
+        if component.stopped && component.completed == 0 && self.request != Request::Scale {
             return Err(Failure::other(format!("{name} was stopped meanwhile")));
         }
+
+        let is_new = *self.old_failures.get_or_insert(rollout.failures) != rollout.failures;
         if let Some(state) = settled(self.request, &component, &rollout) {
-            return self.report(&state, context).map(|()| true);
+            self.settled
+                .get_or_insert_with(|| (Instant::now(), state.clone()));
+            return Ok(Some(state));
+        }
+        // An instance may stop for being idle while it is watched.
+        self.settled.take_if(|_| rollout.failures > 0);
+        if let Some((_, state)) = &self.settled {
+            return Ok(Some(state.clone()));
         }
 
         let problem = rollout.problem.as_deref().unwrap_or("unknown reason");
-        let is_new = *self.old_failures.get_or_insert(rollout.failures) != rollout.failures;
         let has_ended = self.request == Request::Restart
             && matches!(
                 rollout.state,
@@ -156,18 +186,46 @@ impl Wait {
                 .hint(format!("see `maelctl logs {name}`")));
         }
 
-        self.polls += 1;
+        // Nothing else would start an instance of a component without a minimum.
+        let RolloutView { ready, min, .. } = rollout;
+        if min + ready + rollout.coming + rollout.old == 0 {
+            context.client.start(name).await?;
+        }
+
         if rollout.failures > 0 && !std::mem::replace(&mut self.has_reported_failure, true) {
             context.print_status(&format!("{name}: failing to start: {problem}"));
-        } else if self.polls == SLOW_POLLS {
-            let RolloutView { ready, min, .. } = rollout;
-            context.print_status(&format!(
-                "waiting: {name}: {ready} of {} instances are ready; `maelctl explain {name}` says why",
-                min.max(1)
-            ));
         }
-        Ok(false)
+        let wanted = min.max(1);
+        if ready < wanted {
+            self.short_polls += 1;
+            if self.short_polls == SLOW_POLLS {
+                context.print_status(&format!(
+                    "waiting: {name}: {ready} of {wanted} instances are ready; `maelctl explain {name}` says why"
+                ));
+            }
+        }
+        Ok(None)
     }
+}
+
+/// Watches all components at once, and prints the state in which the command leaves each.
+pub(super) async fn finish(
+    waits: Vec<Wait>,
+    waiting: Waiting,
+    context: &Context,
+) -> Result<(), Failure> {
+    let finish = async |mut wait: Wait| {
+        let state = if waiting.detach {
+            let state = wait.poll(context).await?;
+            state.unwrap_or_else(|| "in progress".to_owned())
+        } else {
+            wait.until_settled(WATCH_PERIOD, waiting.time, context)
+                .await?
+        };
+        let name = wait.name();
+        context.show(&wait.response, name, format!("{name}: {state}"))
+    };
+    try_join_all(waits.into_iter().map(finish)).await.map(drop)
 }
 
 /// Describes the state of a component, if it is the requested one.
@@ -178,31 +236,21 @@ fn settled(request: Request, component: &ComponentView, rollout: &RolloutView) -
     let max = definition["instances"]["max"].as_u64().unwrap_or(u64::MAX);
 
     let is_undone = request == Request::Restart && rollout.state == RolloutState::RolledBack;
+    // Unlike the rollout, this counts the instances that are still stopping.
     let count: u32 = component.instances.values().sum();
-    let is_too_many = request == Request::Scale
+    let is_too_many = request != Request::Start
         && u64::from(count) > max
         && definition["instances"]["global"] != true;
-    let must_run = request != Request::Scale && (kind == "service" || component.asleep);
+    let is_kept = kind == "worker" && definition["instances"]["min"] != 0;
+    let must_run = request != Request::Scale && (kind == "service" || is_kept || component.asleep);
     Some(match ready {
         _ if kind == "job" => "job".to_owned(),
         _ if is_undone || is_too_many || rollout.old > 0 || ready < min => return None,
         1.. => format!("{ready} ready"),
-        0 if component.stopped => "stopped".to_owned(),
         0 if component.completed > 0 && !component.asleep => "completed".to_owned(),
+        0 if component.stopped => "stopped".to_owned(),
         0 if must_run => return None,
         0 if component.asleep => "asleep".to_owned(),
         0 => "no instance".to_owned(),
     })
-}
-
-/// Polls until `is_done` returns true. The command goes on in the cluster if the wait ends early.
-pub(super) async fn until(
-    time: WaitOptions,
-    mut is_done: impl AsyncFnMut() -> Result<bool, Failure>,
-) -> Result<(), Failure> {
-    let hint = "what has begun continues in the background; check it with `maelctl ps`";
-    let wait = time.until("not all services are as requested", hint, async || {
-        Ok(is_done().await?.then_some(()))
-    });
-    crate::interrupt::detach_on_interrupt(wait, hint).await
 }

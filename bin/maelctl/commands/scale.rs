@@ -68,11 +68,12 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let scope = Scope::gather(context).await?;
     // All are checked first, so that a wrong one changes nothing.
     for (name, changes) in &mut requests {
-        *name = scope
+        let named = [scope
             .resolve(name, &[Kind::Component], &[], context)
-            .await?
-            .name;
+            .await?];
+        name.clone_from(&named[0].name);
         targets::load(&scope, std::slice::from_ref(name), false, context).await?;
+        lifecycle::check_not_job(&context.client.component(name).await?, &named)?;
         patch(name, changes, true, context).await?;
     }
 
@@ -96,14 +97,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     for instance in ending {
         stop::until_gone(&instance.id, &instance.node, time, context).await?;
     }
-    for mut wait in waits {
-        if args.waiting.detach {
-            wait.detach(context).await?;
-        } else {
-            lifecycle::until(time, async || wait.poll(context).await).await?;
-        }
-    }
-    Ok(())
+    lifecycle::finish(waits, args.waiting, context).await
 }
 
 async fn patch(

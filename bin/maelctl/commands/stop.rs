@@ -44,13 +44,8 @@ enum StopResponse {
 pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> {
     let Waiting { detach, time, .. } = args.waiting;
     let (scope, named) = args.services.resolve(context).await?;
-    let targets = targets::load(
-        &scope,
-        &scope.components(&named, context).await?,
-        false,
-        context,
-    )
-    .await?;
+    let components = scope.components(&named, context).await?;
+    let targets = targets::load(&scope, &components, false, context).await?;
     let targets = targets::sorted(targets, |target, other| other.depends_on(target));
 
     check_no_release(&scope, &named)?;
