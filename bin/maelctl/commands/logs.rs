@@ -81,7 +81,7 @@ pub(crate) struct Args {
     #[arg(short, long)]
     timestamps: bool,
     /// Omit the node and instance prefix from each line
-    #[arg(long, alias = "no-log-prefix", conflicts_with = "timestamps")]
+    #[arg(long, alias = "no-log-prefix")]
     raw: bool,
 }
 
@@ -99,11 +99,15 @@ fn context_lines() -> RangedI64ValueParser<u32> {
     (0..=i64::from(CONTEXT_MAX)).into()
 }
 
-pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     if context.format == Format::Yaml {
         return Err(Failure::usage("this command does not support -o yaml")
             .hint("use -o json, which prints one object per line"));
     }
+    if args.instance.is_some() || args.run.is_some() {
+        args.selection.default_to_cluster();
+    }
+
     let (since, until) = time_spec::range(args.since, args.until, context.now)?;
     let mut components = args
         .selection
@@ -180,7 +184,7 @@ async fn print(query: LogQuery, args: &Args, context: &Context) -> Result<(), Fa
 
     if args.follow {
         context.print_status("the node closed the connection; rerun the command to keep following");
-    } else if is_empty {
+    } else if is_empty && args.tail != Some(0) {
         let names = query.components.unwrap_or_default();
         let names: Vec<_> = names.split_terminator(',').collect();
         context.print_status(&no_lines_message(&names, args.access));
@@ -216,15 +220,12 @@ fn text(line: &LogLine, raw: bool, timestamps: bool, context: &Context) -> Strin
     } else {
         Cow::Borrowed(line.text.as_str())
     };
-    if raw {
-        return text.into_owned();
-    }
     let at = if timestamps {
         format!("{} ", line.at)
     } else {
         String::new()
     };
-    if line.stream == "access" {
+    if raw || line.stream == "access" {
         return format!("{at}{text}");
     }
     let mark = if line.stream == "system" { '*' } else { '|' };

@@ -96,7 +96,7 @@ impl ProjectNameArg {
     /// Resolves to one of `kinds`. A component counts as a project only outside any project.
     async fn resolve(self, kinds: &[Kind], context: &Context) -> Result<String, Failure> {
         let Some(name) = self.name else {
-            return local_project(context)
+            return local_project(context)?
                 .map(|files| files.name)
                 .ok_or_else(|| {
                     Failure::usage(

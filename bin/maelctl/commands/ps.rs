@@ -36,6 +36,11 @@ pub(super) struct Selection {
 }
 
 impl Selection {
+    /// Makes the default the whole cluster, for a command that has a filter of its own.
+    pub(super) fn default_to_cluster(&mut self) {
+        self.all_projects |= self.names.is_empty();
+    }
+
     /// Returns no components for the whole cluster.
     pub(super) async fn components(
         &self,

@@ -105,7 +105,7 @@ async fn start(mut args: Args, context: &Context) -> Result<u8, Failure> {
         }
         Err(_) => false,
     };
-    let files = local_project(context);
+    let files = local_project(context)?;
     if is_undeployed
         && let Some(files) = &files
         && let Some(service) = args.name.strip_prefix(&format!("{}-", files.name))

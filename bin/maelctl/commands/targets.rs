@@ -82,7 +82,7 @@ pub(super) struct Scope {
 impl Scope {
     pub(super) async fn gather(context: &Context) -> Result<Self, Failure> {
         let projects = context.client.projects().await?.items;
-        let files = local_project(context);
+        let files = local_project(context)?;
 
         // Any directory could be deployed with a generated file, so its project must exist.
         let is_project = |files: &&ComposeFiles| {
@@ -145,13 +145,27 @@ impl Scope {
         }
         found.retain(|named| kinds.contains(&named.kind));
 
-        let mut fallback = Named::new(kinds[0], name);
-        if let Some(project) = self.current().filter(|_| self.is_exclusive)
-            && !name.starts_with(&format!("{project}-"))
-        {
-            fallback.name = format!("{project}-{name}");
+        match self.choose(name, found)? {
+            Some(named) => Ok(named),
+            None => Ok(Named::new(kinds[0], &self.full_name(name)?)),
         }
-        Ok(self.choose(name, found)?.unwrap_or(fallback))
+    }
+
+    /// Keeps a name that matches nothing within the project of `-p`.
+    fn full_name(&self, name: &str) -> Result<String, Failure> {
+        let Some(project) = self.current().filter(|_| self.is_exclusive) else {
+            return Ok(name.to_owned());
+        };
+        let service = name.strip_prefix(&format!("{project}-")).unwrap_or(name);
+        let full = format!("{project}-{service}");
+
+        // The name of another project, such as `shop-staging`, may begin with this one's.
+        let owner = self.project_of(&full).or_else(|| self.project(&full));
+        if owner.is_some_and(|owner| owner.name != project) {
+            let problem = format!("project {project} has no service {service}");
+            return Err(Failure::new(Exit::NotFound, problem));
+        }
+        Ok(full)
     }
 
     /// All that `name` could mean, apart from a component whose full name it is.
@@ -255,7 +269,11 @@ pub(super) async fn expand<'a, N: Display + FromStr + 'a>(
 ) -> Result<(), Failure> {
     let mut names = names.into_iter().peekable();
     if names.peek().is_none() {
-        return Ok(());
+        // Without a service, the command would act on the whole cluster.
+        return match context.project {
+            Some(_) => Err(Failure::usage("-p needs the name of a service here")),
+            None => Ok(()),
+        };
     }
 
     let scope = Scope::gather(context).await?;
@@ -390,6 +408,7 @@ mod tests {
             projects: vec![
                 project("shop", &["api", "shop", "web"]),
                 project("api", &["db"]),
+                project("shop-staging", &["web"]),
             ],
         }
     }
@@ -410,6 +429,13 @@ mod tests {
         for (name, full) in [("web", "shop-web"), ("shop", "shop-shop"), ("db", "")] {
             assert_eq!(chosen(&scope(false), name).as_deref(), Some(full), "{name}");
         }
+    }
+
+    #[test]
+    fn a_named_project_rules_out_those_whose_names_begin_with_its_own() {
+        let full = |name| scope(true).full_name(name).ok();
+        assert_eq!(full("shop-web").as_deref(), Some("shop-web"));
+        assert_eq!((full("staging-web"), full("staging")), (None, None));
     }
 
     #[test]

@@ -166,7 +166,7 @@ fn check_not_service(path: Option<&Path>, context: &Context) -> Result<(), Failu
     else {
         return Ok(());
     };
-    let files = local_project(context).filter(|files| !files.is_generated);
+    let files = local_project(context)?.filter(|files| !files.is_generated);
     match files.filter(|files| files.component(word).is_some()) {
         Some(files) => Err(Failure::usage(format!("{word} is a service of project {}", files.name))
             .hint(format!("`maelctl deploy` updates only the services that have changed; to deploy a directory as a project of its own, name it ./{word}"))),
@@ -190,24 +190,38 @@ fn print_merged(options: &Options, args: &DeployArgs, context: &Context) -> Resu
 }
 
 /// Returns the project that a deployment of the current directory selects.
-pub(in crate::commands) fn local_project(context: &Context) -> Option<ComposeFiles> {
+///
+/// # Errors
+/// Its files are invalid, so that its name is unknown, and `-p` gives none either.
+pub(in crate::commands) fn local_project(
+    context: &Context,
+) -> Result<Option<ComposeFiles>, Failure> {
+    let Ok(working_dir) = std::env::current_dir() else {
+        return Ok(None);
+    };
     let mut options = Options {
         name: context.project.clone(),
         environment: crate::input::environment(),
-        working_dir: std::env::current_dir().ok()?,
+        working_dir,
         ..Options::default()
     };
-    let open = |options: &Options| ComposeFiles::open(options, &Diagnostics::default());
+    if !uses_compose_files(&options, true) {
+        // The flags of a deployment change neither the name of its project nor that of its service.
+        options.generated = Some("services: {app: {}}".to_owned());
+    }
 
-    let written = uses_compose_files(&options, true).then(|| open(&options));
-    // The flags of a deployment change neither the name of its project nor that of its service. A
-    // file with a typo should not make its names mean something else either.
-    options.generated = Some("services: {app: {}}".to_owned());
-    let mut files = written.flatten().or_else(|| open(&options))?;
+    let diagnostics = Diagnostics::default();
+    let Some(mut files) = ComposeFiles::open(&options, &diagnostics) else {
+        if options.generated.is_some() || options.name.is_some() {
+            return Ok(None);
+        }
+        return super::report_diagnostics(None, &diagnostics, context)
+            .map_err(|failure| failure.hint("or name the project with -p"));
+    };
     files.consent.granted = super::consent::load()
         .remove(&files.dir)
         .unwrap_or_default();
-    Some(files)
+    Ok(Some(files))
 }
 
 /// Whether Compose files define the project of the working directory. Like Docker Compose, this also
