@@ -21,9 +21,6 @@ const DEPTH_MAX: usize = 16;
 /// KiB.
 const VALUE_MAX: usize = 1 << 20;
 
-/// Stands for a secret in a printed file.
-pub(super) const MASK: &str = "***";
-
 /// The keys of a service that hold a command.
 pub(super) const COMMAND_KEYS: [&str; 3] = ["command", "entrypoint", "healthcheck.test"];
 
@@ -172,16 +169,6 @@ impl Variables {
             }
         }
         filled
-    }
-
-    /// Interpolates like [`Self::interpolated`], with `***` for each secret variable.
-    pub(super) fn masked(&self, node: &Node, diagnostics: &Diagnostics) -> Node {
-        let secrets = self.secrets_in(node);
-        let lookup = |name: &str| {
-            let is_secret = secrets.iter().any(|(secret, _)| secret == name);
-            is_secret.then_some(MASK).or_else(|| self.get(name))
-        };
-        interpolate_tree(node, &lookup, diagnostics)
     }
 
     /// Returns a copy of the tree with variables interpolated.

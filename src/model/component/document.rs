@@ -212,7 +212,9 @@ impl Component {
         };
         let registry = |reference: &str| Some(ImageRef::parse(reference).ok()?.listed().registry);
 
-        let other = doc["image"].get("reference").unwrap_or(&doc["image"]);
+        let other = doc["image"]
+            .get("reference")
+            .unwrap_or_else(|| &doc["image"]);
         let is_same = registry(other.as_str()?) == registry(&image.reference);
         image.credentials.as_ref().filter(|_| is_same)
     }

@@ -444,7 +444,7 @@ services:
     laptop.write("web/Dockerfile", "FROM scratch");
 
     let printed = run(0, "deploy --print");
-    assert_has(&printed, &["MODE: fast"]);
+    assert_has(&printed, &["${MODE}"]);
     assert!(!printed.contains("hunter2") && !printed.contains("written"));
     assert_has(&run(2, "deploy web"), &["web is a service of project shop"]);
     run(0, "deploy");
@@ -463,6 +463,27 @@ services:
     assert_has(&run(0, "events"), &["restarted"]);
     run(0, "comp set web --unset MODE");
     run(2, "comp set web --unset MODE");
+
+    // Each of these would act on something other than the project.
+    run(2, "-p shop secret rm TOKEN");
+    laptop.write("compose.yaml", "services: [");
+    assert_has(&run(1, "stop web"), &["compose.yaml", "-p"]);
+    run(0, "-p shop stop web");
+}
+
+#[test]
+fn start_fails_if_the_service_exits_soon_after_it_is_ready() {
+    let daemon = Daemon::start("process");
+    let laptop = Workstation::new();
+    let program = env!("CARGO_BIN_EXE_maelstromd");
+    laptop.write(
+        "web.yaml",
+        &format!("command: [timeout, '1', {program}, hello]\nmin: 1"),
+    );
+    laptop.expect(0, &daemon, "comp put web -f web.yaml");
+    laptop.expect(0, &daemon, "stop web");
+
+    assert_has(&laptop.expect(1, &daemon, "start web"), &["fails to start"]);
 }
 
 #[test]
