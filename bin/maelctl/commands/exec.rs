@@ -102,7 +102,8 @@ pub(super) async fn attach(
     mut has_terminal: bool,
     context: &Context,
 ) -> Result<u8, Failure> {
-    if has_terminal && crate::input::is_redirected() {
+    // The end of input would hang up the terminal, and so kill the command.
+    if has_terminal && !io::stdin().is_terminal() {
         context.print_status(
             "cannot allocate a TTY: standard input is not a terminal; continuing without a TTY",
         );

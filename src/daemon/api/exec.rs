@@ -1,5 +1,6 @@
 //! `maelctl exec`: chooses the instance and its node, and connects the client with that node.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -9,14 +10,14 @@ use maelstrom_admin::server::{JsonBody, Name, PendingUpgrade, Query, Upgrade};
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
 use maelstrom_catalog::Catalog;
 use maelstrom_model::Component;
-use maelstrom_model::component::Kind;
+use maelstrom_model::component::{Kind, Workload};
 use maelstrom_model::instance::InstanceState;
 use maelstrom_node::ClusterView;
 use maelstrom_placement::scheduler;
 use maelstrom_proxy::PeerStream;
 use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_runtime::exec::Pipes;
-use maelstrom_session::{Exec, SESSION_IDLE_TIMEOUT, START_TIMEOUT};
+use maelstrom_session::{Exec, FileCopy, SESSION_IDLE_TIMEOUT, START_TIMEOUT};
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
 
@@ -76,6 +77,8 @@ fn place_session(
     let (component, wanted) = component_or_instance(&context.catalog, name)?;
     let name = &component.name;
     context.may_run(name)?;
+    check_upload_lasts(&component, &exec)?;
+
     // The instances of a project that is going to sleep are about to exit.
     let is_asleep = context.view.status().is_asleep(&component);
     let found = if is_asleep {
@@ -102,8 +105,11 @@ fn place_session(
             };
             if !exec.new && (!wakes || component.overrides.is_stopped) {
                 let message = format!("component {name} has no running instances");
-                let hint =
-                    format!("start a temporary instance with `maelctl run --entrypoint sh {name}`");
+                let hint = if exec.copy.is_some() {
+                    "to reach its volumes, add --new".to_owned()
+                } else {
+                    format!("start a temporary instance with `maelctl run --entrypoint sh {name}`")
+                };
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
             (first_node(&context.view, &component)?, None)
@@ -115,6 +121,23 @@ fn place_session(
         exec,
     };
     Ok((node, request))
+}
+
+/// Refuses to copy files into a temporary container, unless they go to a volume.
+fn check_upload_lasts(component: &Component, exec: &Exec) -> Result<(), ApiError> {
+    let Some(FileCopy::Upload { path, name, .. }) = &exec.copy else {
+        return Ok(());
+    };
+    let destination = Path::new(path).join(name);
+    let mut mounts = component.named_volumes().chain(component.data_mounts());
+    let is_temporary = exec.new && matches!(component.workload, Workload::Image(_));
+    if !is_temporary || mounts.any(|mount| destination.starts_with(&mount.target)) {
+        return Ok(());
+    }
+
+    let message =
+        format!("{path} is in no volume, so the files would be lost with the temporary instance");
+    Err(ApiError::invalid(message).hint("name an absolute path in a volume, or omit --new"))
 }
 
 /// Resolves a name to a component, falling back to an instance ID.

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
 use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -50,6 +51,15 @@ fn stubborn(node: &Daemon, args: &[&str]) -> (Child, String) {
     let mut client = client.spawn().expect("it runs");
     assert_eq!(first_line(&mut client), "running\n", "{}", node.log());
     (client, mark)
+}
+
+/// Opens a pseudoterminal. Returns the user's side and the program's side.
+fn open_terminal() -> (File, OwnedFd) {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let screen = File::from(rustix::pty::openpt(flags).expect("a terminal"));
+    rustix::pty::unlockpt(&screen).expect("unlocked");
+    let terminal = rustix::pty::ioctl_tiocgptpeer(&screen, flags).expect("its other side");
+    (screen, terminal)
 }
 
 fn first_line(client: &mut Child) -> String {
@@ -133,10 +143,7 @@ fn a_terminal_follows_the_size_of_the_local_one_which_is_restored_after_a_hangup
         "{text}"
     );
 
-    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let mut screen = File::from(rustix::pty::openpt(flags).expect("a terminal"));
-    rustix::pty::unlockpt(&screen).expect("unlocked");
-    let terminal = rustix::pty::ioctl_tiocgptpeer(&screen, flags).expect("its other side");
+    let (mut screen, terminal) = open_terminal();
     let resize = |ws_row, ws_col| {
         let ws_xpixel = 0;
         let ws_ypixel = 0;
@@ -218,15 +225,17 @@ fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
     let args = ["exec", "-i", &name, "--", "/bin/sh", "-c", script];
     let outcome = maelctl_with_input(&daemon, &args, "shared");
     assert_eq!(outcome, (3, "0.0.0.0\n".into(), "wrong\n".into()));
-    let args = [
-        "exec",
-        "-t",
-        &name,
-        "/bin/sh",
-        "-c",
-        "test -t 1 && cat /data/note",
-    ];
-    assert_eq!(code_and_text(&daemon, &args), (0, "shared".into()));
+
+    let (_screen, terminal) = open_terminal();
+    let script = "test -t 1 && cat /data/note";
+    let args = ["exec", "-t", &name, "/bin/sh", "-c", script];
+    let output = command(&address(&daemon), &args).stdin(terminal).output();
+    let output = output.expect("it runs");
+    assert_eq!(
+        (output.status.code(), output.stdout),
+        (Some(0), b"shared".to_vec())
+    );
+
     let args = [
         "run",
         "--entrypoint=/bin/sh",

@@ -103,6 +103,11 @@ fn cp_moves_data_between_volumes(fleet: &Fleet, owner: usize, via: usize) {
     // This is how the files of a database are replaced.
     fleet.ok(owner, "stop staging");
     fleet.ok(owner, &format!("cp -a --new {copy}/. staging:/data"));
+    fleet.fails(
+        owner,
+        &format!("cp --new {copy} staging:/tmp"),
+        "in no volume",
+    );
     fleet.ok(owner, "start staging");
     fleet.until("the start reaches the other node", || {
         let (_, body) = fleet.node(via).ask("staging", "/read?path=/data/row");
