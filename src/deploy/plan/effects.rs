@@ -113,7 +113,8 @@ fn used_only_in<'a>(
 
 /// Returns (caller, callee) for each direct service that may look up and cache an address which a name of
 /// the callee no longer has. A mesh address stays valid, so only fixed addresses count. The callee's
-/// own dependencies are exempt, because a database does not call its clients.
+/// own dependencies are exempt, because a server does not call its clients. A database calls only other
+/// databases and its own dependencies.
 pub(super) fn stale_callers<'a>(
     old: &'a Services,
     new: &'a Services,
@@ -123,7 +124,14 @@ pub(super) fn stale_callers<'a>(
         let old_peers = old.get(name).map_or(&[][..], |was| &was.component.peers);
         // No restart would give an address to the name of a removed service.
         let is_other = |callee: &ComponentName| callee != name && new.contains_key(callee);
-        for peer in component.peers.iter().filter(|it| is_other(&it.component)) {
+        let may_call = |callee: &ComponentName| {
+            !component.has_database_image()
+                || new[callee].component.is_database()
+                || dependencies(new, name).contains(callee)
+        };
+
+        let peers = component.peers.iter();
+        for peer in peers.filter(|it| is_other(&it.component) && may_call(&it.component)) {
             // The name may have belonged to another service, as after a rename with an alias.
             let before = old_peers.iter().find(|before| before.name == peer.name);
             let cached = addresses(component, old.get(&before.unwrap_or(peer).component));

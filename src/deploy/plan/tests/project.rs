@@ -7,7 +7,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::MTU_OPTION;
 use serde_json::json;
 
-use crate::plan::{Condition, Dependency, Service, Services};
+use crate::plan::{Condition, Dependency, Facts, Request, Service, Services, plan};
 
 /// The image that no node can pull.
 pub(super) const MISSING_IMAGE: &str = "app:typo";
@@ -229,4 +229,36 @@ impl File {
             settings: 0,
         }
     }
+}
+
+#[test]
+fn scaling_a_service_restarts_its_possible_callers_but_no_database() {
+    let entry = |id, image: &str| Entry {
+        id,
+        image: image.to_owned(),
+        networks: [0].into(),
+        ..Entry::default()
+    };
+    let mut file = File {
+        entries: vec![
+            Some(entry(1, "app:1")),
+            Some(entry(2, "postgres:17")),
+            Some(entry(3, "app:1")),
+        ],
+        ..File::default()
+    };
+    let facts = Facts {
+        deployed: file.services(),
+        ..Facts::default()
+    };
+
+    file.entries[2].as_mut().expect("a service").is_replicated = true;
+    let request = Request {
+        services: file.services(),
+        ..Request::default()
+    };
+    let restarts = plan(&facts, &request).expect("a plan").restarts;
+
+    let names: Vec<_> = restarts.keys().map(|name| name.as_str()).collect();
+    assert_eq!(names, ["shop-s1"]);
 }
