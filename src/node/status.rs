@@ -663,12 +663,12 @@ impl StatusView {
         avoid: &[NodeId],
         now: Mono,
     ) -> Option<Vec<PeerLoad>> {
-        let mut local = 0;
+        let mut is_ready_here = false;
         let mut peers = Vec::new();
         let mut last = Vec::new();
         for (&node, load) in self.loads.get(&component.name).into_iter().flatten() {
             if node == me {
-                local = load.ready + load.starting;
+                is_ready_here = load.ready > 0;
             } else if !avoid.contains(&node) {
                 let peer = PeerLoad {
                     node,
@@ -685,10 +685,12 @@ impl StatusView {
                 }
             }
         }
-        if local == 0 && peers.iter().all(|peer| peer.ready == 0) {
-            // A draining node keeps serving until another node is ready.
+
+        // A draining node keeps serving, so that no event waits for a replacement to start.
+        if !is_ready_here && !peers.iter().any(PeerLoad::has_capacity) {
             peers.extend(last);
         }
+
         // Jobs start an instance per event, so their capacity comes from the plan.
         let events = |node| self.events(&component.name, node);
         let targets = self.job_targets.get(&component.name).into_iter().flatten();

@@ -78,7 +78,7 @@ pub struct PeerLoad {
 }
 
 impl PeerLoad {
-    fn has_capacity(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.ready > 0 && self.load < self.permits
     }
 
