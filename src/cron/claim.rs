@@ -43,8 +43,10 @@ pub(super) struct Ballot {
     needed: usize,
     /// Number of outstanding votes.
     missing: usize,
-    /// Peers whose votes have not been requested yet. The claimant votes first, so that it does not
-    /// compete with a node that it has already voted for.
+    /// The number of known nodes that the claimant cannot reach.
+    unreachable: usize,
+    /// Peers whose votes have not been requested yet. They are asked whatever the claimant's own vote
+    /// is, because it abstains for a while after a restart.
     others: Vec<NodeId>,
 }
 
@@ -62,6 +64,7 @@ impl Ballot {
             granted: 0,
             needed,
             missing: 1,
+            unreachable: known.saturating_sub(others.len() + 1),
             others,
         }
     }
@@ -69,10 +72,7 @@ impl Ballot {
     /// Records a vote and returns the nodes to request votes from next.
     pub(super) fn count(&mut self, is_granted: bool) -> Vec<NodeId> {
         self.missing -= 1;
-        if !is_granted {
-            return Vec::new();
-        }
-        self.granted += 1;
+        self.granted += usize::from(is_granted);
         self.missing += self.others.len();
         std::mem::take(&mut self.others)
     }
@@ -87,8 +87,13 @@ impl Ballot {
         let Self {
             granted, needed, ..
         } = self;
+        let cause = if self.unreachable > 0 {
+            "check for unreachable nodes"
+        } else {
+            "the others did not answer, have just restarted, or granted it to another node"
+        };
         format!(
-            "no quorum: {granted} of the {needed} nodes required for at-most-once delivery granted the lock for this run; check for unreachable nodes"
+            "no quorum: {granted} of the {needed} nodes required for at-most-once delivery granted the lock for this run; {cause}"
         )
     }
 }
@@ -96,6 +101,20 @@ impl Ballot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_peers_decide_if_the_claimant_abstains() {
+        let peers = [NodeId(2), NodeId(3)];
+        for (last_vote, is_won) in [(true, true), (false, false)] {
+            let mut ballot = Ballot::new(3, peers.into());
+            assert_eq!(ballot.count(false), peers);
+            ballot.count(true);
+            assert_eq!(ballot.result(), None);
+            ballot.count(last_vote);
+            assert_eq!(ballot.result(), Some(is_won));
+            assert!(!ballot.describe().contains("unreachable"));
+        }
+    }
 
     #[test]
     fn future_times_are_not_granted_and_do_not_block() {

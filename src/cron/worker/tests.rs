@@ -291,7 +291,7 @@ fn disk_stall_forces_fetch_before_send() {
 }
 
 #[test]
-fn at_most_once_run_needs_own_vote_and_majority() {
+fn at_most_once_run_needs_a_majority() {
     let mut node = WorkerFixture::new(json!({"delivery": "at-most-once"}));
     node.at(10, Input::Fetched(None));
     let id = |node: &WorkerFixture, second| node.run(second).id();
@@ -313,11 +313,13 @@ fn at_most_once_run_needs_own_vote_and_majority() {
         assert_eq!(outputs[1], "record");
         node.recorded(second * 1000);
     }
-    // This node granted the run to another node, so it must not compete with that node for votes.
+
+    // The peers are asked even if this node refuses.
     assert_eq!(node.at(180_000, Input::Tick), ["record"]);
     node.recorded(180_000);
-    let refused = Input::Vote(id(&node, 180), false);
-    let outputs = node.at(180_000, refused);
+    let refused = |node: &WorkerFixture| Input::Vote(id(node, 180), false);
+    assert_eq!(node.at(180_000, refused(&node)), ["ask 2 for 180"]);
+    let outputs = node.at(180_000, refused(&node));
     assert!(
         outputs[0].contains("skipped: no quorum: 0 of the"),
         "{outputs:?}"
