@@ -129,7 +129,7 @@ impl ErrorFormat {
     }
 
     /// Whether the client accepts `media_type` but not JSON.
-    fn prefers(&self, media_type: &str) -> bool {
+    pub(super) fn prefers(&self, media_type: &str) -> bool {
         let accept = self
             .accept
             .as_ref()

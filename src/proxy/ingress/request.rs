@@ -63,8 +63,9 @@ pub(super) async fn handle_request(
     let is_grpc = format.is_grpc() && head.is_none();
     let is_buffered = target.live.as_ref().is_some_and(|live| live.0.buffer) && !is_grpc;
     let has_body = is_buffered && !request.body().is_end_stream();
+    let lacks_slash = target.strip.as_deref() == Some(request.uri().path());
     let admitted = match &server.edge {
-        Some(edge) if has_policy(&target, &others) || has_body => {
+        Some(edge) if has_policy(&target, &others) || has_body || lacks_slash => {
             let routes = (&mut target, others);
             let request = &mut request;
             Box::pin(admit(connection, edge, routes, client, has_body, request)).await
@@ -461,14 +462,15 @@ async fn intercept(
     if let Some(denial) = forward_auth::check(connection, target, &routes, client, request).await {
         return Ok(Some(denial));
     }
-    Ok(options
-        .and_then(|options| options.redirect.as_ref())
-        .map(|to| {
-            let host = host(request).unwrap_or_default();
-            redirect::response(to, host, request.uri()).unwrap_or_else(|| {
-                server.failed(&Failure::NoRoute, &ErrorFormat::of(request.headers()))
-            })
-        }))
+
+    if let Some(to) = options.and_then(|options| options.redirect.as_ref()) {
+        let host = host(request).unwrap_or_default();
+        let would_loop = || server.failed(&Failure::NoRoute, &ErrorFormat::of(request.headers()));
+        let response = redirect::response(to, host, request.uri());
+        return Ok(Some(response.unwrap_or_else(would_loop)));
+    }
+    let stripped = target.strip.as_deref();
+    Ok(stripped.and_then(|prefix| redirect::to_slash(prefix, request)))
 }
 
 #[cold]

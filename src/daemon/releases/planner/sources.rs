@@ -192,7 +192,10 @@ pub(crate) fn listens_to(
     match &source.trigger {
         Trigger::Http(http) => {
             let host = http.host.as_deref().unwrap_or("*");
-            let path = format!("{}{}", http.path, http.method_label());
+            let is_directory =
+                http.strip_prefix && http.path != "/" && http.template_method().is_none();
+            let slash = if is_directory { "/" } else { "" };
+            let path = format!("{}{slash}{}", http.path, http.method_label());
             match https_port {
                 Some(port) if definitions.expects_certificate(host) => match port {
                     443 => format!("https://{host}{path}"),

@@ -151,6 +151,8 @@ async fn prefix_is_stripped_and_query_is_preserved() {
             .await,
         "GET / HTTP/1.1",
     );
+    let page = "GET /cut?a=1 HTTP/1.1\r\nHost: cut.example\r\nAccept: text/html\r\n\r\n";
+    has(&harness.ask(page).await, "location: /cut/?a=1");
     // The authority in the request target takes precedence over the Host header.
     let absolute = harness
         .ask("GET http://cut.example/cut/x HTTP/1.1\r\nHost: other\r\n\r\n")
