@@ -58,6 +58,21 @@ impl Sqs {
         component_of(self.endpoint.as_deref()?)
     }
 
+    /// Says which `endpoint` to add, if the queue's URL is outside AWS. Calls go to the endpoint, never to
+    /// the host in that URL.
+    pub fn missing_endpoint(&self) -> Option<String> {
+        let (scheme, rest) = self.queue.split_once("://")?;
+        let authority = rest.split('/').next()?;
+        let host = authority.split(':').next()?;
+        let is_aws = host.contains(".amazonaws.") || host.ends_with(".aws");
+
+        (self.endpoint.is_none() && !is_aws).then(|| {
+            format!(
+                "sqs.endpoint is required for a queue outside AWS; set it to {scheme}://{authority}"
+            )
+        })
+    }
+
     /// Whether calls use the AWS credentials and configuration of the node.
     pub fn uses_node_credentials(&self) -> bool {
         self.credentials.is_none() && self.server().is_none()

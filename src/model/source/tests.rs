@@ -124,6 +124,26 @@ fn a_queue_may_be_a_name_a_url_or_a_prefix() {
 }
 
 #[test]
+fn a_queue_url_outside_aws_needs_an_endpoint() {
+    let missing = |sqs| {
+        good(json!({"component": "api", "sqs": sqs}))
+            .sqs()?
+            .missing_endpoint()
+    };
+    let local = "http://127.0.0.1:9324/000000000000/jobs";
+    let problem = missing(json!({"queue": local})).expect("a problem");
+    assert!(problem.ends_with("set it to http://127.0.0.1:9324"));
+
+    for sqs in [
+        json!({"queue": local, "endpoint": "http://127.0.0.1:9324"}),
+        json!({"queue": "arn:aws:sqs:eu-west-1:123456789012:jobs"}),
+        json!({"queue": "jobs"}),
+    ] {
+        assert_eq!(missing(sqs), None);
+    }
+}
+
+#[test]
 fn the_region_of_a_queue_is_that_of_its_url_or_endpoint() {
     for (queue, endpoint, region) in [
         (

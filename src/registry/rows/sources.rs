@@ -301,6 +301,10 @@ fn check_queue_server(definitions: &Definitions, source: &Source) -> Result<(), 
     if !source.enabled {
         return Ok(());
     }
+    if let Some(problem) = source.sqs().and_then(Sqs::missing_endpoint) {
+        return Err(EditError::Rejected(problem));
+    }
+
     let Some((name, _)) = source.sqs().and_then(Sqs::server) else {
         return Ok(());
     };

@@ -50,6 +50,11 @@ pub(super) fn plan(
             .map(|source| change(PlannedAction::Remove, source)),
     );
     for source in &new {
+        let sqs = source.sqs().filter(|_| source.enabled);
+        if let Some(problem) = sqs.and_then(|sqs| sqs.missing_endpoint()) {
+            return Err(ApiError::invalid(format!("{}: {problem}", source.name)));
+        }
+
         let has_port =
             |other: &&&Source| other.name != source.name && other.tcp_port() == source.tcp_port();
         let port = source.tcp_port().and_then(|_| future.iter().find(has_port));
