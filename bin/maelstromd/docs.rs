@@ -18,7 +18,7 @@ const DAEMON: &str = "# maelstromd reference
 const CONFIGURATION: &str = r#"# Node configuration (maelstrom.toml)
 
 To [set a key on all nodes](../operations/nodes.md#configure-nodes), run `maelctl cluster upgrade --set KEY=VALUE`. The
-keys are in `/etc/maelstrom/maelstrom.toml`, where every value is a quoted string, and commas separate list items.
+keys are in `/etc/maelstrom/maelstrom.toml`, with the values of the flags. A list may also be a TOML array on one line.
 
 ```toml
 http = "[::]:80"

@@ -22,6 +22,7 @@ use maelstrom_admin::default_node_name;
 use maelstrom_base::id::NodeName;
 use maelstrom_io::telemetry::Format;
 use maelstrom_model::constraint::is_word;
+use maelstrom_model::node_option::NodeOption;
 use maelstrom_model::{ValueError, suggest, units};
 use maelstrom_pki::certificates::CaId;
 use maelstrom_proxy::TrustedProxies;
@@ -333,7 +334,7 @@ impl RawConfig {
         let command = settings.mut_args(|arg| {
             let key = arg.get_id().as_str();
             let text = match (self.0.value_source(key), in_file.get(key)) {
-                (None | Some(ValueSource::DefaultValue), Some(text)) => text.clone(),
+                (None | Some(ValueSource::DefaultValue), Some(value)) => value.to_string(),
                 _ => {
                     let given = self.0.get_many::<String>(key).into_iter().flatten();
                     given.cloned().collect::<Vec<_>>().join(",")
@@ -384,7 +385,7 @@ impl RawConfig {
 }
 
 /// The keys and values of a TOML file.
-fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>, Error> {
+fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, NodeOption>, Error> {
     let invalid = |problem: String| {
         let text = format!(
             "configuration file {}: {}\n",
@@ -395,7 +396,7 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>
     };
     let text = std::fs::read_to_string(path)
         .map_err(|error| invalid(format!("cannot be read: {error}")))?;
-    let file: BTreeMap<String, String> =
+    let file: BTreeMap<String, NodeOption> =
         toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
     let keys: Vec<&str> = settings
         .get_arguments()
@@ -651,6 +652,17 @@ mod tests {
         let config = resolve(&["--label=", "--memory="], file).expect("valid");
         assert_eq!(config.join, ["a:1", "b:2"]);
         assert_eq!((config.labels, config.memory), (Vec::new(), None));
+    }
+
+    #[test]
+    fn a_value_may_be_a_number_or_a_list() {
+        let config = resolve(&[], "join = ['a:1', 'b:2']\nmemory = 1073741824").expect("valid");
+        assert_eq!(config.join, ["a:1", "b:2"]);
+        assert_eq!(
+            config.memory,
+            resolve(&["--memory=1GiB"], "").expect("valid").memory
+        );
+        assert_rejected(&[], "labels = {zone = 'a'}", &["labels", "boolean or list"]);
     }
 
     #[test]

@@ -22,6 +22,7 @@ pub mod image;
 pub mod instance;
 pub mod node_change;
 pub mod node_mode;
+pub mod node_option;
 pub mod node_target;
 pub mod overrides;
 mod reader;

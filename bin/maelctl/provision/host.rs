@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use maelstrom_admin::client::{Client, Target, ssh_command};
+use maelstrom_model::node_option::NodeOption;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
@@ -64,13 +65,19 @@ impl Host {
             let bytes = BASE64_STANDARD.decode(fact(key)?).ok()?;
             Some(String::from_utf8_lossy(&bytes).into_owned())
         };
-        let options = toml::from_str(&file("config").unwrap_or_default()).map_err(|error| {
+        let config = file("config").unwrap_or_default();
+        let options: BTreeMap<String, NodeOption> = toml::from_str(&config).map_err(|error| {
             let message = format!(
                 "{target}: /etc/maelstrom/maelstrom.toml is invalid: {}",
                 error.message()
             );
             Failure::other(message).hint(RETRY_HINT)
         })?;
+        let options = options.into_iter();
+        let options = options
+            .map(|(key, value)| (key, value.to_string()))
+            .collect();
+
         Ok(Self {
             target: target.clone(),
             client: Client::new([target.clone()], None)?,
