@@ -489,7 +489,9 @@ impl Runtime for DockerRuntime {
                     .filter_map(rustix::process::Pid::from_raw)
                     .collect()
             };
-            tokio::task::spawn_blocking(move || listening::check_owner(address, pids)).await?
+            let trusted = listening::privileged_users();
+            tokio::task::spawn_blocking(move || listening::check_owner(address, &trusted, pids))
+                .await?
         })
     }
 

@@ -547,7 +547,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Verifies that the instance owns the listener at `address`; the error names the actual owner.
-    /// Only a container on the host network is checked.
+    /// Only an instance on the host network is checked.
     fn check_port<'a>(
         &'a self,
         id: &'a InstanceId,

@@ -90,12 +90,13 @@ pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -
 }
 
 /// Verifies that the listener at `address` belongs to the instance's `pids`, since any user could
-/// hijack the port during startup. Sockets of root and the daemon's user are trusted.
+/// hijack the port during startup. Sockets of `trusted_users` are not checked.
 ///
 /// # Errors
 /// Nothing listens there, or a foreign process does.
 pub(super) fn check_owner(
     address: SocketAddr,
+    trusted_users: &[u32],
     pids: impl FnOnce() -> Vec<Pid>,
 ) -> Result<(), CheckError> {
     let mut candidates = listeners(None);
@@ -110,8 +111,7 @@ pub(super) fn check_owner(
     if candidates.is_empty() {
         return Err(CheckError::NotListening(address));
     }
-    let me = rustix::process::geteuid().as_raw();
-    candidates.retain(|listener| ![0, me].contains(&listener.user));
+    candidates.retain(|listener| !trusted_users.contains(&listener.user));
     if candidates.is_empty() {
         return Ok(());
     }
@@ -123,6 +123,17 @@ pub(super) fn check_owner(
         Some(&Listener { user, .. }) => Err(CheckError::ForeignListener { user, address }),
         None => Ok(()),
     }
+}
+
+/// Root and the daemon's user, who can do more harm than to take a port.
+pub(super) fn privileged_users() -> [u32; 2] {
+    [0, rustix::process::geteuid().as_raw()]
+}
+
+/// Whether the sockets of a process are hidden from the daemon, as those of a setuid program are.
+pub(super) fn is_hidden(pid: &Pid) -> bool {
+    let open = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_pid()));
+    open.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Lists the listening addresses in a process's network namespace. `None` if it has exited or is in

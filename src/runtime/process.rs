@@ -276,6 +276,25 @@ impl Runtime for ProcessRuntime {
         })
     }
 
+    fn check_port<'a>(
+        &'a self,
+        id: &'a InstanceId,
+        address: SocketAddr,
+    ) -> BoxFuture<'a, Result<(), CheckError>> {
+        Box::pin(async move {
+            let running = self.0.get(id).ok_or(CheckError::NotListening(address))?;
+            let inner = Arc::clone(&self.0);
+            let check = move || {
+                let pids = inner.tree_of(&running).members();
+                if pids.iter().any(listening::is_hidden) {
+                    return Ok(());
+                }
+                listening::check_owner(address, &[], || pids)
+            };
+            tokio::task::spawn_blocking(check).await?
+        })
+    }
+
     fn restrict_port<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Some(running) = self.0.get(id) else {
