@@ -1,6 +1,7 @@
 //! `maelctl es ls`: lists event sources.
 
 use maelstrom_admin::api::SourceView;
+use maelstrom_router::pattern::covers;
 use serde_json::Value;
 
 use crate::context::Context;
@@ -27,7 +28,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .long("TRIGGER", TRIGGER_MAX, trigger)
         .column("COMPONENT", |source| &source.component)
         .column("STATE", state)
-        .column("ACCESS", access);
+        .column("ACCESS", |source| access(source, &list.items));
     if list.items.iter().any(|source| source.kind == "cron") {
         table = table.column("LAST RUN", last).column("NEXT RUN", next);
     }
@@ -58,8 +59,33 @@ pub(super) fn state(source: &SourceView) -> &'static str {
     }
 }
 
-/// Lists the access restrictions of a route or TCP port.
-fn access(source: &SourceView) -> String {
+/// Lists the access restrictions of a route or TCP port. A route without any inherits those of the
+/// longest prefix among `all` that has some.
+fn access(source: &SourceView, all: &[SourceView]) -> String {
+    let own = restrictions(source);
+    if !own.is_empty() || !matches!(source.kind.as_str(), "http" | "tcp") {
+        return own;
+    }
+
+    let route = |source: &SourceView, field: &str| {
+        let value = source.definition["http"][field].as_str();
+        value.unwrap_or_default().to_owned()
+    };
+    let parents = all.iter().filter(|other| {
+        let prefix = route(other, "path");
+        other.kind == "http"
+            && route(other, "host") == route(source, "host")
+            && route(other, "method").is_empty()
+            && covers(prefix.trim_end_matches('/'), &route(source, "path"))
+            && !restrictions(other).is_empty()
+    });
+    match parents.max_by_key(|parent| route(parent, "path").len()) {
+        Some(parent) => format!("{}(inherited)", restrictions(parent)),
+        None => "public".to_owned(),
+    }
+}
+
+fn restrictions(source: &SourceView) -> String {
     let trigger = &source.definition[&source.kind];
     let restrictions = [
         ("allow", "allowlist"),
@@ -71,10 +97,7 @@ fn access(source: &SourceView) -> String {
         .into_iter()
         .filter(|(field, _)| trigger[field].is_string() || trigger[field][0].is_string());
     let labels: Vec<_> = active.map(|(_, label)| label).collect();
-    match source.kind.as_str() {
-        "http" | "tcp" if labels.is_empty() => "public".to_owned(),
-        _ => labels.join(","),
-    }
+    labels.join(",")
 }
 
 /// Summarizes the trigger: host and path, port, schedule or queue.
