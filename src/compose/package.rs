@@ -73,10 +73,12 @@ impl Service<'_> {
                 if omitted.len() > OMITTED_SHOWN {
                     names.push("...".into());
                 }
-                self.diagnostics.note_global(format!(
-                    "not uploaded: {}; to include an excluded path, add the line `!PATH` to {MAELIGNORE}",
-                    names.join(", ")
-                ));
+                let mut note = format!("not uploaded: {}", names.join(", "));
+                // Code is stored unencrypted, so an env file must stay out of it.
+                if names.iter().all(|name| !name.contains(".env")) {
+                    note += &format!("; to include a path, add the line `!PATH` to {MAELIGNORE}");
+                }
+                self.diagnostics.note_global(note);
             }
             if is_container {
                 self.push(

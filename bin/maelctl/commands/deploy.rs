@@ -70,7 +70,8 @@ pub(crate) struct DeployArgs {
     /// Compose file; repeat the flag to merge several files
     #[arg(short, long = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Environment file for variable interpolation [default: .env next to the Compose file]
+    /// Variables for the Compose file, in place of the .env next to it. Without a Compose file, the
+    /// application's environment variables
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
     /// Serve a hostname with this port of this service, or else with the only port that could serve
@@ -282,6 +283,9 @@ impl DeployArgs {
             Ok(Some(deployed)) if !files.sets_failover() => deployed.failover_flag.clone(),
             _ => None,
         });
+        if files.is_generated && self.env_files.is_empty() && files.dir.join(".env").is_file() {
+            notes.print("note: the application gets no variables from .env unless you add `--env-file .env`", context);
+        }
         if source.installs_dependencies {
             notes.print("note: dependencies are installed with the local Docker daemon; add --no-install if the code already includes them", context);
         }

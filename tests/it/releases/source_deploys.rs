@@ -73,6 +73,7 @@ fn a_command_runs_in_its_uploaded_directory_without_secrets_or_ignored_files() {
     );
     assert_eq!(code, 0, "{text}");
     assert_has(&text, &["not uploaded: .env", "http://site.localhost"]);
+    assert!(!text.contains("!PATH"), "{text}");
     await_page(&cluster, "site", "/", "");
     let exec = |line: &str| laptop.expect(0, node, &format!("exec site-app -- {line}"));
     let listing = exec("find . -type f -writable");
