@@ -360,6 +360,10 @@ pub struct ProblemView {
     /// see the node's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_node: Option<String>,
+    /// Whether the component's crash, which is a problem of its own, explains this one. Such a problem
+    /// is not listed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub crash_effect: bool,
     /// Whether the cause is that an operator moves or restores a volume. Alerts omit such a problem.
     #[serde(default)]
     pub planned: bool,

@@ -187,20 +187,22 @@ impl Controller for AlertController {
             None => Ok(()),
         };
         let all = Arc::clone(&self.problems.borrow());
-        let covers_nodes = state.notifier.covers(ProblemKind::Node);
+        let is_cause_sent = |view: &ProblemView| {
+            (view.down_node.is_some() && state.notifier.covers(ProblemKind::Node))
+                || (view.crash_effect && state.notifier.covers(ProblemKind::Crash))
+        };
         // Oldest first, so that a component's latest failed rollout wins.
         let open = all.iter().rev().filter(|view| {
             if view.kind.is_event() {
                 now.wall.since(Wall(view.since)) < EVENT_DURATION
             } else {
-                view.until.is_none() && !view.planned && !(covers_nodes && view.down_node.is_some())
+                view.until.is_none() && !view.planned && !is_cause_sent(view)
             }
         });
+        let open = open.map(problem).collect();
         let stored = context.catalog.read().notification_logs.of(name);
         let is_leader = leader(&context.view, name, now) == Some(context.view.me());
-        state
-            .notifier
-            .handle_tick(open.map(problem).collect(), stored, is_leader, now);
+        state.notifier.handle_tick(open, stored, is_leader, now);
         if let Some(save) = state.notifier.poll_save(now.mono) {
             let context = Arc::clone(context);
             let edit = notification_logs::save(name.clone(), save);

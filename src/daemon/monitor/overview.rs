@@ -376,7 +376,7 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
         .retain(|_, queue| is_visible(&queue.component));
     overview
         .problems
-        .retain(|_, problem| concerns(problem.component.as_deref()));
+        .retain(|_, problem| concerns(problem.component.as_deref()) && !problem.crash_effect);
     if concerns(None) {
         overview
             .problems

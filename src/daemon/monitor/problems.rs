@@ -478,6 +478,7 @@ fn update(
         }
     }
     all.extend(views.into_values());
+    attribute_to_crashes(facts.now, &mut all);
     add_events(facts, &mut all);
     all.sort_by_key(|view| std::cmp::Reverse(view.until.unwrap_or(u64::MAX)));
     let open_count = all.iter().filter(|view| view.until.is_none()).count();
@@ -586,6 +587,29 @@ fn attribute_to_nodes(
             names.push(format!("and {} more", components.len() - LISTED_MAX));
         }
         view.text = format!("It takes down {}. {}", names.join(", "), view.text);
+    }
+}
+
+/// Marks the failed requests and missing instances of each crashing component as effects.
+fn attribute_to_crashes(now: Wall, all: &mut [ProblemView]) {
+    let crashes: Vec<_> = all
+        .iter()
+        .filter(|view| view.kind == ProblemKind::Crash)
+        .map(|view| (view.subject.clone(), view.until))
+        .collect();
+
+    for view in all.iter_mut().filter(|view| view.until.is_none()) {
+        // An error rate takes time to fall after the last crash.
+        let outlasts_by = if view.kind == ProblemKind::Errors {
+            REDETECTION_TIME
+        } else if view.kind == ProblemKind::Unavailable {
+            Duration::ZERO
+        } else {
+            continue;
+        };
+        view.crash_effect = crashes.iter().any(|(subject, until)| {
+            *subject == view.subject && until.is_none_or(|it| now.since(Wall(it)) < outlasts_by)
+        });
     }
 }
 

@@ -25,6 +25,7 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
         since: found.since.0,
         until: None,
         down_node: None,
+        crash_effect: false,
         planned: false,
         release: None,
         commands: commands.chain([runbook]).collect(),

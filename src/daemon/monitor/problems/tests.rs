@@ -343,3 +343,21 @@ fn only_resolved_problems_are_limited_in_number_and_age() {
     monitor.open_at(later);
     assert_eq!(monitor.problems.len(), 1);
 }
+
+#[test]
+fn a_crash_explains_the_errors_and_missing_instances_of_its_own_component() {
+    let mut monitor = TestMonitor::default();
+    monitor.report(ProblemKind::Errors, "web", 0);
+    monitor.report(ProblemKind::Errors, "api", 0);
+    monitor.report(ProblemKind::Unavailable, "web", 0);
+    monitor.report(ProblemKind::Crash, "web", 0);
+    let effects_at = |monitor: &mut TestMonitor, second| {
+        monitor.open_at(second);
+        ["errors/web", "errors/api", "unavailable/web"].map(|key| monitor.get(key).crash_effect)
+    };
+    assert_eq!(effects_at(&mut monitor, 1), [true, false, true]);
+
+    monitor.facts.reported.pop();
+    assert_eq!(effects_at(&mut monitor, 2), [true, false, false]);
+    assert_eq!(effects_at(&mut monitor, 40), [false; 3]);
+}
