@@ -148,6 +148,12 @@ impl<'a> ReleasePlanner<'a> {
             }
         }
         target.plan = plan::plan(&facts, &request).map_err(refused)?;
+        // Visitors require a routed service, whatever other services say of it.
+        for route in target.sources.values().filter(|it| it["http"].is_object()) {
+            let optional = &mut target.plan.optional;
+            optional.retain(|name| route["component"] != name.as_str());
+        }
+
         let mut plan = self.describe(&Comparison {
             facts: &facts,
             request: &request,
