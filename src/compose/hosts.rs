@@ -17,9 +17,6 @@ use super::service::Service;
 use super::translate::listed_route;
 use super::yaml::{Node, Value};
 
-/// The fields of a route that keep clients out.
-const PROTECTION_KEYS: [&str; 4] = ["allow", "basic_auth", "bearer_auth", "forward_auth"];
-
 /// One `--host NAME[=SERVICE[:PORT]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostFlag {
@@ -151,6 +148,7 @@ impl Hosts {
     /// Gives each of `flags` a route, and records the flags and their targets in `project`.
     pub(super) fn add_routes(
         &self,
+        file: &Node,
         flags: &[HostFlag],
         services: &mut [Service<'_>],
         project: &mut Project,
@@ -159,6 +157,7 @@ impl Hosts {
     ) {
         // All are resolved first, so that only the routes of the file limit a choice.
         let resolver = Resolver {
+            file,
             services,
             project_host: flags.first().map_or("", |flag| &flag.name),
             is_preview,
@@ -183,7 +182,6 @@ impl Hosts {
             if let Some(target) = target
                 && let Some(service) = services.iter_mut().find(|it| it.name == target.service)
             {
-                service.warn_about_bypass(&flag.name, &flags[0].name);
                 let route = service.add_host_route(&flag.name, target.port, index == 0);
                 project
                     .new_routes
@@ -239,6 +237,7 @@ fn is_same_route(old: &Json, new: &Json) -> bool {
 
 /// Finds the target of a flag in a project's file.
 struct Resolver<'a, 'n> {
+    file: &'a Node,
     services: &'a [Service<'n>],
     project_host: &'a str,
     is_preview: bool,
@@ -272,10 +271,7 @@ impl Resolver<'_, '_> {
             return None;
         }
 
-        let last = last.filter(|last| {
-            let ports = self.service(last).map(Service::declared_ports);
-            ports.is_some_and(|ports| last.port.is_none_or(|port| ports.contains(&port)))
-        });
+        let last = last.filter(|last| self.is_in_file(last));
         match (&flag.target, last) {
             (Some(named), Some(last)) if named.port.is_none() && named.service == last.service => {
                 Some(last.clone())
@@ -284,6 +280,17 @@ impl Resolver<'_, '_> {
             (None, Some(last)) => Some(last.clone()),
             (None, None) => self.choose(&flag.name, site),
         }
+    }
+
+    fn is_in_file(&self, target: &Target) -> bool {
+        if let Some(service) = self.service(target) {
+            let ports = service.declared_ports();
+            return target.port.is_none_or(|port| ports.contains(&port));
+        }
+
+        // A deploy skips a service with 0 replicas or an inactive profile.
+        let services = self.file.get("services");
+        services.is_some_and(|all| all.get(&target.service).is_some())
     }
 
     fn service(&self, target: &Target) -> Option<&Service<'_>> {
@@ -443,26 +450,6 @@ impl Service<'_> {
         ports.retain(|port| self.may_serve_http(*port));
         ports.extend(self.http_candidates().iter().map(|port| port.target));
         Vec::from_iter(ports)
-    }
-
-    /// Warns if `host` reaches the service without the protection that the file gives another hostname.
-    fn warn_about_bypass(&self, host: &str, project_host: &str) {
-        for (_, source) in self.own_sources() {
-            let mut keys = PROTECTION_KEYS.iter();
-            if let Some(http) = source.get("http")
-                && let Some(key) = keys.find(|key| http.get(key).is_some())
-                && !http
-                    .get_text("host")
-                    .unwrap_or(project_host)
-                    .eq_ignore_ascii_case(host)
-            {
-                let text = format!(
-                    "`{key}` does not protect {host}, which `--host` also routes to {}; add a route with it for that hostname",
-                    self.name
-                );
-                self.diagnostics.warn(http, text);
-            }
-        }
     }
 
     fn add_host_route(&mut self, host: &str, port: Option<u16>, is_project_host: bool) -> NewRoute {

@@ -119,8 +119,14 @@ impl ComposeFiles {
             diagnostics
         };
         let is_preview = self.preview.is_some();
-        self.hosts
-            .add_routes(&hosts, &mut services, &mut project, is_preview, reported);
+        self.hosts.add_routes(
+            &self.root,
+            &hosts,
+            &mut services,
+            &mut project,
+            is_preview,
+            reported,
+        );
 
         let topology = Topology {
             services: &services,

@@ -116,16 +116,20 @@ fn a_choice_is_made_again_once_its_port_has_left_the_file() {
 }
 
 #[test]
-fn a_hostname_that_bypasses_a_password_gets_a_warning() {
-    let route = json!({"http": {"basic_auth": "USERS"}});
-    let file = json!({"services": {"web": {"image": "web", "expose": [80], "x-maelstrom": route}}});
+fn a_hostname_stays_with_a_service_that_a_deploy_skips() {
+    let file = |replicas: u32| {
+        json!({"services": {
+            "web": {"image": "web", "ports": ["80:8000"], "deploy": {"replicas": replicas}},
+            "admin": {"image": "admin", "ports": ["127.0.0.1:8080:8080"]},
+        }})
+    };
+    let first = deploy_with(&file(1), "a.test", &ProjectSpec::default()).expect("valid");
 
-    let flags = ["a.test", "b.test=web"].map(str::to_owned);
-    let (_, text) = deploy(&file, &flags, &ProjectSpec::default());
-    assert!(
-        text.contains("`basic_auth` does not protect b.test"),
-        "{text}"
-    );
+    let second = deploy_with(&file(0), "a.test", &first).expect("valid");
+    assert_eq!(routes(&second), BTreeMap::new());
+
+    let third = deploy_with(&file(1), "a.test", &second).expect("valid");
+    assert_eq!(routes(&third), routes(&first));
 }
 
 /// Adds a service, a port, a route or a flag. Returns the URL that a new route of the file claims.

@@ -1,6 +1,6 @@
 //! Plans the changes to a project's event sources.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange, ProjectPlan};
 use maelstrom_deploy::plan::Operation;
@@ -71,7 +71,16 @@ pub(super) fn plan(
             };
             return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }
-        match own.clone().find(|old| old.name == source.name) {
+
+        let deployed = own.clone().find(|old| old.name == source.name);
+        if let Some(bypass) = Bypass::find(source, &future, &target.hosts) {
+            if bypass.is_guess && deployed.is_none() {
+                return Err(bypass.refusal());
+            }
+            plan.warnings.push(bypass.describe());
+        }
+
+        match deployed {
             None => plan.changes.push(change(PlannedAction::Create, source)),
             Some(old) if old != source => plan.changes.push(PlannedChange {
                 fields: changed_fields(old, source),
@@ -139,6 +148,69 @@ pub(super) fn plan(
         plan.warnings.push(problem);
     }
     Ok(())
+}
+
+/// A `--host` through which clients avoid the protection that another hostname gives the same service.
+#[derive(Debug)]
+struct Bypass<'a> {
+    host: &'a str,
+    /// The flag's `SERVICE:PORT`.
+    target: &'a str,
+    /// Whether the flag does not name its service.
+    is_guess: bool,
+    protected: &'a Source,
+}
+
+impl<'a> Bypass<'a> {
+    /// `hosts` maps each `--host` flag to its target.
+    fn find(
+        source: &'a Source,
+        future: &[&'a Source],
+        hosts: &'a BTreeMap<String, String>,
+    ) -> Option<Self> {
+        let http = route(source).filter(|it| it.path == "/" && !it.guards.restricts_access())?;
+        let host = http.host.as_deref()?;
+        // A flag has no target if a route of the file replaces it.
+        let (flag, target) = hosts
+            .iter()
+            .find(|(flag, target)| flag.split('=').next() == Some(host) && !target.is_empty())?;
+
+        let restricted: Vec<_> = future
+            .iter()
+            .filter(|other| other.component == source.component)
+            .filter_map(|other| Some((*other, route(other)?)))
+            .filter(|(_, it)| it.guards.restricts_access())
+            .collect();
+        let is_restricted_here = |path: &str| {
+            let mut all = restricted.iter();
+            all.any(|(_, it)| it.host == http.host && it.path == path)
+        };
+        let (protected, _) = restricted
+            .iter()
+            .find(|(_, it)| !is_restricted_here(&it.path))?;
+
+        Some(Self {
+            host,
+            target,
+            is_guess: flag == host,
+            protected,
+        })
+    }
+
+    fn describe(&self) -> String {
+        format!(
+            "the protection of route {} does not cover {}, which `--host` leads to the same service",
+            self.protected.name, self.host
+        )
+    }
+
+    fn refusal(&self) -> ApiError {
+        let Self { host, target, .. } = self;
+        let message = format!("nothing was changed: {}", self.describe());
+        ApiError::new(ErrorCode::Conflict, message).hint(format!(
+            "add a protected route for {host} to the Compose file; to leave it open, pass `--host {host}={target}`"
+        ))
+    }
 }
 
 /// The public hostname of `old`, or its `/`, if no source of the `future` serves that.
@@ -212,5 +284,39 @@ pub(crate) fn listens_to(
         Trigger::Tcp(tcp) => format!("TCP port {}", tcp.listen.map_or(0, u16::from)),
         Trigger::Cron(cron) => format!("schedule {}", cron.expression),
         Trigger::Sqs(_) => "a queue".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Whether `flag` is a guess, if it bypasses one of `routes`, which lead to the same service.
+    fn bypasses(flag: &str, routes: &[Value]) -> Option<bool> {
+        let source = |http: &Value| {
+            let doc = json!({"component": "web", "http": http});
+            Source::parse(&"route".parse().expect("a name"), &doc).expect("valid")
+        };
+        let www = source(&json!({"host": "www.test"}));
+        let others: Vec<_> = routes.iter().map(source).collect();
+        let future: Vec<_> = others.iter().chain([&www]).collect();
+        let hosts = [(flag.to_owned(), "web:80".to_owned())].into();
+
+        Bypass::find(&www, &future, &hosts).map(|bypass| bypass.is_guess)
+    }
+
+    #[test]
+    fn a_hostname_bypasses_a_protection_until_it_has_one_for_the_same_path() {
+        let admin = |host| json!({"host": host, "path": "/admin", "basic_auth": "USERS"});
+
+        assert_eq!(bypasses("www.test", &[json!({"host": "a.test"})]), None);
+        assert_eq!(bypasses("www.test", &[admin("a.test")]), Some(true));
+        assert_eq!(bypasses("www.test=web", &[admin("a.test")]), Some(false));
+        assert_eq!(
+            bypasses("www.test", &[admin("a.test"), admin("www.test")]),
+            None
+        );
     }
 }
