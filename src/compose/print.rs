@@ -20,7 +20,7 @@ impl ComposeFiles {
     }
 }
 
-/// Hides the secrets that are written out, as `NAME: VALUE`, `NAME=VALUE` or `--name=VALUE`.
+/// Hides the secrets that are written out, as `NAME: VALUE`, `NAME=VALUE` or `--name VALUE`.
 fn mask(value: &mut Json) {
     match value {
         Json::Object(entries) => {
@@ -31,14 +31,78 @@ fn mask(value: &mut Json) {
                 }
             }
         }
-        Json::Array(items) => items.iter_mut().for_each(mask),
-        Json::String(text) => {
-            if let Some((name, value)) = text.split_once('=')
-                && is_secret(&name.trim_start_matches('-').replace('-', "_"), value)
-            {
-                *text = format!("{name}={MASK}");
+        Json::Array(items) => {
+            let mut previous = String::new();
+            for item in items {
+                let text = item.as_str().unwrap_or_default().to_owned();
+                if is_secret_argument(&previous, &text) {
+                    *item = MASK.into();
+                }
+                mask(item);
+                previous = text;
             }
         }
+        Json::String(text) => *text = mask_words(text),
         Json::Null | Json::Bool(_) | Json::Number(_) => {}
+    }
+}
+
+/// Hides all that follows the first secret name in a command line, because a value may have spaces.
+fn mask_words(text: &str) -> String {
+    let mut shown = String::new();
+    let mut previous = "";
+    for piece in text.split_inclusive(char::is_whitespace) {
+        let word = piece.trim_end();
+        if let Some((name, value)) = word.split_once('=')
+            && is_secret(&variable_name(name), value)
+        {
+            return format!("{shown}{name}={MASK}");
+        }
+
+        // A backslash only continues the line.
+        if !word.is_empty() && word != "\\" {
+            if is_secret_argument(previous, word) {
+                return shown + MASK;
+            }
+            previous = word;
+        }
+        shown.push_str(piece);
+    }
+    shown
+}
+
+fn is_secret_argument(flag: &str, value: &str) -> bool {
+    flag.starts_with('-') && !value.starts_with('-') && is_secret(&variable_name(flag), value)
+}
+
+fn variable_name(flag: &str) -> String {
+    flag.trim_start_matches('-').replace('-', "_")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn secrets_are_hidden_in_variables_and_in_commands() {
+        let mut file = json!([
+            "redis-server --port 1 --requirepass hunter2",
+            "redis-server\n--requirepass \\\n  hunter2",
+            ["serve", "--db-password", "hunter2", "--port", "1"],
+            ["MODE=a b", "API_TOKEN=hunter 2", "--secret-key=hunter2"],
+            {"DB_PASSWORD": "hunter2", "MODE": "a"},
+        ]);
+        mask(&mut file);
+
+        let expected = json!([
+            "redis-server --port 1 --requirepass ***",
+            "redis-server\n--requirepass \\\n  ***",
+            ["serve", "--db-password", "***", "--port", "1"],
+            ["MODE=a b", "API_TOKEN=***", "--secret-key=***"],
+            {"DB_PASSWORD": "***", "MODE": "a"},
+        ]);
+        assert_eq!(file, expected);
     }
 }
