@@ -74,18 +74,20 @@ async fn bring_up(
         if request == Request::Restart || target.spec.runs {
             lifecycle::check_not_job(&view, named)?;
         }
+        let has_instances = view.instances.values().sum::<u32>() > 0;
         if !view.asleep
             && view.definition["kind"] == "worker"
             && view.definition["instances"]["min"] == 0
             && named.iter().any(|it| it.name == view.name)
-            && view.instances.values().sum::<u32>() == 0
+            && !has_instances
         {
             let name = &view.name;
             return Err(Failure::usage(format!("{name} is scaled to 0"))
                 .hint(format!("start it with `maelctl scale {name}=1`")));
         }
 
-        let is_idle = view.stopped || view.completed > 0 || view.definition["kind"] == "job";
+        let is_completed = view.completed > 0 && !has_instances;
+        let is_idle = view.stopped || is_completed || view.definition["kind"] == "job";
         requests.push(if is_idle { Request::Start } else { request });
     }
 
