@@ -61,7 +61,9 @@ impl InstancePorts<'_> {
             && triggers.all(|trigger| matches!(trigger, Trigger::Tcp(_)));
         let starts_for_calls = component.min_instances == 0;
         match component.kind {
-            Kind::Service => !has_only_entries || starts_for_calls || component.is_database(),
+            Kind::Service => {
+                !has_only_entries || starts_for_calls || component.has_database_image()
+            }
             Kind::Job | Kind::Function => true,
             Kind::Worker => false,
         }
