@@ -12,6 +12,9 @@ use super::yaml::Node;
 /// Limits on single values would multiply.
 const EXPANSION_MAX: usize = 64 << 20;
 
+/// Number of names that a note lists.
+const LISTED_MAX: usize = 20;
+
 /// A file name and line number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SourceLocation {
@@ -152,8 +155,13 @@ impl Diagnostics {
                 "variables without a value, which are left unset",
             ),
         ] {
+            let mut names = Vec::from_iter(names);
+            if names.len() > LISTED_MAX {
+                let rest = names.split_off(LISTED_MAX);
+                names.push(format!("and {} more", rest.len()));
+            }
             if !names.is_empty() {
-                self.note_global(format!("{text}: {}", Vec::from_iter(names).join(", ")));
+                self.note_global(format!("{text}: {}", names.join(", ")));
             }
         }
         self.all.take().into_iter().collect()

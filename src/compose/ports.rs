@@ -379,6 +379,8 @@ impl Service<'_> {
             } else if self.has_own_source("http")
                 && port.bound_address().is_none()
                 && HTTPS_PORTS.contains(&port.target)
+                // HTTP/3 uses UDP port 443. On other numbers, UDP is more likely media.
+                && (!port.is_udp || port.target == 443)
             {
                 "it would bypass the access policy of the service's route"
             } else if let Some(mapping) = port.published.and_then(|host| port.mapping(host)) {
@@ -414,7 +416,8 @@ impl Service<'_> {
         let (listen, target) = (port.published.unwrap_or(port.target), port.target);
         let name = format!("{}-tcp-{listen}", self.component);
 
-        let is_allowed = files.hosts.last_sources.contains_key(&name)
+        let deployed = files.hosts.last_sources.get(&name);
+        let is_allowed = deployed.is_some_and(|it| it["tcp"]["port"] == target)
             || self.request(PermissionKind::TcpPorts, format!("{listen}:{target}"));
         if is_allowed {
             let doc =

@@ -46,14 +46,7 @@ impl ReleasePlanner<'_> {
 
         let reasons = Vec::from_iter(obstacles).join("; ");
         let message = format!("project {project} cannot fail over: {reasons}");
-        let mut ports = components
-            .iter()
-            .flat_map(|it| it.workload.published_ports());
-        let hint = if ports.next().is_some() || !closed_ports.is_empty() {
-            "route a port with `--host`, or remove it; `--allow tcp-ports` keeps a public TCP port open, unless it is for mail or taken. Otherwise use `--failover off`"
-        } else {
-            "keep the project's data in ordinary volumes that any node can take, or use `--failover off`"
-        };
+        let hint = "use `--failover off`, or change the project: its data must be in ordinary volumes, and each port needs a route (`--host`) or, if it is a public TCP port other than for mail, `--allow tcp-ports`";
         Err(ApiError::invalid(message).hint(hint))
     }
 
