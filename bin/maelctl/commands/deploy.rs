@@ -291,7 +291,7 @@ impl DeployArgs {
         }
         files.consent = Consent {
             rules: with_environment(self.allow.clone())?,
-            granted: consent::load().remove(&files.dir).unwrap_or_default(),
+            granted: consent::granted(&files.dir),
         };
         let translate = |files: &mut ComposeFiles, notes: &mut Notes| {
             let project = files.translate(!self.no_build, &diagnostics);

@@ -158,7 +158,6 @@ fields! { ContainerOptions {
     #[flag(Networking, 30, "BOOL", implicit_value = "true")]
     internal: "internal" flag() = false,
     /// Remove an environment variable that the image sets
-    #[flag(Runtime, 30, "NAME")]
     unset_env: "unset_env" with(words) = Vec::new(),
     /// Domain name of the container
     #[flag(Networking, 30, "NAME")]

@@ -161,15 +161,6 @@ pub(crate) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure>
             expect = VersionPrecondition::Version(current.version);
         }
     }
-    // A variable of the definition would win over `--unset-env`.
-    let hidden = args
-        .fields
-        .values
-        .get("unset_env")
-        .and_then(Value::as_array);
-    for variable in hidden.into_iter().flatten().filter_map(Value::as_str) {
-        changes.set(&format!("env.{variable}"), Value::Null);
-    }
 
     let mut changes = document(args, changes)?;
     for variable in unset {
@@ -336,7 +327,7 @@ mod tests {
                     --volume /a:/b:ro --network n --log-driver local --log-opt max-size=1m --label a=b --constraint zone=a \
                     --uses db,cache=redis --expose 9090 --protocol http --health-command true --cwd /app --port-variable false \
                     --tty --stdin-open --internal=false --domainname a.test --dns 192.0.2.1 --dns-search a.test --dns-opt ndots:1 \
-                    --unset-env A --group-add 9 --pid host --ipc host --uts host --userns-mode host --cgroup host \
+                    --group-add 9 --pid host --ipc host --uts host --userns-mode host --cgroup host \
                     --cpu-shares 2 --cpuset 0 --memswap-limit -1 --mem-swappiness 0 --oom-score-adj -5 --oom-kill-disable \
                     --device-cgroup-rule a --gpus all --runtime runsc --volume-driver {\"volume\":\"v\"} \
                     --global=false --user 1000 --hostname h --read-only --privileged --host-access --cap-add NET_ADMIN --cap-drop ALL \
@@ -367,6 +358,7 @@ mod tests {
                 "network_options",
                 "container_name",
                 "sleep",
+                "unset_env",
             ];
             let is_flag = !others.contains(&field.as_str());
             assert!(doc.get(field).is_some() == is_flag, "{field}");

@@ -21,8 +21,13 @@ fn file() -> Option<PathBuf> {
     Some(crate::config::xdg_dir("XDG_CONFIG_HOME", ".config")?.join("consent.json"))
 }
 
+/// The local permissions of the project in `dir`.
+pub(super) fn granted(dir: &Path) -> BTreeSet<Permission> {
+    load().remove(dir).unwrap_or_default()
+}
+
 /// The local permissions by project directory. An unreadable file grants nothing.
-pub(super) fn load() -> BTreeMap<PathBuf, BTreeSet<Permission>> {
+fn load() -> BTreeMap<PathBuf, BTreeSet<Permission>> {
     let read = || serde_json::from_slice(&fs::read(file()?).ok()?).ok();
     read().unwrap_or_default()
 }

@@ -178,9 +178,7 @@ fn print_merged(options: &Options, args: &DeployArgs, context: &Context) -> Resu
     let diagnostics = Diagnostics::default();
     let merged = ComposeFiles::open(options, &diagnostics).and_then(|mut files| {
         files.consent.rules.clone_from(&args.allow);
-        files.consent.granted = super::consent::load()
-            .remove(&files.dir)
-            .unwrap_or_default();
+        files.consent.granted = super::consent::granted(&files.dir);
         Some((files.merged(&diagnostics)?, files.name))
     });
 
@@ -218,9 +216,7 @@ pub(in crate::commands) fn local_project(
         return super::report_diagnostics(None, &diagnostics, context)
             .map_err(|failure| failure.hint("or name the project with -p"));
     };
-    files.consent.granted = super::consent::load()
-        .remove(&files.dir)
-        .unwrap_or_default();
+    files.consent.granted = super::consent::granted(&files.dir);
     Ok(Some(files))
 }
 
