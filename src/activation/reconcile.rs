@@ -47,6 +47,8 @@ impl Activation {
             self.drain_where(now.mono, &StopReason::Replaced, out, |_| true);
         } else if self.component.overrides.is_stopped {
             self.drain_where(now.mono, &StopReason::OperatorRequest, out, |_| true);
+        } else if self.component.overrides.access == VolumeAccess::Pausing {
+            self.hold_instances(now.mono, out);
         } else if self.component.overrides.access != VolumeAccess::Open {
             self.drain_where(now.mono, &StopReason::VolumeMoves, out, |_| true);
         } else if self.component.overrides.lease_fence != LeaseFence::Open {
@@ -73,8 +75,8 @@ impl Activation {
         self.schedule_load_check(now.mono);
     }
 
-    /// Keeps adopted instances serving while the boot fence is closed, or the project's gate says
-    /// to keep them. None is stopped, because it could not be replaced.
+    /// Keeps instances serving while the boot fence is closed, or their project stops in order.
+    /// None is stopped, because it could not be replaced.
     fn hold_instances(&mut self, now: Mono, out: &mut Vec<Effect>) {
         self.thaw(out);
         self.check(now, out);

@@ -17,7 +17,7 @@ pub(super) enum StopReason {
     Removed,
     /// An operator stopped the instance or its component.
     OperatorRequest,
-    /// An operator is moving or restoring the instance's volume.
+    /// An operator is moving or restoring a volume of the instance, or of its project.
     VolumeMoves,
     /// Replaced by an instance of the current definition.
     Replaced,
@@ -76,7 +76,7 @@ impl fmt::Display for StopReason {
         match self {
             Self::Removed => f.write_str("component removed"),
             Self::OperatorRequest => f.write_str("requested by an operator"),
-            Self::VolumeMoves => f.write_str("the instance's volume is being moved or restored"),
+            Self::VolumeMoves => f.write_str("a volume that it needs is being moved or restored"),
             Self::Replaced => f.write_str("replaced by the current release"),
             Self::Unhealthy => f.write_str("replaced after failed health checks"),
             Self::NoMemoryForReplacement => {

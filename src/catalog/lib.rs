@@ -377,6 +377,14 @@ impl ComponentDefinitions for Catalog {
         self.read().possible_dependencies(name)
     }
 
+    fn members(&self, project: &ProjectName) -> Vec<Arc<Component>> {
+        let definitions = self.read();
+        let row = definitions.projects.get(project).into_iter();
+        row.flat_map(|row| &row.members.components)
+            .filter_map(|name| Some(Arc::clone(&definitions.component(name)?.value)))
+            .collect()
+    }
+
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
         maelstrom_registry::stop_order::stop_order(&self.read(), running)
     }

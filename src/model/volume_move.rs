@@ -59,6 +59,9 @@ pub enum Stage {
 pub enum VolumeAccess {
     #[default]
     Open,
+    /// Like `Paused`, but running instances stay until their clients have exited. Only the node derives
+    /// this, for the services of a project.
+    Pausing,
     /// Temporarily denied while the volume is copied from this node or restored in place. Events
     /// are queued meanwhile.
     Paused,

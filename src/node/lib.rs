@@ -19,6 +19,7 @@ pub mod instances;
 mod known;
 mod load;
 mod project_leases;
+mod project_moves;
 mod rollout;
 pub mod sleep;
 mod start_order;
@@ -91,6 +92,11 @@ pub trait ComponentDefinitions: Debug + Send + Sync {
     /// The other services on the node of a service's project that do not depend on it, each with
     /// whether the service declares that it depends on them. Those come first.
     fn possible_dependencies(&self, _: &ComponentName) -> Vec<(ComponentName, bool)> {
+        Vec::new()
+    }
+
+    /// The components of a project, wherever they run.
+    fn members(&self, _: &ProjectName) -> Vec<Arc<Component>> {
         Vec::new()
     }
 
@@ -235,6 +241,8 @@ pub struct Node {
     has_planned: bool,
     instances: InstanceManager,
     projects: SleepingProjects,
+    /// The projects whose events are held, because their volumes move or are restored.
+    moves: BTreeMap<ProjectName, project_moves::ProjectMove>,
     /// The projects whose lease does not let them run, and the fence of their components.
     closed_leases: (BTreeSet<ProjectName>, LeaseFence),
     /// The services whose next start waits for that of another, each with that other one.
@@ -312,6 +320,7 @@ impl Node {
             has_planned: false,
             instances,
             projects: SleepingProjects::default(),
+            moves: BTreeMap::new(),
             closed_leases: Default::default(),
             deferred: BTreeMap::new(),
             keeps_instances: false,
@@ -612,8 +621,13 @@ impl Node {
 
     /// Returns the effective definition, including operator overrides.
     fn component(&self, name: &ComponentName) -> Option<(Arc<Component>, String)> {
-        let (mut component, fingerprint) = self.definitions.component(name)?;
-        let access = component.access(self.view.me());
+        let (component, fingerprint) = self.definitions.component(name)?;
+        Some((self.with_overrides(component), fingerprint))
+    }
+
+    /// Adds what keeps a component from running on this node.
+    fn with_overrides(&self, mut component: Arc<Component>) -> Arc<Component> {
+        let access = self.access(&component);
         if access != component.overrides.access {
             Arc::make_mut(&mut component).overrides.access = access;
         }
@@ -628,14 +642,18 @@ impl Node {
             // The binding may still be on its way, and name another node that had this name.
             Arc::make_mut(&mut component).overrides.boot_fence = BootFence::Syncing;
         }
-        Some((component, fingerprint))
+        component
     }
 
     fn define(&mut self, name: &ComponentName, now: Now) {
-        let input = match self.component(name) {
-            Some((component, fingerprint)) => ActivationInput::Define(component, fingerprint),
+        let input = match self.definitions.component(name) {
+            Some((component, fingerprint)) => {
+                self.watch_move(&component, now.mono);
+                ActivationInput::Define(self.with_overrides(component), fingerprint)
+            }
             None => ActivationInput::Remove,
         };
+
         // The component may be leaving one project, or joining one.
         self.touch_project(name);
         self.instances.handle(name.clone(), input, now);

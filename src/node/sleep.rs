@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use super::status::{self, StatusView};
 use super::{Node, Output};
+pub(super) use gate::is_awaited;
 use gate::{Gate, Observation};
 use pressure::Pressure;
 
@@ -439,7 +440,7 @@ impl Node {
             && self.members(name).any(follows_job)
             && (waking >= Some(WAKE_TIMEOUT)
                 || self.members(name).all(|it| {
-                    follows_job(it) || !gate::is_awaited(it.start_state(now.mono), Duration::ZERO)
+                    follows_job(it) || !is_awaited(it.start_state(now.mono), Duration::ZERO)
                 }));
         let mut inputs = Vec::new();
         for member in self.members(name) {

@@ -8,9 +8,29 @@
 use maelstrom_activation::{ActivationInput, StartState, UnreadyDependency};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::{Mono, Now};
+use maelstrom_model::Component;
 use maelstrom_model::failure::Phase;
 
 use super::Node;
+use super::status::StatusView;
+
+impl StatusView {
+    /// The start state of a service, as far as the reports of all nodes show it.
+    pub fn start_state(&self, service: &Component, now: Mono) -> StartState {
+        let name = &service.name;
+        if service.is_completed() {
+            StartState::Unneeded
+        } else if self.instance_reports(name).any(|it| it.serves()) {
+            StartState::Ready(now)
+        } else if self.start_failures(name).any(|it| it.count > 0) {
+            StartState::Down
+        } else if self.instance_reports(name).next().is_some() {
+            StartState::Started
+        } else {
+            StartState::Blocked
+        }
+    }
+}
 
 impl Node {
     /// The start state of a component. `None` if this node has not loaded it.

@@ -52,12 +52,13 @@ impl Node {
                 self.run_instances(now),
                 self.run_scheduler(now),
                 self.run_boot_fence(now),
+                self.run_moves(now),
                 self.run_gates(now),
                 self.run_assignments(now),
                 self.run_leases(now),
                 self.drain_bound_instances(),
             ];
-            if made_progress == [false; 8] {
+            if made_progress == [false; 9] {
                 return self.run_status_sync(now);
             }
         }

@@ -223,6 +223,11 @@ impl DispatchState {
         self.instance.as_ref()
     }
 
+    /// Whether a peer has forwarded the request.
+    pub fn is_forwarded(&self) -> bool {
+        self.scope == DispatchScope::Node
+    }
+
     /// Whether no instance in the scope will get the request. Never true for [`DispatchScope::Cluster`].
     pub fn is_exhausted(&self) -> bool {
         match self.scope {

@@ -120,6 +120,11 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Reserves a slot in which an event can wait for its project to move. `None` if too many do.
+    fn move_slot(&self) -> Option<SemaphorePermit<'_>> {
+        None
+    }
+
     /// Reserves a slot in which an event that no node accepts can wait for a restarting peer, or
     /// for the component to restart on its volume's new node. `None` if neither applies, or too
     /// many events are waiting.

@@ -26,6 +26,9 @@ const REJECTION_GRACE: Duration = Duration::from_millis(100);
 /// Retry interval of an event that waits for a restarting peer.
 const RESTART_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What a move leaves of an event's timeout, for one attempt to deliver it.
+const LAST_ATTEMPT: Duration = Duration::from_secs(1);
+
 /// Time after which a browser that waits for a wake gets a page that says so.
 const NAVIGATION_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -105,6 +108,8 @@ pub(super) struct Delivery<'a> {
     /// events use a local instance whenever one has a free permit.
     pub(super) is_balanced: bool,
     pub(super) purpose: Purpose,
+    /// Whether the event comes from the component's own project, which needs it to stop and to start.
+    pub(super) is_own_call: bool,
     /// Whether the event loads a page of a project that sleeps in a browser.
     pub(super) is_navigation: bool,
     /// Held from a redirect until the event counts as a peer's load or is queued again.
@@ -163,6 +168,7 @@ impl<'a> Delivery<'a> {
             waited: Duration::ZERO,
             is_balanced: false,
             purpose: Purpose::Own,
+            is_own_call: false,
             is_navigation: false,
             forwarding: None,
         }
@@ -187,6 +193,11 @@ impl<'a> Delivery<'a> {
     ) -> Result<DeliveryOutcome<C::Response>, Failure> {
         let project_use = self.purpose.begin(self.endpoints);
         while !dispatch.is_exhausted() {
+            // Only the node that an event enters at knows where it comes from.
+            if self.endpoints.is_held() && !self.is_own_call && !dispatch.is_forwarded() {
+                Box::pin(self.wait_for_move()).await;
+            }
+
             let balanced = dispatch.balance(|| self.better_peer());
             let mut permit = match balanced {
                 Some(_) => None,
@@ -266,6 +277,23 @@ impl<'a> Delivery<'a> {
             dispatch.instance_failed(is_sent);
         }
         Ok(DeliveryOutcome::Redirect(self.forwarding.take()))
+    }
+
+    /// Waits until the component's project runs again after a move or restore.
+    ///
+    /// An event that cannot wait any longer is dispatched as usual: the service that keeps the project
+    /// waiting may not be one that it needs.
+    async fn wait_for_move(&mut self) {
+        let admission = self.admission;
+        let Some(_slot) = admission.move_slot() else {
+            return;
+        };
+        self.forwarding = None;
+
+        while self.endpoints.is_held() && admission.now().after(LAST_ATTEMPT) < self.start_by {
+            tokio::time::sleep(RESTART_RETRY_INTERVAL).await;
+            self.waited += RESTART_RETRY_INTERVAL;
+        }
     }
 
     /// Waits one retry interval if the failure may be due to a restarting peer or a volume handover,

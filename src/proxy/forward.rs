@@ -294,6 +294,7 @@ impl Forwarder {
         let (mut delivery, mut sender) = self.prepare(live, target.port, limit, &request, dispatch);
         if target.is_own_call {
             delivery.purpose = Purpose::Own;
+            delivery.is_own_call = true;
         }
         let is_client_request =
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();

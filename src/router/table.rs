@@ -41,7 +41,7 @@ pub struct RouteTarget {
     pub upstream_tls: Option<String>,
     /// Whether the route's host is a `localhost` name.
     pub is_local: bool,
-    /// Whether the requests are service mesh calls within a project that sleeps.
+    /// Whether the requests are service mesh calls within a project.
     pub is_own_call: bool,
 }
 

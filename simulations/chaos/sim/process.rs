@@ -68,6 +68,15 @@ impl ComponentDefinitions for ComponentCatalog {
         false
     }
 
+    fn members(&self, project: &ProjectName) -> Vec<Arc<Component>> {
+        let all = self.all();
+        let components = all.values().map(|(component, _)| component);
+        components
+            .filter(|it| it.declared_project() == Some(project))
+            .cloned()
+            .collect()
+    }
+
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
         let clients = |server| {
             let is_client = |name: &&ComponentName| self.tiers.get(*name) > self.tiers.get(server);

@@ -422,6 +422,7 @@ pub struct EndpointSet {
     pub usage: Usage,
     /// Whether other nodes have ready instances.
     has_peers: AtomicBool,
+    is_held: AtomicBool,
     outliers: ArcSwap<Vec<Outlier>>,
 }
 
@@ -440,8 +441,18 @@ impl EndpointSet {
             starting: Mutex::default(),
             usage: Usage::default(),
             has_peers: AtomicBool::new(false),
+            is_held: AtomicBool::new(false),
             outliers: ArcSwap::default(),
         }
+    }
+
+    /// Whether events from outside the component's project must wait, because that is being moved.
+    pub fn is_held(&self) -> bool {
+        self.is_held.load(Ordering::Relaxed)
+    }
+
+    pub fn set_held(&self, is_held: bool) {
+        self.is_held.store(is_held, Ordering::Relaxed);
     }
 
     /// Returns the metrics recorder of the revision with this fingerprint, creating it if needed.

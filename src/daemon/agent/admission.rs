@@ -30,7 +30,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use super::task::{INBOX_CAPACITY, Message};
 use crate::context::Context;
 
-/// Maximum number of events that wait for restarting nodes and volume handovers.
+/// Maximum number of events that wait for restarting nodes, and of those that wait for moves.
 const RESTART_WAITERS_MAX: usize = 4096;
 
 /// The data plane's handle to the node task.
@@ -46,6 +46,8 @@ pub(crate) struct AdmissionHandle {
     missed: Arc<AtomicBool>,
     tickets: AtomicU64,
     restart_waiters: Semaphore,
+    /// Separate, so that a long move leaves room for the events of other projects.
+    move_waiters: Semaphore,
 }
 
 impl AdmissionHandle {
@@ -62,21 +64,20 @@ impl AdmissionHandle {
             missed,
             tickets: AtomicU64::new(1),
             restart_waiters: Semaphore::new(RESTART_WAITERS_MAX),
+            move_waiters: Semaphore::new(RESTART_WAITERS_MAX),
         }
     }
 
     /// Fails unless this node runs or could run an instance of the component, which is required to
     /// queue an event here.
     fn check_can_run(&self, component: &Component) -> Result<(), Failure> {
-        // Also check the latest definition, because the component's volume may have moved to this
-        // node since the event arrived.
-        let can_now = || {
-            let live = self.context.catalog.live(&component.name);
-            live.is_some_and(|(current, _)| self.view.can_wait(&current))
-        };
-        if self.view.can_wait(component) || can_now() {
+        // The component may have moved to this node, or away from it, since the event arrived.
+        let live = self.context.catalog.live(&component.name);
+        let component = live.as_ref().map_or(component, |(current, _)| current);
+        if self.view.can_wait(component) {
             return Ok(());
         }
+
         let placement = self.view.placement();
         let mut reason = placement.explain_no_fit(&scheduler::needs(component));
         if let Some(binding) = &component.home
@@ -222,6 +223,10 @@ impl Admission for AdmissionHandle {
 
     fn is_isolated(&self) -> bool {
         self.context.cluster.members.load().is_isolated()
+    }
+
+    fn move_slot(&self) -> Option<SemaphorePermit<'_>> {
+        self.move_waiters.try_acquire().ok()
     }
 
     fn restart_slot(&self, component: &Component) -> Option<SemaphorePermit<'_>> {

@@ -265,7 +265,9 @@ impl ExecSessions {
         let (component, _) = self.live(name)?;
         match component.access(self.agent.context.me.node) {
             VolumeAccess::Open => Ok(()),
-            VolumeAccess::Paused | VolumeAccess::Stale => Err(SessionError::VolumeMoving),
+            VolumeAccess::Pausing | VolumeAccess::Paused | VolumeAccess::Stale => {
+                Err(SessionError::VolumeMoving)
+            }
         }
     }
 

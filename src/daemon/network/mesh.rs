@@ -27,6 +27,7 @@ use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::connections::{Admission, ClientKey, Connections, Limits, Server};
 use maelstrom_io::{tcp_peer, workers};
+use maelstrom_model::Component;
 use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::component::Kind;
 use maelstrom_proxy::components::ComponentLookup as _;
@@ -291,13 +292,7 @@ impl MeshState {
             return self.failed(&stream, connection_info.local, caller, &reason);
         }
         let instance = instance.clone();
-        let is_own_call = live.0.sleeps_with_project()
-            && self
-                .agent
-                .context
-                .catalog
-                .live(&caller.component())
-                .is_some_and(|(from, _)| from.sleeps_with() == live.0.sleeps_with());
+        let is_own_call = self.is_own_call(&caller.component(), &live.0);
         let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
         let port = requested_port.and_then(|port| live.0.port_for_caller(port));
         if port.is_none() && live.0.speaks_http() {
@@ -344,6 +339,18 @@ impl MeshState {
             }
             drop(permit);
         });
+    }
+
+    /// Whether a call stays within a project, so that it neither wakes that nor waits for its move.
+    fn is_own_call(&self, caller: &ComponentName, callee: &Component) -> bool {
+        let definitions = self.agent.context.catalog.read();
+        if let Some(project) = callee.sleeps_with() {
+            let caller = definitions.component(caller);
+            return caller.is_some_and(|it| it.value.sleeps_with() == Some(project));
+        }
+
+        let project = definitions.projects.containing(&callee.name);
+        project.is_some_and(|(_, it)| it.members.components.contains(caller))
     }
 
     /// Resets the connection and writes the reason to the caller's log.

@@ -205,7 +205,7 @@ impl Gate {
 }
 
 /// Whether a wake that has lasted for `elapsed` still waits for a component.
-pub(super) fn is_awaited(state: StartState, elapsed: Duration) -> bool {
+pub(crate) fn is_awaited(state: StartState, elapsed: Duration) -> bool {
     state.is_starting() || (state == StartState::Blocked && elapsed < WAKE_TIMEOUT)
 }
 

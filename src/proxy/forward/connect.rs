@@ -172,6 +172,7 @@ impl Forwarder {
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = WAITING_MEMORY;
         delivery.is_connection = true;
+        delivery.is_own_call = is_own;
         if !is_own {
             let describe = || format!("a connection to {}", live.0.name);
             delivery.purpose = Purpose::using(&live.0, describe);

@@ -22,6 +22,7 @@ mod drill;
 mod failover;
 mod fencing;
 mod freeze;
+mod maintenance;
 mod offsite;
 mod pitr;
 mod projects;

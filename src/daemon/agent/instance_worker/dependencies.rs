@@ -20,18 +20,7 @@ impl Agent {
             let state = self.inspect(move |node| node.start_state(&name, now)).await;
             return state.flatten().unwrap_or(StartState::Blocked);
         }
-        let status = self.context.view.status();
-        if service.is_completed() {
-            StartState::Unneeded
-        } else if status.instance_reports(&name).any(|it| it.serves()) {
-            StartState::Ready(now)
-        } else if status.start_failures(&name).any(|it| it.count > 0) {
-            StartState::Down
-        } else if status.instance_reports(&name).next().is_some() {
-            StartState::Started
-        } else {
-            StartState::Blocked
-        }
+        self.context.view.status().start_state(service, now)
     }
 
     /// Resolves once another service that this one may depend on is down.

@@ -10,6 +10,7 @@ use futures_util::TryStreamExt as _;
 use maelstrom_base::id::ComponentName;
 use maelstrom_gossip::Peer;
 use maelstrom_io::telemetry;
+use maelstrom_model::component::Kind;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failover::Lease;
 use maelstrom_model::volume_move::{Stage, VolumeMove};
@@ -222,9 +223,8 @@ pub(crate) async fn until_unused(
     let context = &agent.context;
     let stopped = async {
         loop {
-            let group = context.catalog.read().group(numbers.keys().cloned());
             let mut instances = 0;
-            for name in group.components.into_keys() {
+            for name in interrupted(context, numbers) {
                 instances += count_instances(agent, name).await?;
             }
             let is_current = |last: &VolumeMove, number| last.number == number;
@@ -248,6 +248,22 @@ pub(crate) async fn until_unused(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+/// The components that stop for a move: those that mount its volumes, and the other services on
+/// their project's node.
+fn interrupted(context: &Context, numbers: &MoveSequenceNumbers) -> BTreeSet<ComponentName> {
+    let definitions = context.catalog.read();
+    let mut all = BTreeSet::new();
+    for (name, user) in definitions.group(numbers.keys().cloned()).components {
+        all.insert(name);
+        if let Some(project) = user.locality().project() {
+            let services = definitions.colocated_services(project).into_iter();
+            let services = services.filter(|it| it.kind != Kind::Job);
+            all.extend(services.map(|it| it.name.clone()));
+        }
+    }
+    all
 }
 
 /// Fails if a container that this node cannot stop writes to one of the volumes.
