@@ -4,6 +4,7 @@
 //! Each blob uses its own stream: an 8-byte size, then the content. A node without the blob closes
 //! the stream.
 
+mod images;
 pub(crate) mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,11 +126,24 @@ impl ClusterBlobs {
         self.context.cluster.gather_all(&request).await.responses
     }
 
-    /// Ensures `bytes` of free disk space, evicting unreferenced blobs if necessary.
+    /// Removes the images and uploads that nothing needs, without their usual day of retention.
+    pub(crate) async fn collect_garbage(&self) {
+        self.sweep(BLOB_RETENTION_MIN).await;
+
+        // A node without components may have lost its state, which a backup is about to restore.
+        if self.context.catalog.read().names().next().is_none() {
+            return;
+        }
+        for name in self.unused_images().await {
+            self.remove_image(&name, "the disk is short of space").await;
+        }
+    }
+
+    /// Ensures `bytes` of free disk space, collecting garbage if necessary.
     pub(crate) async fn ensure_free_space(&self, bytes: u64) -> Result<(), TransferError> {
         let check = || self.on_disk(move |store| store.check_free_space(bytes));
         if check().await.is_err() {
-            self.sweep(BLOB_RETENTION_MIN).await;
+            self.collect_garbage().await;
         }
         check().await
     }

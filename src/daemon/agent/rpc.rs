@@ -20,7 +20,6 @@ use super::Agent;
 use super::deliveries::{JobLocation, JobSearch};
 use super::task::Message;
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::context::Context;
 
 /// Lists the node's instances of one component, or of all.
 #[derive(Debug, Serialize, Deserialize)]
@@ -145,15 +144,22 @@ impl Rpc for PullImage {
     /// A large image on a slow link is not a failure, and a stalled pull has its own timeout.
     const TIMEOUT: Duration = Duration::from_hours(1);
     type Response = ();
-    type State = Context;
+    type State = Agent;
 
-    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+        let context = &agent.context;
         let component = Component::parse_stored(&self.0, &self.1, &[]).map_err(RpcError::remote)?;
         let component = context.catalog.with_login(Arc::new(component));
         let Workload::Image(image) = &component.workload else {
             return Ok(());
         };
-        let pulled = context.runtime.pull(image).await;
+
+        let mut pulled = context.runtime.pull(image).await;
+        // Docker passes the kernel's error on only as text.
+        if matches!(&pulled, Err(error) if error.reason.contains("no space left on device")) {
+            agent.blobs.collect_garbage().await;
+            pulled = context.runtime.pull(image).await;
+        }
         pulled.map_err(|error| RpcError::Remote(error.reason))
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<releases::rpc::GetLockHolder>(&context.catalog)
         .route::<agent::route_probe::RouteProbe>(context)
         .route::<releases::rpc::HasStopped>(agent)
-        .route::<agent::rpc::PullImage>(context)
+        .route::<agent::rpc::PullImage>(agent)
         .route::<monitor::doctor::Diagnose>(&node)
         .route::<monitor::nodes::DescribeNode>(&node)
         .route::<monitor::rpc::GetHistory>(monitor)

@@ -136,7 +136,7 @@ impl From<&Row> for SettingRow {
 }
 
 impl SettingRow {
-    pub(crate) fn row(&self) -> Row {
+    pub fn row(&self) -> Row {
         // Invalid base64 yields an empty row, which readers treat as corrupt.
         let bytes = BASE64_STANDARD.decode(&self.1).unwrap_or_default().into();
         let format = self.0;
@@ -221,11 +221,13 @@ impl ProjectState {
 
     /// Iterates over the components' artifacts.
     pub fn artifacts(&self) -> impl Iterator<Item = Artifact> {
-        let all = self
-            .components
-            .iter()
-            .filter_map(|(name, component)| Component::parse_lossy(name, &component.doc));
-        all.flat_map(|component| component.artifacts())
+        self.definitions().flat_map(|it| it.artifacts())
+    }
+
+    /// The components, without the fields that this version does not know.
+    pub fn definitions(&self) -> impl Iterator<Item = Component> {
+        let all = self.components.iter();
+        all.filter_map(|(name, component)| Component::parse_lossy(name, &component.doc))
     }
 }
 

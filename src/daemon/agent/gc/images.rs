@@ -1,19 +1,13 @@
 //! Publishes this node's images for locality-aware placement, and garbage-collects unreferenced
-//! ones.
-//!
-//! Only images that this node pulled are ever removed.
+//! ones: after a day, or at once if a disk is nearly full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
-use maelstrom_catalog::Catalog;
-use maelstrom_model::component::Workload;
-use maelstrom_model::image::ImageRef;
+use maelstrom_model::alert::ProblemKind;
 use maelstrom_node::status::image_hash;
-use maelstrom_runtime::Runtime;
 use tokio::sync::watch;
 
 use crate::agent::Agent;
@@ -52,6 +46,13 @@ impl ImageController {
             next_cleanup: Mono(0),
         }
     }
+
+    fn is_disk_short(&self) -> bool {
+        let view = &self.agent.context.view;
+        let status = view.status();
+        let own = status.nodes.get(&view.me());
+        own.is_some_and(|info| info.problems.iter().any(|it| it.kind == ProblemKind::Disk))
+    }
 }
 
 impl LocalController for ImageController {
@@ -67,13 +68,15 @@ impl LocalController for ImageController {
         self.agent
             .update_info(move |info| info.images = hashes)
             .await;
+
+        let blobs = &self.agent.blobs;
         let now = context.clock.mono();
-        if self.next_cleanup <= now {
+        if self.is_disk_short() {
+            blobs.collect_garbage().await;
+        } else if self.next_cleanup <= now {
             self.next_cleanup = now.after(CLEANUP_INTERVAL);
-            let catalog = Arc::clone(&context.catalog);
-            let needed = tokio::task::spawn_blocking(move || needed(&catalog)).await?;
-            for name in self.gc_candidates.due(&names, &needed, now) {
-                remove(&*context.runtime, &name).await;
+            for name in self.gc_candidates.due(blobs.unused_images().await, now) {
+                blobs.remove_image(&name, "unused for a day").await;
             }
         }
         Ok(())
@@ -85,52 +88,16 @@ impl LocalController for ImageController {
     }
 }
 
-async fn remove(runtime: &dyn Runtime, name: &str) {
-    match runtime.remove_image(name).await {
-        Ok(()) => tracing::info!(image = name, "removed an unused image"),
-        Err(error) => tracing::debug!(image = name, %error, "cannot remove an image; will retry"),
-    }
-}
-
-/// Local names of the images referenced by any current or past revision. Blocks for a few
-/// milliseconds per hundred components.
-fn needed(catalog: &Catalog) -> BTreeSet<String> {
-    let names: Vec<ComponentName> = catalog.read().names().cloned().collect();
-    let mut references = Vec::new();
-    for name in names {
-        // Lock per component, to avoid blocking writers.
-        let definitions = catalog.read();
-        let component = definitions.component(&name).map(|entry| &entry.value);
-        if let Some(Workload::Image(image)) = component.map(|component| &component.workload) {
-            references.push(image.resolved_reference());
-        }
-        let docs = definitions.unparsed_documents(&name);
-        references.extend(docs.iter().filter_map(|doc| {
-            let pinned = doc.get("pinned").and_then(|name| name.as_str());
-            let name = pinned.or_else(|| doc.get("image")?.as_str());
-            name.map(str::to_owned)
-        }));
-    }
-    let references = references.iter();
-    let images = references.filter_map(|name| ImageRef::parse(name).ok()?.kept());
-    images.map(|image| image.to_string()).collect()
-}
-
 /// Unreferenced images pulled by this node, with the time each was first seen unreferenced.
 #[derive(Debug, Default)]
 struct GcCandidates(BTreeMap<String, Mono>);
 
 impl GcCandidates {
-    /// Returns the images to remove.
-    fn due(&mut self, names: &[String], needed: &BTreeSet<String>, now: Mono) -> Vec<String> {
-        let is_unreferenced = |name: &&String| {
-            ImageRef::parse(name).is_ok_and(|image| image.is_kept()) && !needed.contains(*name)
-        };
-        let unreferenced = names.iter().filter(is_unreferenced);
+    /// Takes the images that are `unused` now, and returns those to remove.
+    fn due(&mut self, unused: Vec<String>, now: Mono) -> Vec<String> {
         let since = |name: &String| self.0.get(name).copied().unwrap_or(now);
-        self.0 = unreferenced
-            .map(|name| (name.clone(), since(name)))
-            .collect();
+        self.0 = unused.iter().map(|it| (it.clone(), since(it))).collect();
+
         let due = self
             .0
             .iter()
@@ -144,38 +111,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pulled_image_is_removed_a_day_after_last_reference() {
-        let tags = [
-            "app:maelstrom-0000000000000000000000000000000a",
-            "app:maelstrom-0000000000000000000000000000000b",
-            "app:1",
-        ];
-        let names = tags.map(str::to_owned);
-        let hours = |hours: u64| Mono(0).after(Duration::from_secs(hours * 3600));
-        let both = names.clone().into();
-        let only_first = [names[0].clone()].into();
-        let mut gc_candidates = GcCandidates::default();
-        assert!(gc_candidates.due(&names, &both, hours(0)).is_empty());
-        assert!(
-            gc_candidates
-                .due(&names, &only_first, hours(100))
-                .is_empty()
-        );
-        assert!(
-            gc_candidates
-                .due(&names, &only_first, hours(123))
-                .is_empty()
-        );
-        assert_eq!(
-            gc_candidates.due(&names, &only_first, hours(124)),
-            [names[1].clone()]
-        );
+    fn an_image_is_removed_a_day_after_its_last_reference() {
+        let mut candidates = GcCandidates::default();
+        let mut due_at = |hour: u64, unused: &[&str]| {
+            let unused = unused.iter().map(|it| (*it).to_owned()).collect();
+            candidates.due(unused, Mono(0).after(Duration::from_hours(hour)))
+        };
+
+        assert!(due_at(100, &["old"]).is_empty());
+        assert!(due_at(123, &["old", "new"]).is_empty());
+        assert_eq!(due_at(124, &["old", "new"]), ["old"]);
+
         // A rollback references the image again.
-        assert!(gc_candidates.due(&names, &both, hours(125)).is_empty());
-        assert!(
-            gc_candidates
-                .due(&names, &only_first, hours(126))
-                .is_empty()
-        );
+        assert!(due_at(125, &[]).is_empty());
+        assert!(due_at(126, &["old"]).is_empty());
     }
 }
