@@ -16,7 +16,7 @@ pub(crate) mod error_response;
 mod forward_auth;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
-mod htpasswd;
+pub mod htpasswd;
 pub mod log_sink;
 pub(crate) mod meter;
 mod policy;

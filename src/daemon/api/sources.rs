@@ -103,6 +103,8 @@ pub(super) async fn put_source(
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
     context.preflight(|change| _ = change.sources.insert(name.clone(), Some(new.clone())))?;
+    ReleasePlanner::of(&context).check_password_file(&new, None)?;
+
     let old_type = context
         .catalog
         .read()

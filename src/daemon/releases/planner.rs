@@ -162,6 +162,7 @@ impl<'a> ReleasePlanner<'a> {
             events_of,
         });
         plan.name = owner.as_str().to_owned();
+        self.check_password_files(target)?;
         sources::plan(
             &mut plan,
             &self.catalog.read(),

@@ -30,12 +30,31 @@ const HASH_PREFIXES: [&str; 9] = [
     "$2a$", "$2b$", "$2x$", "$2y$", "$apr1$", "$1$", "$5$", "$6$", "{SHA}",
 ];
 
+/// A line of a password file with which nobody can log in. The file is secret, so this has only the
+/// line's number.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the hash on line {0} is not bcrypt with a cost of at most {COST_MAX}; replace the line with the output of `htpasswd -nB USER`"
+)]
+pub struct UnsupportedHash(usize);
+
+/// Checks that every password of a file can be verified.
+pub fn check(file: &[u8]) -> Result<(), UnsupportedHash> {
+    for (index, line) in file.split(|byte| *byte == b'\n').enumerate() {
+        if let Some((_, stored)) = split(line.trim_ascii())
+            && is_hash(stored)
+            && !is_supported(stored)
+        {
+            return Err(UnsupportedHash(index + 1));
+        }
+    }
+    Ok(())
+}
+
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LoginError {
     #[error("invalid username or password")]
     Invalid,
-    #[error("unsupported password hash")]
-    UnsupportedHash,
     #[error("too many concurrent login attempts")]
     Busy,
 }
@@ -64,10 +83,7 @@ impl Verifier {
             .collect();
         let mut result = Err(LoginError::Invalid);
         for (_, stored) in entries {
-            if HASH_PREFIXES
-                .iter()
-                .any(|prefix| stored.starts_with(prefix.as_bytes()))
-            {
+            if is_hash(stored) {
                 result = self.verify_hash(client, stored, password).await;
             } else if secrets_match(stored, password) {
                 result = Ok(());
@@ -90,13 +106,11 @@ impl Verifier {
         if is_cached() {
             return Ok(());
         }
-        let hash = String::from_utf8_lossy(hash).into_owned();
-        if !hash
-            .parse::<bcrypt::HashParts>()
-            .is_ok_and(|parts| parts.get_cost() <= COST_MAX)
-        {
-            return Err(LoginError::UnsupportedHash);
+        if !is_supported(hash) {
+            return Err(LoginError::Invalid);
         }
+
+        let hash = String::from_utf8_lossy(hash).into_owned();
         let queue = self.queue_of(client)?;
         let turn = tokio::time::timeout(WAIT_MAX, queue.lock()).await;
         let _turn = turn.map_err(|_| LoginError::Busy)?;
@@ -155,6 +169,16 @@ pub(super) fn secrets_match(a: &[u8], b: &[u8]) -> bool {
     digest(&SHA256, a).as_ref() == digest(&SHA256, b).as_ref()
 }
 
+fn is_hash(stored: &[u8]) -> bool {
+    let mut prefixes = HASH_PREFIXES.iter();
+    prefixes.any(|prefix| stored.starts_with(prefix.as_bytes()))
+}
+
+fn is_supported(hash: &[u8]) -> bool {
+    let parts = String::from_utf8_lossy(hash).parse::<bcrypt::HashParts>();
+    parts.is_ok_and(|parts| parts.get_cost() <= COST_MAX)
+}
+
 /// Splits `USER:PASSWORD`. Returns `None` for a comment.
 fn split(line: &[u8]) -> Option<(&[u8], &[u8])> {
     let colon = line.iter().position(|byte| *byte == b':')?;
@@ -177,6 +201,15 @@ mod tests {
         IpAddr::from([192, 0, 2, number]).into()
     }
 
+    #[test]
+    fn a_file_is_usable_if_each_password_is_plaintext_or_cheap_bcrypt() {
+        let with = |line: &str| check(format!("# a:$1$\nann:hush\n{EVE}\n{line}").as_bytes());
+
+        assert_eq!(with(""), Ok(()));
+        assert_eq!(with("md5:$apr1$a$b"), Err(UnsupportedHash(4)));
+        assert_eq!(with(&EVE.replace("$05$", "$15$")), Err(UnsupportedHash(4)));
+    }
+
     #[tokio::test]
     async fn passwords_match_plaintext_or_bcrypt_but_never_the_hash_itself() {
         let slow = EVE.replace("eve:$2y$05", "slow:$2y$31");
@@ -193,8 +226,8 @@ mod tests {
             ("#old:x", Err(LoginError::Invalid)),
             ("eve:one", Err(LoginError::Invalid)),
             (EVE, Err(LoginError::Invalid)),
-            ("slow:hush", Err(LoginError::UnsupportedHash)),
-            ("md5:$apr1$a$b", Err(LoginError::UnsupportedHash)),
+            ("slow:hush", Err(LoginError::Invalid)),
+            ("md5:$apr1$a$b", Err(LoginError::Invalid)),
         ] {
             let result = verifier.verify(client(1), file.as_bytes(), login.as_bytes());
             assert_eq!(result.await, expected, "{login}");

@@ -126,11 +126,6 @@ pub(super) async fn check_credentials(
             Ok(()) => return Ok(()),
             Err(LoginError::Invalid) => {}
             Err(LoginError::Busy) => return Err(RequestRejection::RateLimited(htpasswd::WAIT_MAX)),
-            Err(LoginError::UnsupportedHash) => server.limited(
-                address.into(),
-                "failed basic auth: unsupported password hash (expected bcrypt with a cost of at most \
-                 14); generate a new hash with `htpasswd -nB USER`",
-            ),
         }
     }
     Err(RequestRejection::Unauthorized(match basic {
