@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use crate::volume_restore::VolumeEpochs;
 
 pub use claim::Claim;
-pub use machine::{Action, Facts, Failover, RecoveryPoint, Standby};
+pub use machine::{Action, Facts, Failover, RecoveryPoint, SNAPSHOT_INTERVAL, Standby};
 
 /// The allowed lease durations.
 pub const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_mins(1)..=Duration::from_hours(1);

@@ -17,7 +17,7 @@ use super::{ApiContext, ApiResult, ApiState};
 use crate::volumes::removal::{self, Removal, node_of, removal_failed};
 use crate::volumes::rpc::{ListVolumes, RemoveVolume, volume_users};
 use crate::volumes::snapshots::owners;
-use crate::volumes::status::{node_name, outage, statuses};
+use crate::volumes::status::{effective_policy, node_name, outage, statuses};
 use crate::volumes::{conflict, is_stale};
 
 /// Lists the volumes on all nodes with their snapshot status, including the volumes of nodes that
@@ -36,7 +36,7 @@ pub(super) async fn list_volumes(
             .iter()
             .find(|status| status.name == volume.name && status.node.to_string() == volume.node_id);
         volume.bytes = status.and_then(|status| status.bytes);
-        let policy = context.catalog.read().snapshot_policies.get(&volume.name);
+        let policy = effective_policy(&context, &volume.name);
         volume.protection = Some(match status {
             Some(status) => status.view(policy),
             None => ProtectionView {

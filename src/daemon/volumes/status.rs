@@ -14,8 +14,10 @@ use maelstrom_model::snapshot::{
 use maelstrom_model::units::format_duration;
 use maelstrom_registry::rows::Definitions;
 
+use super::failover;
 use super::snapshots;
 use crate::context::Context;
+use maelstrom_model::failover::SNAPSHOT_INTERVAL;
 
 /// The snapshot status of one volume.
 #[derive(Debug)]
@@ -189,6 +191,19 @@ pub(crate) fn snapshot_view(context: &Context, volume: &str, snapshot: &Snapshot
             .retired
             .map(|at| rfc3339(at.after(RETIRED_RETENTION))),
     }
+}
+
+/// The snapshot settings of a volume, with the interval of its project's failover while that is ready.
+pub(crate) fn effective_policy(context: &Context, volume: &String) -> SnapshotPolicy {
+    let mut policy = context.catalog.read().snapshot_policies.get(volume);
+    let project = context.catalog.read().project_using(volume).cloned();
+
+    let failover = project.and_then(|it| failover::status::view(context, &it));
+    if let Some(failover) = failover.filter(|it| it.ready) {
+        let interval = Duration::from_secs(failover.lease_seconds).mul_f64(SNAPSHOT_INTERVAL);
+        policy.every = policy.every.map(|every| every.min(interval));
+    }
+    policy
 }
 
 impl VolumeStatus {

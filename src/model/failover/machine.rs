@@ -14,8 +14,9 @@ use crate::volume_restore::is_majority;
 mod tests;
 
 // These times are multiples of the lease, so five minutes give 2 min, 1 min, 1 min and 5.5 min.
-/// Between two snapshots. If one takes as long again, the lease is still renewed in time.
-const SNAPSHOT_INTERVAL: f64 = 0.4;
+/// The part of a lease between two snapshots. If one takes as long again, the lease is still renewed
+/// in time.
+pub const SNAPSHOT_INTERVAL: f64 = 0.4;
 /// After a failed snapshot or check, and between the snapshots of a project that often falls asleep.
 const RETRY_INTERVAL: f64 = 0.2;
 /// What remains of a lease that the home withdraws for lack of a newer recovery point.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use maelstrom_admin::api::{ApiError, PlannedAction, PlannedChange, ProjectPlan};
 use maelstrom_base::id::ProjectName;
 use maelstrom_model::Component;
-use maelstrom_model::failover::NODES_MIN;
+use maelstrom_model::failover::{NODES_MIN, SNAPSHOT_INTERVAL};
 use maelstrom_model::units::format_duration;
 use maelstrom_registry::rows::failovers;
 use maelstrom_registry::rows::releases::ProjectState;
@@ -79,7 +79,7 @@ impl ReleasePlanner<'_> {
                 let time = format_duration(lease);
                 plan.notes.push(format!(
                     "failover: while the project is awake, it is saved every {}; a node that suddenly loses the majority stops it within {time}, and waking it takes a majority",
-                    format_duration(lease * 2 / 5)
+                    format_duration(lease.mul_f64(SNAPSHOT_INTERVAL))
                 ));
                 format!(
                     "restarts on another node if its own is lost, and loses at most {time} of writes"
