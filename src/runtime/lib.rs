@@ -239,6 +239,13 @@ pub struct InstanceExit {
     pub architectures: Option<(String, String)>,
 }
 
+impl InstanceExit {
+    /// Whether the instance was asked to stop, and did not exit in time.
+    pub fn was_killed_by_stop(&self) -> bool {
+        self.is_graceful_stop && self.code == Some(SIGKILL) && !self.out_of_memory
+    }
+}
+
 impl fmt::Display for InstanceExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.out_of_memory, self.code) {

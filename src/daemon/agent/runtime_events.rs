@@ -12,6 +12,7 @@ use maelstrom_catalog::writer::RegistryWriter;
 use maelstrom_deploy::Outcome;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
+use maelstrom_model::component::Kind;
 use maelstrom_model::component::RestartPolicy;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_proxy::components::ComponentLookup as _;
@@ -207,7 +208,18 @@ async fn report_exit(agent: &Agent, id: InstanceId, exit: &InstanceExit) {
     let log = agent.last_lines(&id).await;
     if let Some((component, _)) = agent.context.catalog.live(&id.component()) {
         agent.host_ports.exited(&component, &log);
+
+        // Sleep cannot see a task that a worker takes from its own project's queue.
+        if exit.was_killed_by_stop()
+            && component.sleeps_with_project()
+            && component.kind == Kind::Worker
+        {
+            let text = "was killed, because it outlasted its `stop_grace_period`; a task in progress may be lost";
+            let event_log = &agent.context.event_log;
+            event_log.record_instance_event(EventKind::Stopped, &id, text);
+        }
     }
+
     let input = ActivationInput::Exited {
         id: id.clone(),
         how: exit.to_string(),
