@@ -206,6 +206,13 @@ services:
             "warning: p-warm has failed",
         ],
     );
+
+    // Visitors require a service with a route.
+    let route = "cache: {x-maelstrom: {http: {host: cache.test, port: 8080}}, <<: *base,";
+    laptop.edit("compose.yaml", "cache: {<<: *base,", route);
+    laptop.edit("compose.yaml", "test: exit 1", "test: exit 2");
+    let text = laptop.expect(1, node, "deploy --timeout 2m");
+    assert_has(&text, &["p-cache"]);
 }
 
 #[test]
