@@ -41,7 +41,7 @@ pub use maelstrom_model::role::Role;
 pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
 pub use overview::{
     ByteUsage, ComponentSummary, EventSummary, HealthView, HistoryPoint, HistoryQuery,
-    InstanceSummary, MetricsHistory, NodeSummary, Overview, PathMetrics, ProblemView,
+    InstanceSummary, MetricsHistory, NodeSummary, Overview, PathMetrics, ProblemCause, ProblemView,
     ProjectRelease, ProjectSummary, QueueSummary, RecentRates, ReleaseSummary, RequestRates,
     RunSummary, ScheduleSummary, TopPaths, Verdict,
 };

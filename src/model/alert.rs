@@ -59,6 +59,8 @@ pub enum ProblemKind {
     FailedOver,
     /// A node is down, or was stopped and not removed.
     Node,
+    /// Docker does not respond on a node.
+    Docker,
     /// A node does not use its volumes, because it has not synced with a majority since it started.
     Fenced,
     /// A node has a copy of a volume that was restored elsewhere while the node was unreachable.
@@ -73,6 +75,8 @@ pub enum ProblemKind {
     Offsite,
     /// A node cannot listen on the port of a TCP event source.
     Listener,
+    /// The password file of a route has a hash that cannot be checked.
+    Password,
 }
 
 impl ProblemKind {

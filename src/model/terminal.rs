@@ -1,4 +1,4 @@
-//! Sanitizes untrusted text for terminal output.
+//! Sanitizes and shortens text for terminal output.
 
 use std::borrow::Cow;
 
@@ -30,6 +30,21 @@ pub fn sanitized(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
+/// Cuts `text` to at most `max` bytes, including an ellipsis. A command in backticks is kept or
+/// dropped as a whole, because a part of one could do something else.
+pub fn shortened(text: &str, max: usize) -> String {
+    if text.len() <= max {
+        return text.to_owned();
+    }
+
+    let (mut kept, dropped) = text.split_at(text.floor_char_boundary(max - '…'.len_utf8()));
+    let is_in_command = kept.matches('`').count() % 2 == 1 && dropped.contains('`');
+    if is_in_command && let Some((before, _)) = kept.rsplit_once('`') {
+        kept = before;
+    }
+    format!("{kept}…")
+}
+
 /// Strips a leading ANSI SGR sequence, such as `ESC [ 1 ; 31 m`.
 fn strip_color(text: &str) -> Option<&str> {
     let code = text.strip_prefix("\u{1b}[")?;
@@ -44,6 +59,17 @@ mod tests {
     #[test]
     fn text_cannot_move_the_cursor_and_keeps_its_tabs() {
         assert_eq!(sanitized("\u{1b}[2Jgone\ttab"), "\\u{1b}[2Jgone\ttab");
+    }
+
+    #[test]
+    fn a_command_is_never_cut() {
+        let text = "run `rm a b --on n1` ü ü now";
+        for max in 3..=text.len() {
+            let short = shortened(text, max);
+            assert!(short.len() <= max, "{short}");
+            assert_eq!(short.contains('`'), short.contains("`rm a b --on n1`"));
+        }
+        assert_eq!(shortened(text, text.len()), text);
     }
 
     #[test]

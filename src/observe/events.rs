@@ -5,6 +5,7 @@
 
 use maelstrom_base::time::Wall;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::terminal::shortened;
 use serde::{Deserialize, Serialize};
 
 mod merged;
@@ -106,14 +107,7 @@ impl Entry {
         text: &str,
     ) -> Self {
         let text = text.strip_prefix(&format!("{what}: ")).unwrap_or(text);
-        let text = if text.len() > TEXT_MAX {
-            format!(
-                "{}…",
-                &text[..text.floor_char_boundary(TEXT_MAX - '…'.len_utf8())]
-            )
-        } else {
-            text.to_owned()
-        };
+        let text = shortened(text, TEXT_MAX);
         Self {
             at,
             what,

@@ -34,6 +34,8 @@ pub enum Fault {
         node: String,
         since: Wall,
     },
+    /// Docker does not respond on this node, and no other runs the component.
+    DockerDown(String),
     /// The node to which the component is bound was removed. Another one may have its name.
     NodeRemoved(String),
     /// The last wake of the component's project failed, for this reason.
@@ -54,6 +56,7 @@ impl Fault {
             | Self::Unschedulable(_)
             | Self::NoQuorum(_)
             | Self::NodeDown { .. }
+            | Self::DockerDown(_)
             | Self::NodeRemoved(_)
             | Self::Moving => 3,
         }
@@ -89,6 +92,7 @@ impl Fault {
                  remove those that are permanently lost: `maelctl node rm {}`",
                 nodes.join(" ")
             ),
+            Self::DockerDown(node) => format!("{it} needs Docker on node {node}, which is down"),
             Self::NodeRemoved(node) => {
                 format!("{its} former node {node} was removed from the cluster")
             }

@@ -103,7 +103,8 @@ impl Definitions {
         })
     }
 
-    pub(crate) fn all_dependencies(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
+    /// The transitive closure of [`Self::depends_on`].
+    pub fn all_dependencies(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
         reachable(name, |name| self.depends_on(name))
     }
 }

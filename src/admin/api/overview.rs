@@ -188,6 +188,9 @@ pub struct ComponentSummary {
     /// The URLs of the component's enabled routes that name one host.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub urls: BTreeSet<String>,
+    /// The names of the component's paused routes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub paused_routes: BTreeSet<String>,
     /// The maximum instance count.
     pub max: u32,
     /// Whether the component was stopped or has completed.
@@ -356,22 +359,25 @@ pub struct ProblemView {
     /// Time of resolution; absent while the problem is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
-    /// The dead node that causes the problem. Such a problem is listed only for callers who cannot
-    /// see the node's own.
+    /// The problem that explains this one, which is then listed only for callers who cannot see that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub down_node: Option<String>,
-    /// Whether the component's crash, which is a problem of its own, explains this one. Such a problem
-    /// is not listed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub crash_effect: bool,
+    pub cause: Option<ProblemCause>,
     /// Whether the cause is that an operator moves or restores a volume. Alerts omit such a problem.
     #[serde(default)]
     pub planned: bool,
-    /// The component's last release. It need not be the cause.
+    /// The component's last release, if that may be the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<ReleaseSummary>,
     /// Suggested commands, each with a description.
     pub commands: Vec<[String; 2]>,
+}
+
+/// A problem that explains others: a dead node, a dead Docker, or a crash.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ProblemCause {
+    pub kind: ProblemKind,
+    /// The node, or the component that crashes.
+    pub subject: String,
 }
 
 /// The release that a component runs.

@@ -48,9 +48,15 @@ fn overview(
     overview.role = Some(caller.role());
     let definitions = context.catalog.read();
     for source in definitions.sources.values().map(|entry| &entry.value) {
-        if let Trigger::Http(http) = &source.trigger
-            && let Some(host) = http.host.as_ref().filter(|host| !host.contains('*'))
-            && let Some(summary) = overview.components.get_mut(source.component.as_str())
+        let summary = overview.components.get_mut(source.component.as_str());
+        let (Trigger::Http(http), Some(summary)) = (&source.trigger, summary) else {
+            continue;
+        };
+        if !source.enabled || http.guards.hold {
+            summary.paused_routes.insert(source.name.to_string());
+        }
+
+        if let Some(host) = http.host.as_ref().filter(|host| !host.contains('*'))
             && source.enabled
             && http.template_method().is_none()
         {

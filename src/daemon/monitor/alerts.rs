@@ -17,7 +17,7 @@ use maelstrom_base::time::{Now, Wall};
 use maelstrom_catalog::Catalog;
 use maelstrom_crdt::{Row, Version};
 use maelstrom_io::telemetry;
-use maelstrom_model::alert::{Alert, ProblemKind};
+use maelstrom_model::alert::Alert;
 use maelstrom_node::ClusterView;
 use maelstrom_observe::alerts::{NotificationError, Notifier, Problem};
 use maelstrom_placement::controller::Scope;
@@ -188,8 +188,8 @@ impl Controller for AlertController {
         };
         let all = Arc::clone(&self.problems.borrow());
         let is_cause_sent = |view: &ProblemView| {
-            (view.down_node.is_some() && state.notifier.covers(ProblemKind::Node))
-                || (view.crash_effect && state.notifier.covers(ProblemKind::Crash))
+            let cause = view.cause.as_ref();
+            cause.is_some_and(|cause| state.notifier.covers(cause.kind))
         };
         // Oldest first, so that a component's latest failed rollout wins.
         let open = all.iter().rev().filter(|view| {

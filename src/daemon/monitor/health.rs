@@ -224,12 +224,46 @@ impl Monitor {
         down.collect()
     }
 
-    /// A component's fault, as the cause of problems. A move explains every fault but a lost node.
-    fn cause(&self, name: &ComponentName) -> Option<Fault> {
-        match self.fault(name) {
-            lost @ Some(Fault::NodeDown { .. } | Fault::NodeRemoved(_)) => lost,
-            _ if self.is_moving(name) => Some(Fault::Moving),
-            fault => fault,
+    /// A component's fault, as the cause of problems. A move explains every fault but a lost node or
+    /// Docker.
+    fn cause(&self, name: &ComponentName, open: &OpenProblems) -> Option<Fault> {
+        let fault = self.fault(name);
+        if let Some(Fault::NodeDown { .. } | Fault::NodeRemoved(_)) = fault {
+            return fault;
+        }
+        if let Some(node) = self.node_without_docker(name, open) {
+            return Some(Fault::DockerDown(node));
+        }
+        if self.is_moving(name) {
+            return Some(Fault::Moving);
+        }
+        fault
+    }
+
+    /// One of the nodes that run a component, or could, if Docker is down on them all.
+    fn node_without_docker(&self, name: &ComponentName, open: &OpenProblems) -> Option<String> {
+        let component = self.definition(name)?;
+        let status = self.context.view.status();
+        let mut nodes: Vec<_> = match &component.home {
+            Some(binding) => vec![binding.node],
+            None => status
+                .loads
+                .get(name)
+                .into_iter()
+                .flat_map(BTreeMap::keys)
+                .copied()
+                .collect(),
+        };
+        if nodes.is_empty() {
+            nodes.extend(status.nodes.keys());
+        }
+
+        let mut names: Vec<_> = nodes.into_iter().map(|it| status.node_name(it)).collect();
+        let is_down = |node| open.contains_key(&format!("{}/{node}", ProblemKind::Docker));
+        if names.iter().all(is_down) {
+            names.pop()
+        } else {
+            None
         }
     }
 
@@ -256,11 +290,16 @@ impl Monitor {
         component: &ComponentName,
         open: &OpenProblems,
     ) -> Option<(ComponentName, Fault)> {
-        if let Some(own @ (Fault::NodeDown { .. } | Fault::NodeRemoved(_) | Fault::Moving)) =
-            self.cause(component)
+        if let Some(
+            own @ (Fault::NodeDown { .. }
+            | Fault::NodeRemoved(_)
+            | Fault::DockerDown(_)
+            | Fault::Moving),
+        ) = self.cause(component, open)
         {
             return Some((component.clone(), own));
         }
+
         // The services of a project call each other without `uses`.
         let declared = |name: &ComponentName| {
             let definitions = self.context.catalog.read();
@@ -273,7 +312,7 @@ impl Monitor {
         };
         let fault = |name: &ComponentName| {
             let has = |kind: ProblemKind| open.contains_key(&format!("{kind}/{name}"));
-            self.cause(name)
+            self.cause(name, open)
                 .filter(|fault| !matches!(fault, Fault::BelowMinimum { actual: 1.., .. }))
                 .or_else(|| has(ProblemKind::Overloaded).then_some(Fault::Overloaded))
                 .or_else(|| {

@@ -11,6 +11,7 @@ use maelstrom_base::time::{Mono, Now};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::terminal::shortened;
 use maelstrom_model::volume_restore::{BootFence, is_majority};
 use maelstrom_node::status::NodeInfo;
 use maelstrom_observe::events::{Subject, TEXT_MAX};
@@ -178,11 +179,15 @@ impl Monitor {
         let disks = self.disks();
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
+        let docker = self.docker_problem();
         let unreadable: Vec<_> = self.context.catalog.read().unreadable().cloned().collect();
         let mut local = self.local.lock();
         let node = self.context.name.as_str();
         let now = self.context.clock.now();
-        let mut found = local.find(node, queues, disks, now);
+
+        // A cause comes before its effects, because the list may be cut.
+        let mut found = Vec::from_iter(docker);
+        found.extend(local.find(node, queues, disks, now));
         for (name, detector) in &local.outages {
             if let Some((kind, since, text)) = detector.problem(node) {
                 found.push(problem(kind, name.as_str(), since, text));
@@ -214,9 +219,7 @@ impl Monitor {
         found.truncate(PROBLEMS_MAX);
         let mut opened = Vec::new();
         for problem in &mut found {
-            problem
-                .text
-                .truncate(problem.text.floor_char_boundary(TEXT_MAX));
+            problem.text = shortened(&problem.text, TEXT_MAX);
             let is_same = |known: &&LocalProblem| {
                 (known.kind, &known.subject) == (problem.kind, &problem.subject)
             };
@@ -238,6 +241,22 @@ impl Monitor {
             local.reported_at = now.mono;
             opened.iter().for_each(|problem| self.log_opened(problem));
         }
+    }
+
+    fn docker_problem(&self) -> Option<LocalProblem> {
+        let view = &self.context.view;
+        if !view.status().nodes.get(&view.me())?.is_runtime_lost {
+            return None;
+        }
+
+        let text = "The node can neither start nor stop containers. On it, check `systemctl status docker`.";
+        let node = self.context.name.as_str();
+        Some(problem(
+            ProblemKind::Docker,
+            node,
+            Clock::wall(),
+            text.to_owned(),
+        ))
     }
 
     fn outlier_problems(&self) -> Vec<LocalProblem> {

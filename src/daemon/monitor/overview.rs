@@ -322,6 +322,7 @@ impl Monitor {
                     .get(name)
                     .map(|trigger| [trigger.name().to_owned(), address(trigger)]),
                 urls: BTreeSet::new(),
+                paused_routes: BTreeSet::new(),
                 max: component.max_instances.get(),
                 stopped: component.overrides.is_stopped,
                 asleep: self.context.view.status().is_asleep(component),
@@ -374,14 +375,21 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
     overview
         .queues
         .retain(|_, queue| is_visible(&queue.component));
-    overview
-        .problems
-        .retain(|_, problem| concerns(problem.component.as_deref()) && !problem.crash_effect);
-    if concerns(None) {
-        overview
-            .problems
-            .retain(|_, problem| problem.down_node.is_none());
-    } else {
+
+    let visible = overview.problems.values();
+    let open: BTreeSet<_> = visible
+        .filter(|problem| problem.until.is_none() && concerns(problem.component.as_deref()))
+        .map(|problem| (problem.kind, problem.subject.clone()))
+        .collect();
+    overview.problems.retain(|_, problem| {
+        // An effect that outlasts its cause is all that tells of it.
+        let is_explained = problem.cause.as_ref().is_some_and(|cause| {
+            problem.until.is_some() || open.contains(&(cause.kind, cause.subject.clone()))
+        });
+        concerns(problem.component.as_deref()) && !is_explained
+    });
+
+    if !concerns(None) {
         // `is_visible` takes component names, and a project can be named like a foreign component.
         let components = overview.components.values();
         let own: BTreeSet<_> = components
@@ -452,6 +460,7 @@ mod tests {
                 rolling: None,
                 source: None,
                 urls: BTreeSet::new(),
+                paused_routes: BTreeSet::new(),
                 max: 1,
                 stopped,
                 asleep: false,

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_admin::api::{NodeOutage, ProblemView, ReleaseSummary};
+use maelstrom_admin::api::{NodeOutage, ProblemCause, ProblemView, ReleaseSummary};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Wall, millis};
 use maelstrom_deploy::release::Stage;
@@ -20,6 +20,8 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::status::StartFailure;
 use maelstrom_observe::events::{EventRecord, Filter, Subject};
 use maelstrom_observe::health::Fault;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_proxy::ingress::htpasswd;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::queued_events::EventState;
 use maelstrom_registry::rows::revisions;
@@ -68,8 +70,8 @@ const EVENT_LOOKBACK: Duration = Duration::from_secs(300);
 /// The open problems by key.
 pub(super) type OpenProblems = BTreeMap<String, LocalProblem>;
 
-/// The problems that a dead node explains, by key, with the node and when that last held.
-pub(super) type Symptoms = BTreeMap<String, (String, Wall)>;
+/// The problems that a dead node or Docker explains, by key, with the cause and when that last held.
+pub(super) type Symptoms = BTreeMap<String, (ProblemCause, Wall)>;
 
 /// What this node knows about the cluster.
 #[derive(Default)]
@@ -132,6 +134,7 @@ impl Monitor {
         reported.extend(self.schedule_problems(now));
         reported.extend(self.dead_letters());
         reported.extend(self.certificate_problems(now));
+        reported.extend(self.password_problems(now));
         reported.extend(volumes.iter().filter_map(|volume| volume.problem(now)));
         let mut pending = self.lost_uploads();
         pending.extend(failover::status::problems(&self.context, now));
@@ -218,15 +221,21 @@ impl Monitor {
             // The first command stays a read-only one, because alerts recommend it.
             view.commands.insert(1, [command, purpose.to_owned()]);
         }
-        let component = match &view.component {
-            Some(name) if problem.kind != ProblemKind::Snapshot => name.parse().ok(),
-            _ => None,
+
+        // A route's password and port fail by themselves, whatever happens to its component.
+        let has_cause = !matches!(problem.kind, ProblemKind::Password | ProblemKind::Listener);
+        let component = view.component.as_ref().filter(|_| has_cause);
+        let Some(component) = component.and_then(|it| it.parse().ok()) else {
+            return (view, None);
         };
-        view.release = component.as_ref().and_then(|name| self.last_release(name));
-        (
-            view,
-            component.and_then(|name| self.root_cause(&name, open)),
-        )
+        let mut cause = self.root_cause(&component, open);
+        if problem.kind == ProblemKind::Snapshot {
+            // Snapshots do not depend on the health of the volume's users.
+            cause.take_if(|(_, fault)| !matches!(fault, Fault::DockerDown(_)));
+        } else {
+            view.release = self.suspect_release(&component);
+        }
+        (view, cause)
     }
 
     /// The unreachable volumes behind the problem of a node, or of a component that waits for it.
@@ -381,6 +390,30 @@ impl Monitor {
         problems.collect()
     }
 
+    /// The routes whose password file was changed to one that locks a user out.
+    fn password_problems(&self, now: Wall) -> Vec<LocalProblem> {
+        let catalog = &self.context.catalog;
+        let mut routes = Vec::new();
+        for source in catalog.read().sources.values().map(|entry| &entry.value) {
+            if source.enabled && source.password_file().is_some() {
+                routes.push(Arc::clone(source));
+            }
+        }
+
+        let problems = routes.iter().filter_map(|route| {
+            let name = route.password_file()?;
+            let error = htpasswd::check(&catalog.setting(&route.component, name)?).err()?;
+            let text = format!("In secret {name}, {error}.");
+            Some(problem(
+                ProblemKind::Password,
+                route.name.as_str(),
+                now,
+                text,
+            ))
+        });
+        problems.collect()
+    }
+
     /// The component that a problem affects.
     fn component_of(&self, problem: &LocalProblem) -> Option<String> {
         match templates::of(problem).0 {
@@ -404,8 +437,8 @@ impl Monitor {
         }
     }
 
-    /// The release that a component runs, if there is an earlier one to go back to.
-    fn last_release(&self, name: &ComponentName) -> Option<ReleaseSummary> {
+    /// The release that a component runs, if it may have broken that, and there is an earlier one.
+    fn suspect_release(&self, name: &ComponentName) -> Option<ReleaseSummary> {
         let definitions = self.context.catalog.read();
         let (owner, label) = match definitions.projects.containing(name) {
             Some((project, _)) => (ReleaseOwner::Project(project.clone()), "project "),
@@ -417,7 +450,14 @@ impl Monitor {
         // that worked. The same goes for a rollback, which a problem outlasts for a while.
         let is_suspect =
             release.stage == Stage::Done && release.parent.is_some() && release.undo_to.is_none();
-        is_suspect.then(|| ReleaseSummary {
+
+        // A migration can break any service, and a release that changes none changes routes.
+        let mut affected = definitions.all_dependencies(name);
+        affected.insert(name.clone());
+        let is_unrelated =
+            !release.put.is_empty() && release.put.is_disjoint(&affected) && release.ran.is_empty();
+
+        (is_suspect && !is_unrelated).then(|| ReleaseSummary {
             name: format!("release {} of {label}{owner}", release.number),
             at: release.began.0,
             rollback: format!("maelctl rollback {owner}"),
@@ -478,6 +518,9 @@ fn update(
         }
     }
     all.extend(views.into_values());
+    for view in &mut all {
+        view.release.take_if(|release| release.at > view.since);
+    }
     attribute_to_crashes(facts.now, &mut all);
     add_events(facts, &mut all);
     all.sort_by_key(|view| std::cmp::Reverse(view.until.unwrap_or(u64::MAX)));
@@ -547,13 +590,24 @@ fn explain((mut view, cause): Diagnosis) -> ProblemView {
         view.text = format!("{sentence} {}", view.text);
     }
     view.planned = fault == Fault::Moving;
-    if let Fault::NodeDown { node, .. } = fault {
-        view.down_node = Some(node);
-    }
+    view.cause = node_problem(&fault);
     view
 }
 
-/// Makes each dead node's problem list the components that it takes down.
+/// The problem of a node that stands for a fault.
+fn node_problem(fault: &Fault) -> Option<ProblemCause> {
+    let (kind, node) = if let Fault::NodeDown { node, .. } = fault {
+        (ProblemKind::Node, node)
+    } else if let Fault::DockerDown(node) = fault {
+        (ProblemKind::Docker, node)
+    } else {
+        return None;
+    };
+    let subject = node.clone();
+    Some(ProblemCause { kind, subject })
+}
+
+/// Makes the problem of each dead node or Docker list the components that it takes down.
 fn attribute_to_nodes(
     facts: &Facts,
     views: &mut BTreeMap<String, ProblemView>,
@@ -561,25 +615,28 @@ fn attribute_to_nodes(
 ) {
     let now = facts.now;
     symptoms.retain(|_, (_, seen)| now.since(*seen) < SYMPTOM_DURATION);
+
     let mut affected: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let key = |cause: &ProblemCause| format!("{}/{}", cause.kind, cause.subject);
     for view in views.values_mut() {
-        if let Some(node) = &view.down_node {
-            symptoms.insert(view.key.clone(), (node.clone(), now));
-            let components = affected.entry(node.clone()).or_default();
+        if let Some(cause) = &view.cause {
+            symptoms.insert(view.key.clone(), (cause.clone(), now));
+            let components = affected.entry(key(cause)).or_default();
             components.extend(view.component.clone());
         } else {
-            view.down_node = symptoms.get(&view.key).map(|(node, _)| node.clone());
-            view.release.take_if(|_| view.down_node.is_some());
+            view.cause = symptoms.get(&view.key).map(|(cause, _)| cause.clone());
+            view.release.take_if(|_| view.cause.is_some());
         }
     }
     for (name, (_, fault)) in &facts.faults {
-        if let Fault::NodeDown { node, .. } = fault {
-            let components = affected.entry(node.clone()).or_default();
+        if let Some(cause) = node_problem(fault) {
+            let components = affected.entry(key(&cause)).or_default();
             components.insert(name.to_string());
         }
     }
-    for (node, components) in affected {
-        let Some(view) = views.get_mut(&format!("{}/{node}", ProblemKind::Node)) else {
+
+    for (key, components) in affected {
+        let Some(view) = views.get_mut(&key) else {
             continue;
         };
         let mut names: Vec<_> = components.iter().take(LISTED_MAX).cloned().collect();
@@ -607,9 +664,18 @@ fn attribute_to_crashes(now: Wall, all: &mut [ProblemView]) {
         } else {
             continue;
         };
-        view.crash_effect = crashes.iter().any(|(subject, until)| {
+        let is_effect = crashes.iter().any(|(subject, until)| {
             *subject == view.subject && until.is_none_or(|it| now.since(Wall(it)) < outlasts_by)
         });
+
+        // A problem that was not detected again still has the cause of the last pass.
+        view.cause.take_if(|cause| cause.kind == ProblemKind::Crash);
+        if is_effect && view.cause.is_none() {
+            view.cause = Some(ProblemCause {
+                kind: ProblemKind::Crash,
+                subject: view.subject.clone(),
+            });
+        }
     }
 }
 

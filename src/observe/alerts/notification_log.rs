@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use maelstrom_base::time::Wall;
 use maelstrom_model::alert::ProblemKind;
-use maelstrom_model::terminal::sanitized;
+use maelstrom_model::terminal::{sanitized, shortened};
 use serde::{Deserialize, Serialize};
 
 use super::HOUR;
@@ -42,7 +42,7 @@ impl Problem {
     /// The text, sanitized and truncated for the log.
     pub(super) fn bounded_text(&self) -> String {
         let lines: Vec<_> = self.text.lines().map(sanitized).collect();
-        cut(&lines.join("\n"), TEXT_MAX)
+        shortened(&lines.join("\n"), TEXT_MAX)
     }
 }
 
@@ -137,7 +137,7 @@ impl NotificationLog {
         let earlier = earlier.filter(|entry| now.since(entry.first) <= HOUR);
         let entry = NotificationEntry {
             problem: Problem {
-                title: cut(&sanitized(&problem.title), TITLE_MAX),
+                title: shortened(&sanitized(&problem.title), TITLE_MAX),
                 text: problem.bounded_text(),
                 ..problem.clone()
             },
@@ -162,13 +162,5 @@ impl NotificationLog {
                 .or_insert_with(|| sent.clone());
             entry.is_told = entry.is_open() == sent.is_open();
         }
-    }
-}
-
-fn cut(text: &str, max: usize) -> String {
-    if text.len() > max {
-        format!("{}...", &text[..text.floor_char_boundary(max)])
-    } else {
-        text.to_owned()
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct Screen<'a> {
     overview: &'a Overview,
     style: Style,
     columns: usize,
-    /// Open problems, causes first: dead nodes, then the oldest.
+    /// Open problems, causes first: dead nodes and engines, then the oldest.
     pub(super) problems: Vec<&'a ProblemView>,
 }
 
@@ -31,7 +31,10 @@ impl<'a> Screen<'a> {
             .values()
             .filter(|it| it.until.is_none())
             .collect();
-        problems.sort_by_key(|problem| (problem.kind != ProblemKind::Node, problem.since));
+        problems.sort_by_key(|problem| {
+            let is_cause = matches!(problem.kind, ProblemKind::Node | ProblemKind::Docker);
+            (!is_cause, problem.since)
+        });
         Self {
             overview,
             style,
@@ -96,7 +99,23 @@ impl<'a> Screen<'a> {
             .len();
         let asleep = (asleep > 0).then(|| format!("{} asleep", pluralize(asleep, "project")));
         let lines = [headline, totals].into_iter().chain(asleep);
-        lines.chain(self.failovers()).collect()
+        lines
+            .chain(self.paused_routes())
+            .chain(self.failovers())
+            .collect()
+    }
+
+    /// Names the routes that serve nobody. That was asked for, and so is no problem.
+    fn paused_routes(&self) -> Vec<String> {
+        let components = self.overview.components.values();
+        let names: Vec<_> = components.flat_map(|it| it.paused_routes.clone()).collect();
+        if names.is_empty() {
+            return Vec::new();
+        }
+
+        let names = names.join(", ");
+        let text = format!("Paused routes: {names}. Resume one with `maelctl es resume NAME`.");
+        wrapped(&text, self.columns.min(TEXT_WIDTH))
     }
 
     /// Groups the projects that have failover by its state.
@@ -170,10 +189,16 @@ fn error_rate(errors: f64, requests: f64) -> String {
     }
 }
 
-/// Word-wraps text to `width`.
+/// Word-wraps text to `width`. A command in backticks stays on one line, so that it can be copied.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut is_in_command = false;
+    let words = text.split(|c: char| {
+        is_in_command ^= c == '`';
+        c.is_whitespace() && !is_in_command
+    });
+
     let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace().map(sanitized) {
+    for word in words.filter(|word| !word.is_empty()).map(sanitized) {
         match lines.last_mut() {
             Some(line) if line.chars().count() + word.chars().count() < width => {
                 line.extend([" ", &word]);

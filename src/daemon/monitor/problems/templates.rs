@@ -24,8 +24,7 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
         text: found.text.clone(),
         since: found.since.0,
         until: None,
-        down_node: None,
-        crash_effect: false,
+        cause: None,
         planned: false,
         release: None,
         commands: commands.chain([runbook]).collect(),
@@ -94,6 +93,11 @@ pub(super) fn of(
             "{} cannot listen on its TCP port",
             &[["maelctl es ls", "list event sources and ports"]],
         ),
+        ProblemKind::Password => (
+            "source",
+            "Route {} cannot check a password",
+            &[["maelctl es show {}", "show the route"]],
+        ),
         ProblemKind::OomKill => (
             "component",
             "A process in {} was OOM-killed",
@@ -153,6 +157,7 @@ pub(super) fn of(
             &[["maelctl volume ls", "list volumes and stale copies"]],
         ),
         ProblemKind::Node => ("node", "Node {} is down", &[NODES, REMOVE]),
+        ProblemKind::Docker => ("node", "Docker does not respond on node {}", &[NODES]),
         ProblemKind::Disk => ("node", "Node {} is low on disk space", &[NODES]),
         ProblemKind::Clock => ("node", "Clock skew detected on node {}", &[NODES]),
     }

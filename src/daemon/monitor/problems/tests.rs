@@ -264,7 +264,7 @@ fn a_dead_node_is_blamed_for_what_it_takes_down_until_that_had_time_to_recover()
     for (second, is_symptom) in [(59, true), (60, false)] {
         monitor.open_at(second);
         let view = monitor.get("errors/web");
-        assert_eq!(view.down_node.is_some(), is_symptom);
+        assert_eq!(view.cause.is_some(), is_symptom);
         assert_eq!(view.release.is_none(), is_symptom);
     }
 }
@@ -353,11 +353,28 @@ fn a_crash_explains_the_errors_and_missing_instances_of_its_own_component() {
     monitor.report(ProblemKind::Crash, "web", 0);
     let effects_at = |monitor: &mut TestMonitor, second| {
         monitor.open_at(second);
-        ["errors/web", "errors/api", "unavailable/web"].map(|key| monitor.get(key).crash_effect)
+        ["errors/web", "errors/api", "unavailable/web"].map(|key| monitor.get(key).cause.is_some())
     };
     assert_eq!(effects_at(&mut monitor, 1), [true, false, true]);
 
     monitor.facts.reported.pop();
     assert_eq!(effects_at(&mut monitor, 2), [true, false, false]);
     assert_eq!(effects_at(&mut monitor, 40), [false; 3]);
+}
+
+#[test]
+fn a_dead_docker_explains_the_crashes_and_errors_on_its_node() {
+    let mut monitor = TestMonitor::default();
+    monitor.report(ProblemKind::Docker, "n2", 0);
+    monitor.report(ProblemKind::Crash, "web", 0);
+    monitor.report(ProblemKind::Errors, "web", 0);
+    monitor.cause = Some((name("web"), Fault::DockerDown("n2".to_owned())));
+    monitor.open_at(1);
+
+    let causes = ["docker/n2", "crash/web", "errors/web"]
+        .map(|key| monitor.get(key).cause.as_ref().map(|cause| cause.kind));
+    let docker = Some(ProblemKind::Docker);
+    assert_eq!(causes, [None, docker, docker]);
+    let text = &monitor.get("docker/n2").text;
+    assert!(text.starts_with("It takes down web. "), "{text}");
 }

@@ -9,6 +9,7 @@ use maelstrom_base::id::ProjectName;
 use maelstrom_base::time::{Backoff, Mono, Now};
 use maelstrom_io::telemetry;
 use maelstrom_model::failover::{Action, Claim, Facts, Failover, RecoveryPoint, Standby};
+use maelstrom_model::terminal::shortened;
 use maelstrom_model::volume_restore::is_majority;
 use maelstrom_observe::events::TEXT_MAX;
 use maelstrom_placement::rendezvous::{Key, ranked};
@@ -281,9 +282,8 @@ impl ProjectTask {
 }
 
 /// Makes a reason fit into an offer.
-fn shorten(mut reason: String) -> String {
-    reason.truncate(reason.floor_char_boundary(TEXT_MAX));
-    reason
+fn shorten(reason: String) -> String {
+    shortened(&reason, TEXT_MAX)
 }
 
 fn set_membership(set: &mut BTreeSet<ProjectName>, project: &ProjectName, is_member: bool) {
