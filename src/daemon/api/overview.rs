@@ -66,7 +66,7 @@ fn overview(
                 }
                 Some(_) | None => format!("http://{host}:{}", context.plain_http_port),
             };
-            summary.urls.insert(origin + &http.path);
+            summary.urls.insert(origin + &http.browser_path());
         }
     }
     overview

@@ -51,6 +51,14 @@ impl Http {
             .or_else(|| self.path.contains('{').then_some(Self::ANY_METHOD))
     }
 
+    /// The path to open in a browser. Relative links below a stripped prefix need a trailing slash.
+    pub fn browser_path(&self) -> String {
+        let is_directory =
+            self.strip_prefix && self.path != "/" && self.template_method().is_none();
+        let slash = if is_directory { "/" } else { "" };
+        format!("{}{slash}", self.path)
+    }
+
     /// The path up to its first parameter, without a trailing slash.
     pub fn literal_prefix(&self) -> &str {
         self.path
