@@ -162,7 +162,9 @@ impl<'a> ReleasePlanner<'a> {
             events_of,
         });
         plan.name = owner.as_str().to_owned();
-        self.check_password_files(target)?;
+        if !options.is_undo {
+            self.check_password_files(target)?;
+        }
         sources::plan(
             &mut plan,
             &self.catalog.read(),

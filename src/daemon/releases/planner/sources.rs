@@ -97,7 +97,7 @@ pub(super) fn plan(
             .map(|source| change(PlannedAction::Remove, source)),
     );
     for source in &new {
-        let sqs = source.sqs().filter(|_| source.enabled);
+        let sqs = source.sqs().filter(|_| source.enabled && !options.is_undo);
         if let Some(problem) = sqs.and_then(|sqs| sqs.missing_endpoint()) {
             return Err(ApiError::invalid(format!("{}: {problem}", source.name)));
         }
@@ -121,7 +121,7 @@ pub(super) fn plan(
 
         let deployed = own.clone().find(|old| old.name == source.name);
         if let Some(bypass) = Bypass::find(source, &future, &target.hosts) {
-            if bypass.is_guess && deployed.is_none() {
+            if bypass.is_guess && deployed.is_none() && !options.is_undo {
                 return Err(bypass.refusal());
             }
             plan.warnings.push(bypass.describe());
@@ -316,10 +316,7 @@ pub(crate) fn listens_to(
     match &source.trigger {
         Trigger::Http(http) => {
             let host = http.host.as_deref().unwrap_or("*");
-            let is_directory =
-                http.strip_prefix && http.path != "/" && http.template_method().is_none();
-            let slash = if is_directory { "/" } else { "" };
-            let path = format!("{}{slash}{}", http.path, http.method_label());
+            let path = format!("{}{}", http.browser_path(), http.method_label());
             match https_port {
                 Some(port) if definitions.expects_certificate(host) => match port {
                     443 => format!("https://{host}{path}"),
