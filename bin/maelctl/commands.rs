@@ -96,7 +96,7 @@ pub(crate) enum Command {
     Status,
     /// Check the network, clocks, Docker, disks, DNS and certificates
     #[command(before_help = doctor::EXAMPLES, after_help = doctor::AFTER_HELP)]
-    Doctor,
+    Doctor(doctor::Args),
     /// List instances
     Ps(ps::Args),
     /// Restart services or projects by replacing their instances
@@ -169,7 +169,7 @@ impl Command {
                 | Self::Backup(_)
                 | Self::Ui(_)
                 | Self::Status
-                | Self::Doctor
+                | Self::Doctor(_)
         )
     }
 }
@@ -199,7 +199,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Explain(args) => explain::run(args, context).await,
         Command::Ui(args) => ui::run(args, context).await,
         Command::Status => status::run(context).await,
-        Command::Doctor => doctor::run(context).await,
+        Command::Doctor(args) => doctor::run(args, context).await,
         Command::Ps(args) => ps::run(&args, context).await,
         Command::Restart(args) => start::restart(&args, context).await,
         Command::Scale(args) => scale::run(args, context).await,

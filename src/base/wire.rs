@@ -6,8 +6,8 @@
 //! message starts with a version byte, decoding is bounded, and trailing bytes are rejected.
 
 use bytes::{Buf, BufMut};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// The wire format version, written as the first byte of every message. Bumped when the codec or
 /// its settings change. Messages evolve by adding kinds and appending enum variants.
@@ -78,6 +78,36 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T
     match body.len() - used {
         0 => Ok(value),
         left => Err(WireError::Trailing(left)),
+    }
+}
+
+/// Deserializes a JSON list without the entries that only a newer version can read.
+///
+/// # Errors
+/// The value is not a list.
+pub fn known_entries<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    let entries = Vec::<MaybeKnown<T>>::deserialize(deserializer)?;
+    Ok(entries.into_iter().filter_map(MaybeKnown::known).collect())
+}
+
+/// A JSON value that a newer version may have written.
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+pub enum MaybeKnown<T> {
+    Known(T),
+    Unknown(IgnoredAny),
+}
+
+impl<T> MaybeKnown<T> {
+    pub fn known(self) -> Option<T> {
+        match self {
+            Self::Known(value) => Some(value),
+            Self::Unknown(_) => None,
+        }
     }
 }
 

@@ -329,7 +329,7 @@ impl Catalog {
     /// Builds a new routing table and publishes it to the data plane.
     fn route(&self) {
         let definitions = self.read();
-        let table = Table::build(definitions.sources.values().map(|source| {
+        let routes = definitions.sources.values().map(|source| {
             let component = definitions.component(&source.value.component);
             let live = component.map(|entry| {
                 (
@@ -338,8 +338,11 @@ impl Catalog {
                 )
             });
             (&*source.value, live)
-        }));
+        });
+        let unreadable: Vec<_> = definitions.unreadable_routes().collect();
+        let table = Table::build(routes.chain(unreadable.iter().map(|route| (route, None))));
         drop(definitions);
+
         for shadowed in table.shadowed() {
             tracing::warn!(
                 winner = %shadowed.winner, loser = %shadowed.loser,

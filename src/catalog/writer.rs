@@ -20,6 +20,7 @@ use maelstrom_io::telemetry;
 use maelstrom_registry::cascade::CascadeDeletes;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rows::runs::RunClaim;
+use maelstrom_registry::rows::sources::SourceRows;
 use maelstrom_registry::rows::{Definitions, ParsedRow};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -475,9 +476,12 @@ impl WriterThread {
         self.catalog.announce(keys);
         let sources = keys.iter().filter(|key| key.kind() == Kind::SOURCE);
         for name in sources.filter_map(|key| key.name().parse::<SourceName>().ok()) {
-            if !self.catalog.read().sources.contains_key(&name)
-                && let Err(error) = run_grants::forget(&mut self.store, &name)
-            {
+            let definitions = self.catalog.read();
+            let exists = definitions.sources.contains_key(&name)
+                || definitions.unknown.is_unreadable::<SourceRows>(&name);
+            drop(definitions);
+
+            if !exists && let Err(error) = run_grants::forget(&mut self.store, &name) {
                 tracing::warn!(
                     %error, source = %name,
                     "cannot delete the run locks of a removed schedule"

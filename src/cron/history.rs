@@ -10,6 +10,7 @@ use std::fmt;
 
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
+use maelstrom_base::wire::known_entries;
 use serde::{Deserialize, Serialize};
 
 use super::claim::CLOCK_TOLERANCE;
@@ -299,7 +300,7 @@ pub struct RunHistory {
     pub decided: Wall,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     open: Vec<Run>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "known_entries")]
     ended: Vec<FinishedAttempt>,
 }
 

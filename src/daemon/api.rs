@@ -286,6 +286,7 @@ fn routes() -> Vec<Route> {
         tokens::list_tokens => Admin, Cluster;
         tokens::create_token => Admin, Cluster;
         tokens::revoke_token => Admin, Cluster;
+        nodes::discard => Admin, Cluster;
         rotation::get_rotation => Admin, Cluster;
         rotation::rotate => Admin, Cluster;
         backup::get_backup => Admin, Cluster;

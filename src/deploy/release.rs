@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::{ComponentName, NodeId, SourceName};
 use maelstrom_base::time::Wall;
+use maelstrom_base::wire::known_entries;
 use serde::{Deserialize, Serialize};
 
 use crate::Revision;
@@ -42,6 +43,7 @@ pub struct Project {
     /// The latest release, regardless of outcome.
     pub release: Release,
     /// Earlier releases, newest first.
+    #[serde(deserialize_with = "known_entries")]
     pub history: Vec<Release>,
     pub members: ProjectResources,
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use maelstrom_base::time::Wall;
+use maelstrom_base::wire::known_entries;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -112,6 +113,7 @@ impl Revision {
 /// Invariant: revision numbers are increasing.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Revisions {
+    #[serde(deserialize_with = "known_entries")]
     revisions: Vec<Revision>,
 }
 

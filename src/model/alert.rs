@@ -67,6 +67,8 @@ pub enum ProblemKind {
     DivergedVolume,
     /// The disk of a node is nearly full.
     Disk,
+    /// A node cannot read what a newer version has written.
+    Upgrade,
     /// A node's clock is skewed relative to its peers.
     Clock,
     /// A certificate cannot be issued or renewed, or a user-supplied one expires soon.

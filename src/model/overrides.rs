@@ -25,6 +25,9 @@ pub struct OperatorOverrides {
     /// The number of completed replicas of the current revision, derived from its observations.
     #[serde(skip)]
     pub completed: u32,
+    /// Whether a newer version has written a row that may forbid the component to start on this node.
+    #[serde(skip)]
+    pub is_placement_unknown: bool,
     /// This node's volume access, derived locally from volume moves.
     #[serde(skip)]
     pub access: VolumeAccess,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Wall;
+use maelstrom_base::wire::known_entries;
 use serde::{Deserialize, Serialize};
 
 mod policy;
@@ -236,6 +237,7 @@ impl SnapshotSupport {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHistory {
     /// Newest first.
+    #[serde(deserialize_with = "known_entries")]
     pub snapshots: Vec<Snapshot>,
     /// `None` until a node has the volume, and after the volume was deleted.
     pub status: Option<ScheduleStatus>,

@@ -59,8 +59,8 @@ pub enum Stage {
 pub enum VolumeAccess {
     #[default]
     Open,
-    /// Like `Paused`, but running instances stay until their clients have exited. Only the node derives
-    /// this, for the services of a project.
+    /// Like `Paused`, but running instances stay: until their clients have exited in a move, or while
+    /// this version cannot read where the volume is.
     Pausing,
     /// Temporarily denied while the volume is copied from this node or restored in place. Events
     /// are queued meanwhile.

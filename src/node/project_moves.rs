@@ -60,15 +60,29 @@ impl Node {
 
     /// Whether a component may run on this node, by its own volumes and by those of its project.
     pub(super) fn access(&self, component: &Component) -> VolumeAccess {
+        if component.overrides.is_placement_unknown && self.has_other_owner(component) {
+            return VolumeAccess::Stale;
+        }
+
         let own = component.access(self.me);
         let project = component.locality().project();
         let ordered = project.and_then(|it| self.moves.get(it)?.access.get(&component.name));
 
         match (own, ordered) {
             (VolumeAccess::Paused, Some(VolumeAccess::Open)) => VolumeAccess::Pausing,
-            (VolumeAccess::Stale, _) | (_, None) => own,
+            (VolumeAccess::Stale | VolumeAccess::Pausing, _) | (_, None) => own,
             (_, Some(ordered)) => *ordered,
         }
+    }
+
+    /// Whether a peer runs a component that only one node may run.
+    fn has_other_owner(&self, component: &Component) -> bool {
+        let is_bound = component.locality().is_colocated() || component.has_pinned_volume();
+        let status = self.view.status();
+        is_bound
+            && status
+                .instance_reports(&component.name)
+                .any(|it| it.node != self.me)
     }
 
     /// Advances all moves. Returns whether a component's access has changed.

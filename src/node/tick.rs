@@ -272,6 +272,12 @@ impl Node {
             if !self.is_in_use(&name) {
                 continue;
             }
+            // Only the reports of its peers tell this node that such a component has moved.
+            let local = self.instances.get(&name).map(Activation::component);
+            if local.is_some_and(|it| it.overrides.is_placement_unknown) {
+                self.define(&name, now);
+            }
+
             let definition = self.summary(&name);
             let observed = self.view.status().observe(self.me, &name, definition);
             self.scheduler.handle_component(&name, observed);

@@ -38,18 +38,27 @@ impl Edit {
         })
     }
 
-    /// Validates and authorizes the edit, and adds the owners of what it takes into use. Only the result of this may be written.
+    /// Validates and authorizes the edit. Adds the owners of what it takes into use, and what a newer
+    /// version has put into its rows. Only the result of this may be written.
     pub fn authorized(
         self,
         definitions: &Definitions,
         now: Wall,
     ) -> Result<EditOutcome, EditError> {
         let mut outcome = self.check(definitions, now)?;
+        if outcome.is_forced {
+            return Ok(outcome);
+        }
+
         let change = Change::of_writes(definitions, &outcome.writes)?;
         change.check(&outcome.principal, now)?;
         // The last row gives the outcome its version.
         let records = change.record_owners(&outcome.principal)?;
         outcome.writes.splice(..0, records);
+
+        for write in &mut outcome.writes {
+            definitions.unknown.preserve(write)?;
+        }
         Ok(outcome)
     }
 
@@ -71,6 +80,8 @@ pub struct EditOutcome {
     /// row) and `changed`.
     pub writes: Vec<Write>,
     pub principal: Principal,
+    /// Whether an admin has asked for exactly these writes, which may then replace unreadable rows.
+    pub is_forced: bool,
     pub audit: Vec<AuditEntry>,
     pub version: Option<Version>,
     pub created: bool,
@@ -90,6 +101,11 @@ impl EditOutcome {
             writes: writes.into_iter().collect(),
             ..Self::default()
         }
+    }
+
+    pub(super) fn forced(mut self) -> Self {
+        self.is_forced = true;
+        self
     }
 
     /// Adds the entry for the event log. It is written if the edit changes anything.
@@ -114,6 +130,10 @@ pub enum EditError {
         "component {0} uses a feature of a newer version of Maelstrom, so this node cannot read it; upgrade this node"
     )]
     Unreadable(ComponentName),
+    #[error(
+        "this node cannot read {0}, which a newer version of Maelstrom has written; upgrade this node"
+    )]
+    UnreadableRow(String),
     #[error(
         "route conflict: event source {other} already has this host, path and method; change or disable one of the event sources"
     )]

@@ -1,5 +1,6 @@
 //! Registry row kinds. Each submodule defines one kind: its number, key, merge rule, typed view,
-//! edits and audit entries. To add a kind, add a module here and a line in `kinds!`.
+//! edits and audit entries. To add a kind, add a module here, a line in `kinds!`, and a sample in
+//! `tests/compatibility`.
 //!
 //! `overrides` is the smallest example with a custom merge. `put` and `remove` in `settings` show
 //! typical edits with versions and secrets.
@@ -49,10 +50,13 @@ pub mod snapshots;
 pub mod sources;
 pub mod tls_keys;
 pub mod tokens;
+pub mod unknown;
 pub mod used_tickets;
 pub mod volume_claims;
 pub mod volume_moves;
 pub mod volume_restores;
+
+use unknown::{Sealed, Stored, Unknown, UnknownRows, Whole};
 
 /// The format of the rows that this version writes.
 const ROW_FORMAT: u16 = 1;
@@ -68,6 +72,8 @@ pub trait Rows: Default {
     /// Row identifier within the kind. Rows with unparsable names are ignored.
     type Name: FromStr + Display + Send;
     type Value: Send;
+    /// What each sibling decodes to, by which the [`unknown`] module finds what a newer version has added.
+    type Stored: Stored;
 
     /// Parses a row and merges concurrent values; [`Register::winner`] gives last-writer-wins.
     /// `None` if the row is deleted or unreadable by this version.
@@ -113,20 +119,24 @@ pub trait Rows: Default {
     }
 }
 
-/// Generates [`Definitions`] and [`ParsedRow`] from `module: Type` pairs.
+/// Generates [`Definitions`], and the functions that dispatch on a row's kind, from `module: Type` pairs.
 macro_rules! kinds {
     ($($field:ident: $rows:ident,)+) => {
         $(use $field::$rows;)+
+
+        /// All kinds, with their names.
+        const KINDS: &[(Kind, &str)] = &[$(($rows::KIND, stringify!($field)),)+];
 
         /// The views of all rows. Only the registry writer changes them.
         #[derive(Debug, Default)]
         pub struct Definitions {
             $(pub $field: $rows,)+
+            pub unknown: UnknownRows,
         }
 
-        /// A parsed row that has not been applied to its view yet.
         #[derive(Debug)]
-        pub enum ParsedRow {
+        #[expect(clippy::enum_variant_names, reason = "each is named after its kind")]
+        enum RowValue {
             $($rows(<$rows as Rows>::Name, Option<<$rows as Rows>::Value>),)+
         }
 
@@ -135,27 +145,24 @@ macro_rules! kinds {
             #[deny(unreachable_patterns)]
             pub fn read(key: &Key, register: Option<&Register>) -> Option<Self> {
                 match key.kind() {
-                    $($rows::KIND => {
-                        let name = key.name().parse().ok()?;
-                        let value = register.and_then(|register| $rows::read(&name, register));
-                        Some(Self::$rows(name, value))
-                    })+
+                    $($rows::KIND => Self::read_as::<$rows>(key, register, RowValue::$rows),)+
                     _ => None,
                 }
             }
 
             #[cfg(test)]
-            fn has_value(&self) -> bool {
-                match self {
-                    $(Self::$rows(_, value) => value.is_some(),)+
+            fn reencode(key: &Key, row: &Row) -> Option<Row> {
+                match key.kind() {
+                    $($rows::KIND => <$rows as Rows>::Stored::reencode(row),)+
+                    _ => None,
                 }
             }
         }
 
         impl Definitions {
-            pub fn set(&mut self, definition: ParsedRow) {
-                match definition {
-                    $(ParsedRow::$rows(name, value) => $rows::set(self, name, value),)+
+            fn set_value(&mut self, value: RowValue) {
+                match value {
+                    $(RowValue::$rows(name, value) => $rows::set(self, name, value),)+
                 }
             }
 
@@ -178,6 +185,9 @@ macro_rules! kinds {
                         })+
                         _ => {}
                     }
+                }
+                if keys.iter().any(|key| unknown::places_components(key.kind())) {
+                    changed.extend(self.node_bindings.take_changed());
                 }
                 changed
             }
@@ -220,9 +230,51 @@ kinds! {
     node_labels: NodeLabelRows,
 }
 
+/// A parsed row that has not been applied to its view yet.
+#[derive(Debug)]
+pub struct ParsedRow {
+    key: Key,
+    value: RowValue,
+    unknown: Option<Unknown>,
+}
+
+impl ParsedRow {
+    fn read_as<R: Rows>(
+        key: &Key,
+        register: Option<&Register>,
+        variant: fn(R::Name, Option<R::Value>) -> RowValue,
+    ) -> Option<Self> {
+        let name = key.name().parse().ok()?;
+        let value = register.and_then(|register| R::read(&name, register));
+        Some(Self {
+            key: key.clone(),
+            unknown: register.and_then(|register| Unknown::of::<R>(register, value.is_some())),
+            value: variant(name, value),
+        })
+    }
+}
+
+/// Names a row for an operator, such as `snapshots/shop_data`.
+pub fn label(key: &Key) -> String {
+    let kind = KINDS.iter().find(|(kind, _)| *kind == key.kind());
+    format!("{}/{}", kind.map_or("", |(_, name)| name), key.name())
+}
+
 impl Definitions {
-    /// Reads the whole registry. A row that this version cannot read is left out with a warning and
-    /// stays stored.
+    pub fn set(&mut self, row: ParsedRow) {
+        self.set_value(row.value);
+
+        let kind = row.key.kind();
+        if self.unknown.set(row.key, row.unknown) && unknown::places_components(kind) {
+            // An unreadable row does not say which components it concerns.
+            for name in self.names().cloned().collect::<Vec<_>>() {
+                self.components.invalidate(&name);
+                self.node_bindings.note_changed(name);
+            }
+        }
+    }
+
+    /// Reads the whole registry.
     pub fn of(registry: &Registry) -> Self {
         registry
             .registers()
@@ -256,7 +308,7 @@ fn entry<T, E: Display>(
     parse: impl FnOnce(&serde_json::Value) -> Result<T, E>,
     name: &str,
 ) -> Option<Entry<T>> {
-    let row = register.winner()?;
+    let row = winner(register)?;
     let value = match serde_json::from_slice(&row.bytes) {
         Ok(doc) => parse(&doc).map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
@@ -280,7 +332,6 @@ fn entry<T, E: Display>(
         Err(error) => {
             tracing::warn!(
                 name,
-                format = row.format,
                 error,
                 "ignoring an unreadable entry in the cluster state"
             );
@@ -302,9 +353,14 @@ fn row(bytes: Vec<u8>) -> Row {
     }
 }
 
+/// The value of a last-writer-wins row, unless it has another format.
+fn winner(register: &Register) -> Option<&Row> {
+    register.winner().filter(|row| row.format == ROW_FORMAT)
+}
+
 /// Decodes a last-writer-wins JSON row.
 fn decode_winner<T: DeserializeOwned>(register: &Register) -> Option<T> {
-    serde_json::from_slice(&register.winner()?.bytes).ok()
+    serde_json::from_slice(&winner(register)?.bytes).ok()
 }
 
 /// Decodes the concurrent values of a JSON row, for the caller to merge. Skips unreadable ones.
@@ -347,36 +403,5 @@ fn reindex<'a, K: Ord + Clone + 'a>(
     }
     for key in after {
         index.entry(key.clone()).or_default().insert(name.clone());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use maelstrom_base::id::NodeId;
-    use maelstrom_crdt::{Dot, Hlc};
-    use maelstrom_testing::fixtures::samples;
-
-    use super::*;
-
-    #[test]
-    fn released_rows_are_readable() {
-        for sample in samples("row") {
-            let value = sample.value;
-            let kind = Kind(serde_json::from_value(value["kind"].clone()).expect("a kind"));
-            let key = Key::new(kind, value["name"].as_str().expect("a name")).expect("a key");
-            let row = Row {
-                format: serde_json::from_value(value["format"].clone()).expect("a format"),
-                bytes: match value["hex"].as_str() {
-                    Some(hex) => hex::decode(hex).expect("hex").into(),
-                    None => value["json"].to_string().into(),
-                },
-            };
-            let dot = Dot {
-                at: Hlc(1),
-                by: NodeId(1),
-            };
-            let parsed = ParsedRow::read(&key, Some(&Register::write(None, dot, Some(row))));
-            assert!(parsed.is_some_and(|row| row.has_value()), "{value}");
-        }
     }
 }

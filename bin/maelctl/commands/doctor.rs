@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use maelstrom_admin::api::{CheckResult, Verdict};
 use maelstrom_model::terminal::sanitized;
 
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -19,7 +20,29 @@ pub(super) const AFTER_HELP: &str = "\
     that does not pass comes with a remedy. The exit code is 0 if all checks passed, 10 if a check \
     failed, and 11 if a check was inconclusive. This command requires the admin role.";
 
-pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// After a downgrade, delete a row of the cluster state that this node cannot read, by the name
+    /// that `maelctl status` gives it
+    #[arg(long, value_name = "ROW")]
+    discard: Option<String>,
+    #[command(flatten)]
+    confirm: Confirmation,
+}
+
+pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let Some(row) = args.discard else {
+        return diagnose(context).await;
+    };
+
+    let prompt = format!("Delete {row} on all nodes? Upgrading this node would keep it.");
+    context.require_confirmation(&prompt, args.confirm.yes)?;
+
+    let response = context.client.discard(&row).await?;
+    context.show(&response, &row, format!("discarded {row}"))
+}
+
+async fn diagnose(context: &Context) -> Result<(), Failure> {
     let diagnosis = context.client.doctor().await?;
     let name = |check: &CheckResult| format!("{}/{}", check.check, check.subject);
     let table = context

@@ -140,7 +140,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
             context.confirm_removal("token", &names, confirm.yes)?;
             let revoke = async |name: &String| {
                 let view = context.client.revoke_token(name).await?;
-                let others = view.also_revoked.iter().map(|other| {
+                let others = view.iter().flat_map(|it| &it.also_revoked).map(|other| {
                     format!("\ntoken {other} revoked: it was created with token {name}")
                 });
                 context.show(
@@ -148,7 +148,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                     name,
                     format!("token {name} revoked{}", others.collect::<String>()),
                 )?;
-                if view.role == Role::Admin {
+                if view.is_none_or(|it| it.role == Role::Admin) {
                     context.print_status(
                         "note: the holder of this admin token may have copied the cluster \
                         key or created join tokens, which still grant access; \

@@ -34,7 +34,9 @@ impl From<EditError> for ApiError {
                     _ => error,
                 }
             }
-            EditError::RouteInUse { .. } | EditError::Unreadable(_) => conflict,
+            EditError::RouteInUse { .. }
+            | EditError::Unreadable(_)
+            | EditError::UnreadableRow(_) => conflict,
             EditError::InUse { .. } => {
                 conflict.hint("update these components to stop using it first, or use --force")
             }

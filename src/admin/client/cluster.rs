@@ -24,8 +24,13 @@ impl Client {
             .await
     }
 
-    pub async fn revoke_token(&self, name: &str) -> Result<TokenView, ClientError> {
+    /// `None` if a newer version has created the token, and the node cannot read it.
+    pub async fn revoke_token(&self, name: &str) -> Result<Option<TokenView>, ClientError> {
         self.remove(&["tokens", name], &()).await
+    }
+
+    pub async fn discard(&self, row: &str) -> Result<PutResponse, ClientError> {
+        self.post(&["doctor", "discard", row], &()).await
     }
 
     pub async fn rotation(&self) -> Result<RotationView, ClientError> {

@@ -99,7 +99,13 @@ impl Agent {
     /// Whether the volumes of a component may be mounted now. A move may have begun, or a lease ended,
     /// since the node task decided to start an instance.
     fn may_mount(&self, component: &Component) -> bool {
-        let moves = self.context.catalog.read().volume_moves.of(component);
+        let definitions = self.context.catalog.read();
+        let moves = definitions.volume_moves.of(component);
+        if definitions.has_unreadable_placement(component) {
+            return false;
+        }
+        drop(definitions);
+
         let is_open =
             |last: &Arc<VolumeMove>| last.access(self.context.view.me()) == VolumeAccess::Open;
         let now = self.context.clock.mono();

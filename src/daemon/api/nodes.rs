@@ -1,7 +1,9 @@
 //! Handlers for node status, modes and labels.
 
 use axum::extract::State;
-use maelstrom_admin::api::{ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView};
+use maelstrom_admin::api::{
+    ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView, PutResponse,
+};
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{NodeId, NodeName};
 use maelstrom_base::time::millis;
@@ -9,13 +11,25 @@ use maelstrom_catalog::Catalog;
 use maelstrom_crdt::replica::ReplicationLag;
 use maelstrom_gossip::{Member, State as MemberState};
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_registry::rows::{node_labels, nodes, project_nodes};
+use maelstrom_registry::rows::{node_labels, nodes, project_nodes, unknown};
 
 use super::{ApiContext, ApiResult, ApiState, stopping};
 use crate::cluster::Members;
 use crate::monitor::nodes::DescribeNode;
 use crate::volumes::drain::{bound_components, project_move, propose_moves};
 use crate::volumes::fencing::Unfence;
+
+/// Deletes a row of the cluster state that this node cannot read. The name is `KIND/NAME`, as in the
+/// node's `upgrade` problem.
+#[utoipa::path(post, path = "/v1/doctor/discard/{name}", responses((status = 200, body = PutResponse)))]
+pub(super) async fn discard(
+    State(context): ApiState,
+    Name(name): Name<String>,
+    _: Query<()>,
+) -> ApiResult<PutResponse> {
+    let edit = unknown::discard(name.clone(), context.name.to_string());
+    context.put(&name, edit).await.map(Json)
+}
 
 /// Lists nodes.
 #[utoipa::path(get, path = "/v1/nodes", responses((status = 200, body = List<NodeView>)))]

@@ -95,13 +95,14 @@ pub(super) async fn create_token(
 
 /// Revokes an API token and disconnects its clients. If the revoked token was used to create other
 /// API tokens, those tokens are revoked too. A node that is cut off by a network partition accepts
-/// a revoked token until the node reconnects to the cluster.
-#[utoipa::path(delete, path = "/v1/tokens/{name}", responses((status = 200, body = TokenView)))]
+/// a revoked token until the node reconnects to the cluster. Returns `null` for a token that only a
+/// newer version can read.
+#[utoipa::path(delete, path = "/v1/tokens/{name}", responses((status = 200, body = Option<TokenView>)))]
 pub(super) async fn revoke_token(
     State(context): ApiState,
     Name(name): Name<String>,
     _: Query<()>,
-) -> ApiResult<TokenView> {
+) -> ApiResult<Option<TokenView>> {
     let view = {
         let all = &context.catalog.read().tokens;
         all.0.get(&name).map(|grant| TokenView {
@@ -110,8 +111,7 @@ pub(super) async fn revoke_token(
         })
     };
     context.edit(tokens::revoke(name.clone())).await?;
-    view.map(Json)
-        .ok_or_else(|| ApiError::not_found("token", &name, None))
+    Ok(Json(view))
 }
 
 fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {

@@ -45,7 +45,7 @@ impl ClusterBlobs {
     }
 }
 
-/// The retention tags of all revisions and releases. `None` if an unreadable definition may need any.
+/// The retention tags of all revisions and releases. `None` if an unreadable row may need any.
 ///
 /// Blocks for a few milliseconds per hundred components.
 fn needed(catalog: &Catalog) -> Option<BTreeSet<String>> {
@@ -61,7 +61,7 @@ fn needed(catalog: &Catalog) -> Option<BTreeSet<String>> {
     for component in releases.iter().flat_map(|release| release.definitions()) {
         add(&component.workload);
     }
-    if catalog.read().unreadable().next().is_some() {
+    if catalog.read().unreadable_rows().next().is_some() {
         return None;
     }
 

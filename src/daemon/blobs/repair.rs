@@ -101,7 +101,13 @@ impl ClusterBlobs {
         let Ok(needed) = self.needed().await else {
             return;
         };
-        let has_unreadable = self.context.catalog.read().unreadable().next().is_some();
+        let has_unreadable = self
+            .context
+            .catalog
+            .read()
+            .unreadable_rows()
+            .next()
+            .is_some();
         let Some(retained) = plan::retained(&needed, has_unreadable) else {
             return;
         };

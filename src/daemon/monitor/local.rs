@@ -17,6 +17,7 @@ use maelstrom_node::status::NodeInfo;
 use maelstrom_observe::events::{Subject, TEXT_MAX};
 use maelstrom_observe::health::OutageDetector;
 use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows;
 use tokio_util::sync::CancellationToken;
 
 use super::Monitor;
@@ -179,14 +180,14 @@ impl Monitor {
         let disks = self.disks();
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
-        let docker = self.docker_problem();
+        let causes = [self.docker_problem(), self.upgrade_problem()];
         let unreadable: Vec<_> = self.context.catalog.read().unreadable().cloned().collect();
         let mut local = self.local.lock();
         let node = self.context.name.as_str();
         let now = self.context.clock.now();
 
         // A cause comes before its effects, because the list may be cut.
-        let mut found = Vec::from_iter(docker);
+        let mut found: Vec<_> = causes.into_iter().flatten().collect();
         found.extend(local.find(node, queues, disks, now));
         for (name, detector) in &local.outages {
             if let Some((kind, since, text)) = detector.problem(node) {
@@ -257,6 +258,21 @@ impl Monitor {
             Clock::wall(),
             text.to_owned(),
         ))
+    }
+
+    fn upgrade_problem(&self) -> Option<LocalProblem> {
+        let definitions = self.context.catalog.read();
+        let labels: Vec<_> = definitions.unknown.keys().map(rows::label).collect();
+        if labels.is_empty() {
+            return None;
+        }
+
+        let text = format!(
+            "It cannot read what a newer version of Maelstrom has written: {}.",
+            labels.join(", ")
+        );
+        let node = self.context.name.as_str();
+        Some(problem(ProblemKind::Upgrade, node, Clock::wall(), text))
     }
 
     fn outlier_problems(&self) -> Vec<LocalProblem> {

@@ -143,6 +143,8 @@ impl PreviewController {
             {
                 return Ok(());
             }
+            definitions.unknown.require_deletable(volume)?;
+
             nodes.extend(definitions.volume_claims.claimants(volume));
             nodes.extend(
                 definitions

@@ -41,6 +41,8 @@ pub(crate) fn plan(
     let name = &volume.name;
     let users = definitions.users(name);
     definitions.require_readable(&users)?;
+    definitions.unknown.require_deletable(name)?;
+
     let last = definitions.volume_moves.get(name);
     if volume.moving || last.is_some_and(VolumeMove::is_in_progress) {
         let message = format!("volume {name} is being moved; try again after the move");

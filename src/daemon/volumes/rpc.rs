@@ -216,6 +216,9 @@ impl Rpc for RemoveVolume {
     type State = Context;
 
     async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        let deletable = context.catalog.read().unknown.require_deletable(&self.0);
+        deletable.map_err(RpcError::remote)?;
+
         let removed = context.runtime.remove_volume(&self.0).await;
         removed.map_err(RpcError::remote)
     }

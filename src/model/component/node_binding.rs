@@ -237,7 +237,9 @@ impl Component {
 
     /// Returns whether `node` may mount this component's volumes.
     pub fn access(&self, node: NodeId) -> VolumeAccess {
+        let unknown = self.overrides.is_placement_unknown;
         let all = self.moves.iter().map(|last| last.access(node));
+        let all = all.chain(unknown.then_some(VolumeAccess::Pausing));
         all.max().unwrap_or_else(|| {
             // Image volumes are discovered during a start, possibly on another node than they are
             // then bound to. That node must not retry the start.

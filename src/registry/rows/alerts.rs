@@ -24,6 +24,7 @@ impl Rows for AlertRows {
     const KIND: Kind = Kind::ALERT;
     type Name = AlertName;
     type Value = Entry<Row>;
+    type Stored = super::Sealed;
 
     fn read(_: &AlertName, register: &Register) -> Option<Entry<Row>> {
         Some(Entry {

@@ -20,6 +20,7 @@ impl Rows for CertificateRows {
     /// A hostname or wildcard (`*.domain`).
     type Name = String;
     type Value = CertificateRecord;
+    type Stored = CertificateRecord;
 
     fn read(_: &String, register: &Register) -> Option<CertificateRecord> {
         super::decode_siblings(register).reduce(CertificateRecord::merge)

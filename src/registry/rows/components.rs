@@ -34,6 +34,7 @@ impl Rows for ComponentRows {
     const KIND: Kind = Kind::COMPONENT;
     type Name = ComponentName;
     type Value = LazyComponent;
+    type Stored = super::Whole;
 
     fn read(_: &ComponentName, register: &Register) -> Option<LazyComponent> {
         LazyComponent::new(register)
@@ -179,6 +180,7 @@ impl LazyComponent {
             let own = all.node_bindings.of(&component);
             component.home = own.or_else(|| all.project_nodes.of(&component));
             component.moves = all.volume_moves.of(&component);
+            component.overrides.is_placement_unknown = all.has_unreadable_placement(&component);
             component.overrides.completed = all.completions(&component);
             component.overrides.is_stopped |= component.is_completed();
             Ok::<_, ValidationErrors>(component)

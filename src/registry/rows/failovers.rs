@@ -24,6 +24,7 @@ impl Rows for FailoverRows {
     const KIND: Kind = Kind(50);
     type Name = ProjectName;
     type Value = FailoverState;
+    type Stored = FailoverState;
 
     fn read(_: &ProjectName, register: &Register) -> Option<FailoverState> {
         super::decode_siblings(register).reduce(FailoverState::merge)

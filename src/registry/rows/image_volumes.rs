@@ -23,6 +23,7 @@ impl Rows for ImageVolumeRows {
     const KIND: Kind = Kind::VOLUMES;
     type Name = ComponentName;
     type Value = Vec<Volume>;
+    type Stored = BTreeMap<String, String>;
 
     fn read(_: &ComponentName, register: &Register) -> Option<Vec<Volume>> {
         let names: BTreeMap<_, _> = super::decode_winner(register)?;

@@ -21,6 +21,7 @@ impl Rows for KeyringRows {
     const KIND: Kind = Kind::KEYRING;
     type Name = String;
     type Value = Vec<SecretGeneration>;
+    type Stored = Vec<SecretGeneration>;
 
     fn read(_: &String, register: &Register) -> Option<Vec<SecretGeneration>> {
         Some(generations(register))

@@ -39,6 +39,7 @@ impl Rows for NodeBindingRows {
     const KIND: Kind = Kind::NODE_BINDING;
     type Name = ComponentName;
     type Value = NodeBinding;
+    type Stored = NodeBinding;
 
     fn read(_: &ComponentName, register: &Register) -> Option<NodeBinding> {
         register
@@ -51,10 +52,6 @@ impl Rows for NodeBindingRows {
             definitions.components.invalidate(&name);
             definitions.node_bindings.changed.insert(name);
         }
-    }
-
-    fn announce(definitions: &mut Definitions, _: ComponentName, changed: &mut Vec<ComponentName>) {
-        changed.extend(definitions.node_bindings.take_changed());
     }
 }
 

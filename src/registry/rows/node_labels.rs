@@ -8,6 +8,7 @@ use maelstrom_crdt::{Kind, Register, Registry};
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::node_change::NodeChange;
 use maelstrom_observe::events::Subject;
+use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
@@ -17,13 +18,21 @@ use crate::edit::{Edit, EditOutcome};
 #[derive(Debug, Default)]
 pub struct NodeLabelRows(pub BTreeMap<NodeId, NodeChange>);
 
+/// Flattened, so that a stored change may have the unknown fields that the API refuses.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeLabels {
+    #[serde(flatten)]
+    change: NodeChange,
+}
+
 impl Rows for NodeLabelRows {
     const KIND: Kind = Kind(25);
     type Name = NodeId;
     type Value = NodeChange;
+    type Stored = NodeLabels;
 
     fn read(_: &NodeId, register: &Register) -> Option<NodeChange> {
-        super::decode_winner(register)
+        super::decode_winner(register).map(|row: NodeLabels| row.change)
     }
 
     fn set(definitions: &mut Definitions, node: NodeId, change: Option<NodeChange>) {

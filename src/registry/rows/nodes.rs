@@ -9,6 +9,7 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_observe::events::Subject;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
@@ -29,6 +30,19 @@ pub struct NodeRow {
     pub keeps_bound: bool,
 }
 
+impl NodeRow {
+    /// A removal holds even if a newer version has written a mode that this one does not know.
+    fn parse(bytes: &[u8]) -> Self {
+        let mut doc: Value = serde_json::from_slice(bytes).unwrap_or_default();
+        if let Some(mode) = doc.get_mut("mode")
+            && NodeMode::deserialize(&*mode).is_err()
+        {
+            *mode = json!(NodeMode::Cordoned);
+        }
+        serde_json::from_value(doc).unwrap_or_default()
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct NodeRows(BTreeMap<NodeId, NodeRow>);
 
@@ -36,12 +50,11 @@ impl Rows for NodeRows {
     const KIND: Kind = Kind::NODE;
     type Name = NodeId;
     type Value = NodeRow;
+    type Stored = NodeRow;
 
     /// Last writer wins, except that removal is permanent.
     fn read(_: &NodeId, register: &Register) -> Option<NodeRow> {
-        // Fall back to the default for an unparsable row, which a newer Maelstrom version may have
-        // written.
-        let parse = |row: &Row| serde_json::from_slice::<NodeRow>(&row.bytes).unwrap_or_default();
+        let parse = |row: &Row| NodeRow::parse(&row.bytes);
         let rows = register
             .siblings()
             .iter()
@@ -91,7 +104,8 @@ pub fn remove(node: NodeId, name: String) -> Edit {
         let text =
             "the node cannot rejoin with the same ID, and all existing join tokens are revoked";
         let entry = AuditEntry::new(EventKind::Removed, Subject::Node(name), None, text);
-        Ok(EditOutcome::of([NodeRows::write(&node, Some(removed_row(now)))?]).logged(entry))
+        let write = NodeRows::write(&node, Some(removed_row(now)))?;
+        Ok(EditOutcome::of([write]).logged(entry).forced())
     })
 }
 

@@ -16,6 +16,7 @@ impl Rows for NotificationLogRows {
     const KIND: Kind = Kind::NOTIFICATION_LOG;
     type Name = AlertName;
     type Value = NotificationLog;
+    type Stored = NotificationLog;
 
     fn read(_: &AlertName, register: &Register) -> Option<NotificationLog> {
         super::decode_siblings(register).reduce(NotificationLog::merge)

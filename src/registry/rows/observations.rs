@@ -30,6 +30,7 @@ impl Rows for ObservationRows {
     const KIND: Kind = Kind(37);
     type Name = ComponentName;
     type Value = Observations;
+    type Stored = Observations;
 
     fn read(_: &ComponentName, register: &Register) -> Option<Observations> {
         values(register)

@@ -92,10 +92,20 @@ impl TaskStatus {
     }
 }
 
+/// The value of any [`RowName`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum OffsiteRow {
+    Config(OffsiteConfig),
+    Status(OffsiteStatus),
+    Lineage(Lineage),
+}
+
 impl Rows for OffsiteRows {
     const KIND: Kind = Kind(30);
     type Name = RowName;
     type Value = Register;
+    type Stored = OffsiteRow;
 
     fn read(_: &RowName, register: &Register) -> Option<Register> {
         Some(register.clone())

@@ -20,6 +20,7 @@ impl Rows for OverrideRows {
     const KIND: Kind = Kind::OVERRIDES;
     type Name = ComponentName;
     type Value = OperatorOverrides;
+    type Stored = OperatorOverrides;
 
     fn read(_: &ComponentName, register: &Register) -> Option<OperatorOverrides> {
         let siblings = register.siblings().iter();

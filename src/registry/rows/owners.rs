@@ -71,6 +71,7 @@ impl Rows for OwnerRows {
     const KIND: Kind = Kind(48);
     type Name = Resource;
     type Value = Owner;
+    type Stored = Owner;
 
     fn read(_: &Resource, register: &Register) -> Option<Owner> {
         super::decode_winner(register)

@@ -65,6 +65,7 @@ impl Rows for PreviewRows {
     const KIND: Kind = Kind(46);
     type Name = ProjectName;
     type Value = Preview;
+    type Stored = Preview;
 
     fn read(_: &ProjectName, register: &Register) -> Option<Preview> {
         decode_siblings::<Preview>(register).reduce(|mut all, sibling| {

@@ -26,6 +26,7 @@ impl Rows for ProjectNodeRows {
     const KIND: Kind = Kind::PROJECT_NODE;
     type Name = ProjectName;
     type Value = Arc<NodeBinding>;
+    type Stored = NodeBinding;
 
     fn read(_: &ProjectName, register: &Register) -> Option<Arc<NodeBinding>> {
         super::decode_winner(register)
@@ -37,10 +38,6 @@ impl Rows for ProjectNodeRows {
             definitions.node_bindings.note_changed(name);
         }
         super::set(&mut definitions.project_nodes.0, project, node);
-    }
-
-    fn announce(definitions: &mut Definitions, _: ProjectName, changed: &mut Vec<ComponentName>) {
-        changed.extend(definitions.node_bindings.take_changed());
     }
 }
 

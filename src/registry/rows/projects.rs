@@ -25,6 +25,7 @@ use maelstrom_model::seed::DesiredSeed;
 use maelstrom_observe::events::Subject;
 
 use super::releases::{DesiredComponent, ProjectState, ReleaseSide};
+use super::sources::SourceRows;
 use super::{
     Definitions, ProjectNodeRows, ReleaseRows, Rows, SettingRows, components, json_row, overrides,
     project_nodes, revisions, values,
@@ -128,6 +129,7 @@ impl Rows for ProjectRows {
     const KIND: Kind = Kind(16);
     type Name = ReleaseOwner;
     type Value = Arc<Project>;
+    type Stored = Project;
 
     fn read(owner: &ReleaseOwner, register: &Register) -> Option<Arc<Project>> {
         let siblings = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
@@ -202,13 +204,20 @@ impl Definitions {
         Some(Arc::new(project))
     }
 
-    /// Fails unless this version can read all components that the latest release may write.
+    /// Fails unless this version can read the latest release, and all definitions that it may write.
     pub fn require_readable_release(
         &self,
         owner: &ReleaseOwner,
         project: &Project,
     ) -> Result<(), EditError> {
+        for source in &project.members.sources {
+            self.unknown.require_row::<SourceRows>(source)?;
+        }
+
         for side in [ReleaseSide::Target, ReleaseSide::Before] {
+            let row = side.row_name(owner, project.release.id);
+            self.unknown.require_row::<ReleaseRows>(&row)?;
+
             let content = self.releases.get(owner, project.release.id, side);
             for (name, wanted) in content.into_iter().flat_map(|content| &content.components) {
                 self.wanted(name, wanted)
@@ -434,12 +443,15 @@ impl BeginRelease {
             return Err(EditError::Conflict);
         }
         let project = Project::begin(previous.as_deref(), release, members);
-        let rows = |release: &Release| {
-            [ReleaseSide::Target, ReleaseSide::Before].map(|side| side.row_name(&name, release.id))
+        let rows = |id: u64| {
+            [ReleaseSide::Target, ReleaseSide::Before].map(|side| side.row_name(&name, id))
         };
+        let unknown = definitions.unknown.entries::<ProjectRows>(&name);
         let kept: BTreeSet<_> = project
             .succeeded()
             .chain(project.in_place())
+            .map(|release| release.id)
+            .chain(unknown.filter_map(|release| release["id"].as_u64()))
             .flat_map(rows)
             .collect();
         let old = definitions
@@ -467,7 +479,7 @@ impl BeginRelease {
                 before.policies.insert(volume.clone(), new.diff(&old));
             }
         }
-        let mut contents: Vec<_> = rows(&project.release)
+        let mut contents: Vec<_> = rows(project.release.id)
             .into_iter()
             .zip([&target, &before])
             .collect();

@@ -119,6 +119,7 @@ impl Rows for QueuedEventRows {
     const KIND: Kind = Kind::QUEUED_EVENT;
     type Name = Slot;
     type Value = Arc<QueuedEvent>;
+    type Stored = super::Whole;
 
     /// A late deletion or retry of a slot's previous event must not hide the current one, so values
     /// win over concurrent tombstones, and the highest sequence number wins among values.

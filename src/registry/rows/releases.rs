@@ -235,9 +235,10 @@ impl Rows for ReleaseRows {
     const KIND: Kind = Kind(17);
     type Name = String;
     type Value = Arc<ProjectState>;
+    type Stored = ProjectState;
 
     fn read(_: &String, register: &Register) -> Option<Arc<ProjectState>> {
-        serde_json::from_slice(&register.winner()?.bytes).ok()
+        super::decode_winner(register)
     }
 
     fn set(definitions: &mut Definitions, name: String, content: Option<Arc<ProjectState>>) {

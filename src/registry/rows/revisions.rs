@@ -24,6 +24,7 @@ impl Rows for RevisionRows {
     const KIND: Kind = Kind::REVISIONS;
     type Name = ComponentName;
     type Value = Register;
+    type Stored = Revisions;
 
     fn read(_: &ComponentName, register: &Register) -> Option<Register> {
         (!register.is_tombstone()).then(|| register.clone())
@@ -61,7 +62,10 @@ impl Definitions {
         let siblings = self.revisions.0.get(name).into_iter().flat_map(values);
         let kept = Revisions::read(siblings);
         let docs = kept.iter().filter_map(|revision| revision.doc.clone());
-        docs.chain(self.unreadable_document(name)).collect()
+        let unknown = self.unknown.entries::<RevisionRows>(name);
+        docs.chain(unknown.map(|revision| revision["doc"].clone()))
+            .chain(self.unreadable_document(name))
+            .collect()
     }
 }
 

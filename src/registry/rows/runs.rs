@@ -29,6 +29,7 @@ impl Rows for RunRows {
     const KIND: Kind = Kind::RUNS;
     type Name = SourceName;
     type Value = Register;
+    type Stored = RunHistory;
 
     fn read(_: &SourceName, register: &Register) -> Option<Register> {
         (!register.is_tombstone()).then(|| register.clone())

@@ -81,6 +81,7 @@ impl Rows for SettingRows {
     /// The row name, as produced by [`CfgKey::row_name`].
     type Name = String;
     type Value = Setting;
+    type Stored = super::Sealed;
 
     fn read(_: &String, register: &Register) -> Option<Setting> {
         register.winner().map(|_| Setting(register.clone()))

@@ -18,6 +18,7 @@ impl Rows for SnapshotKeyRows {
     const KIND: Kind = Kind(29);
     type Name = String;
     type Value = Row;
+    type Stored = super::Sealed;
 
     fn read(_: &String, register: &Register) -> Option<Row> {
         register.winner().cloned()

@@ -1,4 +1,4 @@
-//! The snapshot settings of volumes that differ from the defaults. Last writer wins.
+//! The snapshot settings of the volumes for which any were set. Last writer wins.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,7 @@ impl Rows for SnapshotPolicyRows {
     const KIND: Kind = Kind(28);
     type Name = String;
     type Value = SnapshotPolicy;
+    type Stored = SnapshotPolicy;
 
     fn read(_: &String, register: &Register) -> Option<SnapshotPolicy> {
         super::decode_winner(register)
@@ -43,9 +44,8 @@ impl SnapshotPolicyRows {
         let policy = before
             .updated(update)
             .map_err(|(field, error)| EditError::Rejected(format!("{field}: {error}")))?;
-        let row = (policy != SnapshotPolicy::default()).then(|| json_row(&policy));
         (policy != before)
-            .then(|| Self::write(volume, row))
+            .then(|| Self::write(volume, Some(json_row(&policy))))
             .transpose()
     }
 }

@@ -6,7 +6,7 @@ use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register};
 use maelstrom_model::snapshot::SnapshotHistory;
 
-use super::{Definitions, Rows, json_row};
+use super::{Definitions, Rows, SnapshotPolicyRows, json_row};
 use crate::edit::{Edit, EditOutcome};
 
 #[derive(Debug, Default)]
@@ -16,6 +16,7 @@ impl Rows for SnapshotRows {
     const KIND: Kind = Kind(27);
     type Name = String;
     type Value = SnapshotHistory;
+    type Stored = SnapshotHistory;
 
     fn read(_: &String, register: &Register) -> Option<SnapshotHistory> {
         SnapshotHistory::merge(super::decode_siblings(register))
@@ -33,6 +34,16 @@ impl SnapshotRows {
 
     pub fn iter(&self) -> impl Iterator<Item = (&String, &SnapshotHistory)> {
         self.0.iter()
+    }
+}
+
+impl Definitions {
+    /// The restic IDs of a volume's snapshots that a newer version has recorded, at any location.
+    pub fn unknown_replicas(&self, volume: &String) -> impl Iterator<Item = String> {
+        let snapshots = self.unknown.entries::<SnapshotRows>(volume);
+        snapshots
+            .flat_map(|snapshot| snapshot["replicas"].as_array().into_iter().flatten())
+            .filter_map(|replica| Some(replica["restic_id"].as_str()?.to_owned()))
     }
 }
 
@@ -55,7 +66,13 @@ pub fn update(
                 .unwrap_or_default();
             let mut history = before.clone();
             change(volume, &mut history, now);
-            history.expire(&definitions.snapshot_policies.get(volume), now);
+            // The default policy may keep less than the one that this version cannot read.
+            if !definitions
+                .unknown
+                .is_unreadable::<SnapshotPolicyRows>(volume)
+            {
+                history.expire(&definitions.snapshot_policies.get(volume), now);
+            }
             if history != before {
                 writes.push(SnapshotRows::write(volume, Some(json_row(&history)))?);
             }

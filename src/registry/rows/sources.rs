@@ -15,6 +15,7 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::source::{Http, Sqs, Tcp, Trigger};
 use maelstrom_observe::events::Subject;
 use maelstrom_router::table::conflict;
+use serde_json::json;
 
 use super::{Definitions, Entry, Rows, entry, json_row, runs};
 use crate::audit::{AuditEntry, changed_fields, verb};
@@ -43,10 +44,25 @@ impl Deref for SourceRows {
     }
 }
 
+impl Definitions {
+    /// The hosts and paths of the unreadable routes. Their requests must not reach a broader route,
+    /// which may lack their protection.
+    pub fn unreadable_routes(&self) -> impl Iterator<Item = Source> {
+        let sources = self.unknown.documents(SourceRows::KIND);
+        sources.filter_map(|(name, doc)| {
+            let mut http = doc["http"].as_object()?.clone();
+            http.retain(|field, _| ["host", "path", "method"].contains(&field.as_str()));
+            let route = json!({"component": doc["component"], "http": http});
+            Source::parse(&name.parse().ok()?, &route).ok()
+        })
+    }
+}
+
 impl Rows for SourceRows {
     const KIND: Kind = Kind::SOURCE;
     type Name = SourceName;
     type Value = Entry<Source>;
+    type Stored = super::Whole;
 
     fn read(name: &SourceName, register: &Register) -> Option<Entry<Source>> {
         entry(register, |doc| Source::parse(name, doc), name.as_str())

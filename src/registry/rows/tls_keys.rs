@@ -16,6 +16,7 @@ impl Rows for TlsKeyRows {
     const KIND: Kind = Kind::TLS_KEY;
     type Name = String;
     type Value = Row;
+    type Stored = super::Sealed;
 
     fn read(_: &String, register: &Register) -> Option<Row> {
         register.winner().cloned()

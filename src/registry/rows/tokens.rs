@@ -17,8 +17,9 @@ use crate::edit::{Edit, EditError, EditOutcome, not_found};
 /// Maximum number of tokens, since every request scans them.
 const TOKENS_MAX: usize = 1000;
 
-/// Permissions and metadata of a token.
+/// Permissions and metadata of a token. An unknown field may be a restriction, so it invalidates the token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TokenGrant {
     /// SHA-256 of the secret part of the token.
     pub hash: Vec<u8>,
@@ -42,6 +43,7 @@ impl Rows for TokenRows {
     const KIND: Kind = Kind(23);
     type Name = String;
     type Value = Arc<TokenGrant>;
+    type Stored = TokenGrant;
 
     fn read(_: &String, register: &Register) -> Option<Arc<TokenGrant>> {
         super::decode_winner(register)
@@ -126,7 +128,7 @@ pub fn create(name: String, grant: TokenGrant) -> Edit {
 pub fn revoke(name: String) -> Edit {
     Edit::new(move |definitions, _| {
         let all = &definitions.tokens.0;
-        if !all.contains_key(&name) {
+        if !all.contains_key(&name) && !definitions.unknown.is_unreadable::<TokenRows>(&name) {
             return Err(not_found("token", &name, all.keys().map(String::as_str)));
         }
         let others = definitions.tokens.created_with(&name);
@@ -143,7 +145,7 @@ pub fn revoke(name: String) -> Edit {
             .chain([&name])
             .map(|name| TokenRows::write(name, None));
         let edit_outcome = EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?);
-        Ok(edit_outcome.logged(AuditEntry::new(
+        Ok(edit_outcome.forced().logged(AuditEntry::new(
             EventKind::Removed,
             Subject::Token(name),
             None,

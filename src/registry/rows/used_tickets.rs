@@ -21,6 +21,7 @@ impl Rows for UsedTicketRows {
     const KIND: Kind = Kind(24);
     type Name = u64;
     type Value = Wall;
+    type Stored = Wall;
 
     fn read(_: &u64, register: &Register) -> Option<Wall> {
         super::decode_winner(register)

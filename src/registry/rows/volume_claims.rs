@@ -45,6 +45,7 @@ impl Rows for VolumeClaimRows {
     const KIND: Kind = Kind(26);
     type Name = String;
     type Value = VolumeClaim;
+    type Stored = VolumeClaim;
 
     fn read(_: &String, register: &Register) -> Option<VolumeClaim> {
         super::decode_winner(register)

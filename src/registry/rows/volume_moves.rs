@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_base::hash::hash64;
-use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::id::NodeId;
 use maelstrom_base::time::{Wall, millis};
 use maelstrom_crdt::{Kind, Register, Write};
 use maelstrom_model::Component;
@@ -38,6 +38,7 @@ impl Rows for VolumeMoveRows {
     const KIND: Kind = Kind::MOVE;
     type Name = String;
     type Value = (Arc<VolumeMove>, Wall);
+    type Stored = VolumeMove;
 
     fn read(_: &String, register: &Register) -> Option<Self::Value> {
         let last = VolumeMove::read(values(register))?;
@@ -50,10 +51,6 @@ impl Rows for VolumeMoveRows {
             definitions.node_bindings.note_changed(name);
         }
         super::set(&mut definitions.volume_moves.0, volume, last);
-    }
-
-    fn announce(definitions: &mut Definitions, _: String, changed: &mut Vec<ComponentName>) {
-        changed.extend(definitions.node_bindings.take_changed());
     }
 }
 

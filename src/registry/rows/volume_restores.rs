@@ -23,6 +23,7 @@ impl Rows for RestoreProposalRows {
     const KIND: Kind = Kind::RESTORE_PROPOSAL;
     type Name = String;
     type Value = u64;
+    type Stored = u64;
 
     fn read(_: &String, register: &Register) -> Option<u64> {
         read_proposal(values(register))

@@ -18,7 +18,7 @@ const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET
     DELETE certificates/x, PATCH nodes/x, DELETE nodes/x, POST nodes/x/cordon, POST nodes/x/drain, POST nodes/x/unfence, \
     POST nodes/x/uncordon, POST queues/x/peek, POST queues/x/purge, POST queues/x/redrive, GET rotation, \
     POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move, \
-    POST volumes/x/accept, POST doctor";
+    POST volumes/x/accept, POST doctor, POST doctor/discard/x";
 
 /// Runs `maelctl` as a remote client that has only the token.
 fn remote(token: &str, line: &str) -> Command {

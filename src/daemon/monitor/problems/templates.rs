@@ -5,6 +5,22 @@ use maelstrom_model::alert::{LocalProblem, ProblemKind};
 
 use crate::sources::event_queue::QUEUE_SUFFIX;
 
+// The commands that several problems suggest, each with its purpose.
+const LOGS: [&str; 2] = ["maelctl logs {component}", "view logs"];
+const EXPLAIN: [&str; 2] = ["maelctl explain {}", "explain scaling and placement"];
+const SCALE: [&str; 2] = ["maelctl comp show {}", "show scaling limits"];
+const INSTANCES: [&str; 2] = ["maelctl ps {}", "list instances"];
+const RUNS: [&str; 2] = ["maelctl es show {}", "view run history"];
+const RUN: [&str; 2] = ["maelctl es run {}", "trigger a run now"];
+const QUEUES: [&str; 2] = ["maelctl es show {}", "show the backlog and errors"];
+const CERTIFICATES: [&str; 2] = [
+    "maelctl cert ls -o wide",
+    "show the error and the next retry",
+];
+const PROJECT: [&str; 2] = ["maelctl project show {}", "show the project"];
+const NODES: [&str; 2] = ["maelctl node ls", "check node status"];
+const REMOVE: [&str; 2] = ["maelctl node rm {}", "remove the node if permanently lost"];
+
 /// Describes an open problem that affects `component`.
 pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemView {
     let LocalProblem { kind, subject, .. } = found;
@@ -37,20 +53,6 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
 pub(super) fn of(
     problem: &LocalProblem,
 ) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
-    const LOGS: [&str; 2] = ["maelctl logs {component}", "view logs"];
-    const EXPLAIN: [&str; 2] = ["maelctl explain {}", "explain scaling and placement"];
-    const SCALE: [&str; 2] = ["maelctl comp show {}", "show scaling limits"];
-    const INSTANCES: [&str; 2] = ["maelctl ps {}", "list instances"];
-    const RUNS: [&str; 2] = ["maelctl es show {}", "view run history"];
-    const RUN: [&str; 2] = ["maelctl es run {}", "trigger a run now"];
-    const QUEUES: [&str; 2] = ["maelctl es show {}", "show the backlog and errors"];
-    const CERTIFICATES: [&str; 2] = [
-        "maelctl cert ls -o wide",
-        "show the error and the next retry",
-    ];
-    const PROJECT: [&str; 2] = ["maelctl project show {}", "show the project"];
-    const NODES: [&str; 2] = ["maelctl node ls", "check node status"];
-    const REMOVE: [&str; 2] = ["maelctl node rm {}", "remove the node if permanently lost"];
     match problem.kind {
         ProblemKind::Crash => ("component", "{} is crashing or failing to start", &[LOGS]),
         ProblemKind::Rollback => ("component", "Rollout of {} failed", &[LOGS]),
@@ -159,6 +161,7 @@ pub(super) fn of(
         ProblemKind::Node => ("node", "Node {} is down", &[NODES, REMOVE]),
         ProblemKind::Docker => ("node", "Docker does not respond on node {}", &[NODES]),
         ProblemKind::Disk => ("node", "Node {} is low on disk space", &[NODES]),
+        ProblemKind::Upgrade => ("node", "Node {} needs an upgrade", &[NODES]),
         ProblemKind::Clock => ("node", "Clock skew detected on node {}", &[NODES]),
     }
 }

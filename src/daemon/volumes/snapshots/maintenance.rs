@@ -18,7 +18,8 @@ use maelstrom_io::disk::try_on_disk;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::snapshot::{Location, Snapshot};
 use maelstrom_observe::events::Subject;
-use maelstrom_registry::rows::snapshots;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::snapshots::{self, SnapshotRows};
 use maelstrom_runtime::volume::disk_space;
 
 use super::SnapshotError;
@@ -72,16 +73,22 @@ impl LocalRepository {
     }
 }
 
-/// The restic IDs of the replicas that the cluster state expects on this node.
-fn recorded(context: &Context, volume: &str) -> BTreeSet<String> {
+/// The restic IDs of the replicas that the cluster state expects on this node, or may expect.
+///
+/// # Errors
+/// The volume's history is unreadable.
+fn recorded(context: &Context, volume: &str) -> Result<BTreeSet<String>, EditError> {
     let definitions = context.catalog.read();
-    let history = definitions.snapshots.get(volume).into_iter();
-    history
+    let volume = volume.to_owned();
+    definitions.unknown.require_row::<SnapshotRows>(&volume)?;
+
+    let history = definitions.snapshots.get(&volume).into_iter();
+    let known = history
         .flat_map(|history| &history.snapshots)
         .flat_map(|snapshot| &snapshot.replicas)
         .filter(|replica| replica.location == Location::Node(context.me.node))
-        .map(|replica| replica.restic_id.clone())
-        .collect()
+        .map(|replica| replica.restic_id.clone());
+    Ok(known.chain(definitions.unknown_replicas(&volume)).collect())
 }
 
 fn is_small(context: &Context, volume: &str) -> bool {
@@ -101,7 +108,7 @@ async fn run(
 ) -> Result<(), SnapshotError> {
     let parent = manager.snapshots.store.root.join(volume);
     // Read the records before the disk, or a snapshot stored in between would appear to be missing.
-    let expected = recorded(&manager.context, volume);
+    let expected = recorded(&manager.context, volume)?;
     for local in scan(&parent).await? {
         let is_due = requested.verify || Clock::wall().since(local.verified) > VERIFY_INTERVAL;
         if is_due && !local.is_quarantined() && !local.snapshots.is_empty() {
@@ -120,7 +127,7 @@ async fn run(
     let lock = lock_exclusive(&parent).await?;
     let dir = parent.clone();
     let spare = try_on_disk(move || disk_space(&dir)).await?.spare;
-    let expected = recorded(&manager.context, volume);
+    let expected = recorded(&manager.context, volume)?;
     let found = scan(&parent).await?;
     let stored = found.iter().flat_map(|local| local.snapshots.clone());
     let garbage = garbage(&stored.collect(), &expected, Clock::wall());
@@ -393,7 +400,7 @@ impl Controller for RepositoryController {
         let now = self.0.context.clock.mono();
         let store = &manager.snapshots.store;
         store.take_requested(volume, &mut state.requested);
-        let recorded = recorded(&manager.context, volume);
+        let recorded = recorded(&manager.context, volume)?;
         let is_changed = recorded != state.recorded || state.requested != Requested::default();
         if !is_changed && now < state.next_scan {
             return Ok(());
