@@ -5,6 +5,8 @@
 //! replace. The format is not self-describing, which is why rows are sent as opaque bytes. Every
 //! message starts with a version byte, decoding is bounded, and trailing bytes are rejected.
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf, BufMut};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -12,6 +14,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// The wire format version, written as the first byte of every message. Bumped when the codec or
 /// its settings change. Messages evolve by adding kinds and appending enum variants.
 pub const VERSION: u8 = 1;
+
+/// The last field of a stored binary value, in which later versions add theirs, by number. Whoever
+/// rewrites the value keeps them.
+pub type Extensions = BTreeMap<u16, Vec<u8>>;
 
 /// An encoding or decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

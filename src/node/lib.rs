@@ -852,7 +852,9 @@ impl Node {
         let mut view = self.view.status_mut();
         for key in keys {
             let row = self.status_sync.get(owner, key);
-            view.apply(owner, key, row);
+            if view.apply(owner, key, row).is_err() {
+                continue;
+            }
             match key.kind() {
                 Kind::NODE_INFO => self.changes.nodes = true,
                 Kind::PARTITIONS => self.changes.claims = true,

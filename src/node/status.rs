@@ -10,6 +10,7 @@ use maelstrom_activation::Activation;
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName, SourceName};
 use maelstrom_base::time::Mono;
+use maelstrom_base::wire::{MaybeKnown, known_entries};
 use maelstrom_crdt::{Key, Kind, Row};
 use maelstrom_deploy::InstanceReport;
 use maelstrom_gossip::{Member, State};
@@ -33,7 +34,7 @@ use maelstrom_placement::scheduler::{
     DesiredCount, InstanceCounts, ObservedComponent, SchedulingSpec, needs,
 };
 use maelstrom_placement::{Engine, Node, NodeLiveness, PlacementSummary, Targets, active};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::sleep::SleepStatus;
 
@@ -106,6 +107,7 @@ pub struct NodeInfo {
     pub absent: BTreeMap<NodeId, String>,
     /// Problems that only this node can detect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "known_entries")]
     pub problems: Vec<LocalProblem>,
 }
 
@@ -135,6 +137,7 @@ pub fn image_hash(name: &str) -> Option<u32> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceStatus {
     pub id: String,
+    #[serde(deserialize_with = "known_state")]
     pub state: InstanceState,
     pub version: String,
     pub address: Option<String>,
@@ -345,46 +348,53 @@ pub struct StatusView {
 impl StatusView {
     /// Applies a row that another node has changed, or removed if `None`.
     ///
-    /// An undecodable row comes from a newer version and is treated as removed.
-    pub(crate) fn apply(&mut self, owner: NodeId, key: &Key, row: Option<&Row>) {
+    /// # Errors
+    /// A newer version has written the row. Its last readable value then stays.
+    pub(crate) fn apply(
+        &mut self,
+        owner: NodeId,
+        key: &Key,
+        row: Option<&Row>,
+    ) -> Result<(), UnreadableRow> {
         match key.kind() {
-            Kind::NODE_INFO => match value(row) {
+            Kind::NODE_INFO => match value(row)? {
                 Some(node_info) => drop(self.nodes.insert(owner, node_info)),
                 None => drop(self.nodes.remove(&owner)),
             },
             Kind::LOAD => {
                 if let Ok(component) = key.name().parse() {
-                    self.set_load(&component, owner, value(row));
+                    self.set_load(&component, owner, value(row)?);
                 }
             }
             Kind::DEMAND => {
                 if let Some(component) = component_of(key) {
-                    put(&mut self.demand, &component, owner, value(row));
+                    put(&mut self.demand, &component, owner, value(row)?);
                 }
             }
             Kind::BAKE => {
                 if let Some(component) = component_of(key) {
-                    put(&mut self.bake_reports, &component, owner, value(row));
+                    put(&mut self.bake_reports, &component, owner, value(row)?);
                 }
             }
             Kind::DESIRED_COUNT => {
                 if let Ok(component) = key.name().parse() {
-                    self.set_desired(&component, owner, value(row));
+                    self.set_desired(&component, owner, value(row)?);
                 }
             }
             Kind::PARTITIONS => {
                 if let Ok(source) = key.name().parse() {
-                    self.set_partitions(&source, owner, value(row));
+                    self.set_partitions(&source, owner, value(row)?);
                 }
             }
             Kind::SLEEP => {
                 if let Ok(project) = key.name().parse() {
-                    self.set_sleep(&project, owner, value(row));
+                    self.set_sleep(&project, owner, value(row)?);
                 }
             }
             // Ignore other row kinds, which newer versions may send.
             _ => {}
         }
+        Ok(())
     }
 
     pub(crate) fn set_load(
@@ -832,9 +842,22 @@ pub(crate) fn row<T: Serialize>(value: &T) -> Option<Row> {
     })
 }
 
-fn value<'a, T: Deserialize<'a>>(row: Option<&'a Row>) -> Option<T> {
-    let row = row.filter(|row| row.format == FORMAT)?;
-    serde_json::from_slice(&row.bytes).ok()
+/// A status row with a higher format or an unknown variant.
+#[derive(Debug)]
+pub(crate) struct UnreadableRow;
+
+fn value<'a, T: Deserialize<'a>>(row: Option<&'a Row>) -> Result<Option<T>, UnreadableRow> {
+    let decode = |row: &'a Row| {
+        let value = serde_json::from_slice(&row.bytes).ok();
+        value.filter(|_| row.format == FORMAT).ok_or(UnreadableRow)
+    };
+    row.map(decode).transpose()
+}
+
+/// An instance in a state of a newer version exists, but is not known to serve.
+fn known_state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<InstanceState, D::Error> {
+    let state = MaybeKnown::deserialize(deserializer)?;
+    Ok(state.known().unwrap_or(InstanceState::Starting))
 }
 
 fn put<K: Ord + Clone, T>(
@@ -933,6 +956,27 @@ mod tests {
             status.bake(&name, "").is_some()
         });
         assert_eq!(is_decisive, [false, true]);
+    }
+
+    #[test]
+    fn an_unknown_variant_costs_at_most_its_row() {
+        let mut status = StatusView::default();
+        let key = Key::new(Kind::LOAD, "api").expect("a key");
+        let mut report = |field: &str, value: serde_json::Value| {
+            let mut load = serde_json::json!(ComponentLoad::default());
+            load[field] = value;
+            _ = status.apply(NodeId(2), &key, row(&load).as_ref());
+
+            let name = "api".parse().expect("a name");
+            let reports = status.instance_reports(&name);
+            reports.map(|it| it.state).collect::<Vec<_>>()
+        };
+
+        let instances = serde_json::json!([
+            {"id": "api-1", "state": "newer", "version": "", "handle": "", "started": 0},
+        ]);
+        assert_eq!(report("instances", instances), [InstanceState::Starting]);
+        assert_eq!(report("failure", "newer".into()), [InstanceState::Starting]);
     }
 
     fn members(states: &[State]) -> Vec<Member> {

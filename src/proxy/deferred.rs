@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use maelstrom_base::id::ComponentName;
+use maelstrom_base::wire::Extensions;
 use serde::{Deserialize, Serialize};
 
 /// Maximum encoded size of a request. Leaves room for its delivery state in a registry row.
@@ -53,6 +54,7 @@ pub struct DeferredRequest {
     pub port: Option<u16>,
     pub timeout: Option<Duration>,
     pub retries: Option<u32>,
+    pub extensions: Extensions,
 }
 
 /// A serializable [`HeaderMap`].

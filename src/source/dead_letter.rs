@@ -4,6 +4,7 @@
 use http::{HeaderMap, HeaderValue, header};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
+use maelstrom_base::wire::Extensions;
 use maelstrom_model::component::function_arn;
 use maelstrom_model::failure::Failure;
 use maelstrom_proxy::deferred::DeferredRequest;
@@ -59,6 +60,7 @@ impl DeadLetter<'_> {
             port: None,
             timeout: None,
             retries: None,
+            extensions: Extensions::new(),
         }
     }
 }

@@ -9,7 +9,6 @@ use std::ops::Deref;
 use bytes::Bytes;
 use maelstrom_base::id::{NodeId, NodeName};
 use maelstrom_base::time::Wall;
-use maelstrom_base::wire;
 use quinn::{Connection, SendStream};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -19,14 +18,14 @@ use super::frame::{self, FrameError, MESSAGE_TIMEOUT};
 use super::trust;
 
 /// Maximum size of a hello message in bytes. A 60-byte node name and a 64-byte version take about
-/// 170; the rest is reserved for future fields.
-const HELLO_MAX: usize = 1024;
+/// 300; the rest is for the fields of later versions.
+const HELLO_MAX: usize = 4096;
 
 /// Maximum length of the version string in bytes, enough for a release number, commit hash and
 /// date.
 const VERSION_MAX: usize = 64;
 
-/// Handshake message describing a node.
+/// Handshake message describing a node. It is JSON, so that later versions can add fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The node ID, which must match the certificate.
@@ -237,7 +236,7 @@ pub(super) async fn write(
         wall,
         ..own.clone()
     };
-    let bytes = wire::encode(&hello).map_err(|error| DialError::Failed(error.to_string()))?;
+    let bytes = serde_json::to_vec(&hello).map_err(|error| DialError::Failed(error.to_string()))?;
     frame::write(send, &Bytes::from(bytes))
         .await
         .map_err(|error| failed(connection, &error))
@@ -250,7 +249,8 @@ async fn read(
     let bytes = frame::read_unshared(receive, HELLO_MAX, MESSAGE_TIMEOUT)
         .await
         .map_err(|error| failed(connection, &error))?;
-    wire::decode::<_, HELLO_MAX>(&bytes).map_err(|error| reject(connection, &error.to_string()))
+    serde_json::from_slice(&bytes)
+        .map_err(|error| reject(connection, &format!("malformed hello: {error}")))
 }
 
 /// Converts a framing error during the hello exchange to a dial error, preferring the connection's

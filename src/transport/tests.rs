@@ -91,7 +91,7 @@ async fn unreadable_version_string_is_rejected_on_both_sides() {
 async fn random_or_truncated_hello_closes_the_connection() {
     let (one, _one) = node(1);
     let (two, mut reports) = node(2);
-    let hello = maelstrom_base::wire::encode(&one.0.hello()).expect("a hello");
+    let hello = serde_json::to_vec(&one.0.hello()).expect("a hello");
     for round in 0..30 {
         let bytes = match round % 3 {
             0 => noise(round, round * 7),

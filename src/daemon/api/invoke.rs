@@ -16,6 +16,7 @@ use maelstrom_admin::server::{
 };
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
+use maelstrom_base::wire::Extensions;
 use maelstrom_catalog::Catalog;
 use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Failure;
@@ -107,6 +108,7 @@ pub(super) async fn invoke(
             port: None,
             timeout,
             retries: query.retries,
+            extensions: Extensions::new(),
         };
         let stored = context
             .sources

@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Backoff, Wall};
 use maelstrom_base::wire;
+use maelstrom_base::wire::Extensions;
 use maelstrom_catalog::Catalog;
 use maelstrom_crdt::row::ROW_MAX;
 use maelstrom_crdt::{Key, Kind};
@@ -170,6 +171,7 @@ impl EventQueue {
             attempts: 0,
             last_error: String::new(),
             request: request.ok_or(EnqueueError::Unavailable)?,
+            extensions: Extensions::new(),
         })
     }
 

@@ -18,6 +18,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use maelstrom_admin::api::{ApiError, ErrorCode, INVOKE_BODY_MAX};
 use maelstrom_admin::server::{Json, LimitedBody};
+use maelstrom_base::wire::Extensions;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, Workload, function_arn};
 use maelstrom_model::failure::{Failure, Phase};
@@ -306,6 +307,7 @@ impl Sources {
             port: None,
             timeout: None,
             retries: None,
+            extensions: Extensions::new(),
         };
         let stored = self.event_queue.enqueue(&function.name, request).await;
         stored.map_err(|error| match error {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
+use maelstrom_base::wire::Extensions;
 use maelstrom_router::RouteTarget;
 
 use super::connection::Connection;
@@ -77,6 +78,7 @@ pub(super) async fn enqueue(
             .options
             .as_ref()
             .and_then(|route| route.async_retries),
+        extensions: Extensions::new(),
     };
     let id = queue.enqueue(&component.name, request).await?;
     let mut response = Response::new(Body::from(Bytes::from(format!("{{\"id\":\"{id}\"}}\n"))));

@@ -76,6 +76,7 @@ pub struct QueuedEvent {
     pub last_error: String,
     /// The request, encrypted because it may contain credentials.
     pub request: Row,
+    pub extensions: wire::Extensions,
 }
 
 impl QueuedEvent {
@@ -307,6 +308,7 @@ mod tests {
             attempts: 0,
             last_error: String::new(),
             request: crate::secrets::plain(b"request"),
+            extensions: wire::Extensions::new(),
         };
         registry
             .write(vec![write(event.key, Some(&event)).unwrap()], Wall(1))

@@ -36,6 +36,9 @@ pub fn assert_compatible<T: Serialize + DeserializeOwned>(name: &str) {
                 wire::decode::<_, { 1 << 20 }>(&hex::decode(hex).expect(&context)).expect(&context)
             }
         };
+        if hex.is_none() {
+            assert_takes_fields::<T>(&value, &context);
+        }
         if let Some(hex) = hex {
             assert_eq!(
                 hex::encode(wire::encode(&parsed).expect(&context)),
@@ -47,6 +50,39 @@ pub fn assert_compatible<T: Serialize + DeserializeOwned>(name: &str) {
         let written = serde_json::from_str(&written).expect(&context);
         assert!(extends(&written, &value), "{context} became {written}");
     }
+}
+
+/// Asserts that a later version can add a field to any struct of a JSON format.
+fn assert_takes_fields<T: DeserializeOwned>(value: &Value, context: &str) {
+    for pointer in object_pointers(value) {
+        let mut newer = value.clone();
+        newer.pointer_mut(&pointer).expect(context)["newer"] = true.into();
+
+        // The object may also be a map or an enum, which fail for other reasons.
+        if let Err(error) = serde_json::from_value::<T>(newer) {
+            let is_refused = error.to_string().contains("unknown field");
+            assert!(!is_refused, "{context} at {pointer}: {error}");
+        }
+    }
+}
+
+/// The JSON pointers of all objects in `value`.
+fn object_pointers(value: &Value) -> Vec<String> {
+    let children: Vec<(String, &Value)> = match value {
+        Value::Object(fields) => {
+            let escaped = |name: &String| name.replace('~', "~0").replace('/', "~1");
+            fields.iter().map(|(k, v)| (escaped(k), v)).collect()
+        }
+        Value::Array(list) => (0..).map(|it: u32| it.to_string()).zip(list).collect(),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => Vec::new(),
+    };
+
+    let mut all = Vec::from_iter(value.is_object().then(String::new));
+    for (name, child) in children {
+        let below = object_pointers(child).into_iter();
+        all.extend(below.map(|pointer| format!("/{name}{pointer}")));
+    }
+    all
 }
 
 /// Whether `new` differs from `old` only by additional fields.

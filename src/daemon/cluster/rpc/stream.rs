@@ -10,13 +10,10 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
-use maelstrom_base::wire;
 use maelstrom_gossip::Peer;
 use maelstrom_model::blob::{Artifact, Digest};
 use maelstrom_proxy::tcp::TunnelId;
-use maelstrom_proxy::{
-    OpenStreamFuture, PeerStream, PeerStreamOpener, RPC_REQUEST_MAX, put_rpc_request,
-};
+use maelstrom_proxy::{OpenStreamFuture, PeerStream, PeerStreamOpener, put_rpc_request};
 use maelstrom_runtime::logs::LogFilter;
 use maelstrom_session::Exec;
 use maelstrom_transport::Transport;
@@ -32,8 +29,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// handshake and one lost packet.
 const PROXY_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The first frame of a stream. Append new variants at the end, because the variant index is part
-/// of the wire format.
+/// The first frame of a stream. It is JSON, so that later versions can add fields.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum StreamRequest {
     Logs(LogRequest),
@@ -64,6 +60,8 @@ pub(crate) struct ExecRequest {
     pub(crate) component: ComponentName,
     /// The target instance. If `None`, the node starts an instance as it would for an event.
     pub(crate) instance: Option<InstanceId>,
+    /// Flattened, so that a peer may send the unknown fields that the API refuses.
+    #[serde(flatten)]
     pub(crate) exec: Exec,
 }
 
@@ -91,9 +89,9 @@ pub(crate) enum Mode {
 }
 
 impl StreamRequest {
-    /// Returns `None` if the request is malformed or from a newer version.
+    /// Returns `None` if the request is malformed, or of a kind that only a newer version has.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        wire::decode::<Self, RPC_REQUEST_MAX>(bytes).ok()
+        serde_json::from_slice(bytes).ok()
     }
 
     /// Opens a stream to a node and sends this request.
@@ -104,7 +102,7 @@ impl StreamRequest {
     }
 
     async fn send_on(&self, mut stream: PeerStream) -> io::Result<PeerStream> {
-        let request = wire::encode(self).map_err(io::Error::other)?;
+        let request = serde_json::to_vec(self)?;
         let mut frame = BytesMut::new();
         put_rpc_request(&mut frame, &request);
         stream.send.write_all(&frame).await?;
