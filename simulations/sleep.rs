@@ -239,7 +239,8 @@ impl Simulation {
         let mut doc = json!({"command": "app", "min": 1, "max": 1, "memory": memory});
         if sleeps {
             let after = format!("{}s", state.idle.as_secs());
-            doc["sleep"] = json!({"project": project_name(project), "after": after});
+            doc["project"] = json!(project_name(project));
+            doc["sleep_after"] = json!(after);
         }
         for service in SERVICES {
             let name = member(project, service);

@@ -321,7 +321,7 @@ impl Service<'_> {
         project: &mut Project,
     ) -> Option<u16> {
         let is_preview = files.preview.is_some();
-        let sleeps = self.doc.get("sleep").is_some();
+        let sleeps = self.doc.get("sleep_after").is_some();
         let needs_sources = (sleeps || project.spec.failover_seconds.is_some()) && !is_preview;
 
         let routed = self.read_routed_ports();
@@ -457,7 +457,7 @@ impl Service<'_> {
             text += &format!(
                 "; to open the port, deploy with `--allow tcp-ports`, or add `x-maelstrom: {{tcp: {{listen: {listen}, port: {target}}}}}`"
             );
-        } else if needs_sources || self.doc.get("sleep").is_some() {
+        } else if needs_sources || self.doc.get("sleep_after").is_some() {
             // The TCP sources of a preview are disabled.
             if is_public && !port.is_udp && ![IN_PREVIEW, IS_DATABASE].contains(&reason) {
                 text += &format!(

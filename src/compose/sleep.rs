@@ -67,8 +67,8 @@ impl ComposeFiles {
         }
         for service in services {
             let node = service.node.clone();
-            service.set("sleep.project", &node, self.name.as_str());
-            service.set("sleep.after", &node, format_duration(after));
+            service.set("project", &node, self.name.as_str());
+            service.set("sleep_after", &node, format_duration(after));
         }
     }
 }

@@ -479,8 +479,8 @@ fn a_service_is_direct_unless_it_asks_for_the_mesh() {
     ] {
         let file = format!("services: {{a: {{image: x, {keys}}}, b: {{image: x}}}}");
         let project = good(&[("compose.yaml", &file)]);
-        assert_eq!(doc(&project, "a")["project"] == "p", is_direct, "{keys}");
-        assert_eq!(doc(&project, "b")["project"], "p", "{keys}");
+        assert_eq!(doc(&project, "a")["direct"] == true, is_direct, "{keys}");
+        assert_eq!(doc(&project, "b")["direct"], true, "{keys}");
     }
     let file = "services:
   a: {image: x, deploy: {placement: {constraints: [node.labels.zone==eu]}}}
@@ -489,8 +489,8 @@ fn a_service_is_direct_unless_it_asks_for_the_mesh() {
 ";
     let project = good(&[("compose.yaml", file)]);
     assert_eq!(
-        ["a", "b"].map(|name| &doc(&project, name)["project"]),
-        ["p"; 2]
+        ["a", "b"].map(|name| &doc(&project, name)["direct"]),
+        [true; 2]
     );
 }
 

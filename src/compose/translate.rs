@@ -158,7 +158,9 @@ impl ComposeFiles {
                 }
                 service.apply_defaults(kinds[index], tls_port);
                 if direct[index] {
-                    service.set("project", &service.node.clone(), self.name.as_str());
+                    let node = service.node.clone();
+                    service.set("project", &node, self.name.as_str());
+                    service.set("direct", &node, true);
                 }
             }
             // The project's own proxy reads the labels of its direct services.

@@ -123,12 +123,13 @@ pub struct Component {
     /// The component's names on cluster-wide networks, whose members are peers of each other.
     pub network_aliases: Vec<NetworkAlias>,
     pub network_links: Vec<NetworkLink>,
-    /// The project whose Docker networks the definition asks to join. [`Component::locality`] says
+    /// The project that `direct` and `sleep_after` refer to. A service in the mesh need not name its
+    /// project; only the project's row lists all members.
+    pub project: Option<ProjectName>,
+    /// Whether the definition asks to join the project's Docker networks. [`Component::locality`] says
     /// whether it does.
-    pub network_project: Option<ProjectName>,
-    /// See [`Component::sleeps_with`]. Set together with `sleep_after`.
-    sleep_project: Option<ProjectName>,
-    /// Time without use after which that project goes to sleep.
+    direct: bool,
+    /// Time without use after which the project goes to sleep.
     pub sleep_after: Option<Duration>,
     /// See [`Component::fixed_host_number`].
     pub host_number: Option<u32>,

@@ -732,7 +732,8 @@ impl Simulation {
         }
         if profile.sleep_tier.is_some() {
             let after = format!("{}s", self.script.mix.sleep_after_s);
-            doc["sleep"] = json!({"project": project(), "after": after});
+            doc["project"] = json!(project());
+            doc["sleep_after"] = after.into();
         }
         if profile.strict {
             doc["singleton"] = "strict".into();
@@ -743,6 +744,7 @@ impl Simulation {
         let name = component(index);
         if profile.direct {
             doc["project"] = json!(project());
+            doc["direct"] = true.into();
         }
         if let Some(home) = profile.home {
             doc["constraints"] = json!([format!("node={}", host_name(home))]);

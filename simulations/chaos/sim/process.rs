@@ -72,7 +72,7 @@ impl ComponentDefinitions for ComponentCatalog {
         let all = self.all();
         let components = all.values().map(|(component, _)| component);
         components
-            .filter(|it| it.declared_project() == Some(project))
+            .filter(|it| it.project.as_ref() == Some(project))
             .cloned()
             .collect()
     }

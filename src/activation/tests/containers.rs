@@ -3,8 +3,7 @@
 use super::*;
 
 fn service() -> Arc<Component> {
-    let doc =
-        serde_json::json!({"image": "app", "project": "shop", "min": 1, "max": 1, "memory": 0});
+    let doc = serde_json::json!({"image": "app", "project": "shop", "direct": true, "min": 1, "max": 1, "memory": 0});
     let component = Component::parse(&"shop-api".parse().expect("a name"), &doc);
     Arc::new(component.expect("a component"))
 }

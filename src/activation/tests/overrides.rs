@@ -222,7 +222,7 @@ fn a_component_that_stops_sleeping_starts_whether_its_plan_or_its_definition_com
 
     for is_planned_first in [false, true] {
         let mut harness = Harness::new(|_| {});
-        let sleep = serde_json::json!({"sleep": {"project": "shop", "after": "1m"}});
+        let sleep = serde_json::json!({"project": "shop", "sleep_after": "1m"});
         harness.handle_input(define(sleep));
         harness.handle_input(ActivationInput::SetGate(GateState {
             order: GateOrder::Stop,

@@ -52,11 +52,7 @@ fn the_flag_overrides_the_file_which_overrides_the_default() {
         let expected = flag.or(in_file).or(default).filter(|time| *time != "never");
         for component in project.expect(&text).spec.components.values() {
             let doc = &component.definition;
-            assert_eq!(
-                doc["sleep"]["after"],
-                json!(expected),
-                "{in_file:?} {flag:?}"
-            );
+            assert_eq!(doc["sleep_after"], json!(expected), "{in_file:?} {flag:?}");
             assert!(doc["publish"].is_null() || (expected.is_none() && !preview));
         }
     }

@@ -303,7 +303,7 @@ mod tests {
         });
         let host = serde_json::from_value(host).expect("an inventory");
         let mut doc = json!({
-            "image": "app", "min": 1, "max": 1, "project": "shop", "host_number": 2,
+            "image": "app", "min": 1, "max": 1, "project": "shop", "direct": true, "host_number": 2,
             "network_aliases": ["web@empty", "web@shop_old", "web@shop_own"],
         });
         maelstrom_model::component::merge(&mut doc, more);

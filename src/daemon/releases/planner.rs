@@ -58,7 +58,7 @@ pub(crate) use self::sources::listens_to;
 /// Prefixes of the fields whose values are safe to show.
 const NON_SECRET_FIELD_PREFIXES: [&str; 11] = [
     "image",
-    "sleep",
+    "sleep_after",
     "pull",
     "kind",
     "port",
@@ -589,7 +589,7 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
     );
     for path in gone.into_iter().chain(changed).collect::<BTreeSet<_>>() {
         // Maelstrom derives these: the address of a direct service, its project, and the origin of a new image.
-        if path == "host_number" || path == "sleep.project" || (path == "pull" && is_new_image) {
+        if path == "host_number" || path == "project" || (path == "pull" && is_new_image) {
             continue;
         }
         if NON_SECRET_FIELD_PREFIXES

@@ -139,7 +139,7 @@ impl Component {
                 "peers",
                 "network_aliases",
                 "network_links",
-                "project",
+                "direct",
                 "host_number",
                 "network_options",
                 "container_name",

@@ -133,10 +133,12 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Compose (repeatable)
     #[flag(Networking, 21, "NAME:ALIAS", long = "network-link")]
     network_links: live "network_links" with(mesh::read_links) = Vec::new(),
-    /// Project on whose node and Docker networks the component runs as a direct service, unless it
-    /// has replicas, scales to zero or freezes. Set by `maelctl deploy`
+    /// Project that `direct` and `sleep_after` refer to. Set by `maelctl deploy`
+    project: live "project" parsed(direct::project_name),
+    /// Run as a direct service, on the project's node and Docker networks, unless the component has
+    /// replicas, scales to zero or freezes. Set by `maelctl deploy`
     // The fingerprint covers these four fields while they are in effect.
-    network_project: live "project" parsed(direct::project_name),
+    direct: live "direct" flag() = false,
     /// Last byte of a direct service's fixed address on its project's networks. Set by Maelstrom
     host_number: live "host_number" whole(HOST_NUMBERS),
     /// Options and static addresses of a direct service's networks. Set by `maelctl deploy`
@@ -144,11 +146,9 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Docker's name for the container of a single instance that is replaced stop-first, if that name
     /// is free. Set by `maelctl deploy`
     container_name: live "container_name" parsed(direct::container_name),
-    /// Project with which the component sleeps and wakes, and on whose node it runs. Set by
-    /// `maelctl deploy --idle`
-    sleep_project: live "sleep.project" parsed(direct::project_name),
-    /// Time without use after which that project goes to sleep. Set by `maelctl deploy --idle`
-    sleep_after: live "sleep.after" duration(SLEEP_AFTER_RANGE),
+    /// Time without use after which the project goes to sleep. The component then runs on the project's
+    /// node, and sleeps and wakes with it. Set by `maelctl deploy --idle`
+    sleep_after: live "sleep_after" duration(SLEEP_AFTER_RANGE),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),

@@ -41,19 +41,11 @@ impl Component {
     pub fn locality(&self) -> Locality<'_> {
         let max = self.max_instances.get();
         let is_static = direct::is_static(self.kind, self.min_instances, max, self.freeze_after);
-        match (&self.network_project, &self.sleep_project) {
-            (Some(project), _) if is_static => Locality::Direct(project),
-            (_, Some(project)) => Locality::ColocatedMesh(project),
-            (_, None) => Locality::Mesh,
+        match &self.project {
+            Some(project) if self.direct && is_static => Locality::Direct(project),
+            Some(project) if self.sleep_after.is_some() => Locality::ColocatedMesh(project),
+            Some(_) | None => Locality::Mesh,
         }
-    }
-
-    /// The project of which the definition claims to be a member. A service in the mesh need not
-    /// name its project; only the project's row lists all members.
-    pub fn declared_project(&self) -> Option<&ProjectName> {
-        self.network_project
-            .as_ref()
-            .or(self.sleep_project.as_ref())
     }
 }
 
@@ -66,22 +58,20 @@ mod tests {
     #[test]
     fn locality_follows_from_project_scale_and_sleep() {
         let shop: ProjectName = "shop".parse().unwrap();
-        for (project, max, sleeps, expected) in [
-            (None, 1, false, Locality::Mesh),
-            (None, 1, true, Locality::ColocatedMesh(&shop)),
-            (Some("shop"), 1, false, Locality::Direct(&shop)),
-            (Some("shop"), 1, true, Locality::Direct(&shop)),
-            (Some("shop"), 2, false, Locality::Mesh),
-            (Some("shop"), 2, true, Locality::ColocatedMesh(&shop)),
+        for (direct, max, sleeps, expected) in [
+            (false, 1, false, Locality::Mesh),
+            (false, 1, true, Locality::ColocatedMesh(&shop)),
+            (true, 1, false, Locality::Direct(&shop)),
+            (true, 1, true, Locality::Direct(&shop)),
+            (true, 2, false, Locality::Mesh),
+            (true, 2, true, Locality::ColocatedMesh(&shop)),
         ] {
-            let mut doc = json!({"image": "app", "project": project, "min": 1, "max": max});
-            if sleeps {
-                doc["sleep"] = json!({"project": "shop", "after": "1m"});
-            }
+            let doc = json!({
+                "image": "app", "min": 1, "max": max,
+                "project": "shop", "direct": direct, "sleep_after": sleeps.then_some("1m"),
+            });
             let web = Component::parse(&"shop-web".parse().unwrap(), &doc).unwrap();
             assert_eq!(web.locality(), expected, "{doc}");
-            let is_declared = project.is_some() || sleeps;
-            assert_eq!(web.declared_project().is_some(), is_declared, "{doc}");
         }
     }
 }

@@ -304,8 +304,8 @@ impl Component {
             network_aliases: _,
             network_links: _,
             // The registry writer checks that the component belongs to this project.
-            network_project: _,
-            sleep_project: _,
+            project: _,
+            direct: _,
             sleep_after: _,
             host_number: _,
             network_options,

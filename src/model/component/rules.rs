@@ -32,7 +32,16 @@ impl Component {
             let problem = "must not refer to the component itself";
             top.get("before").reject(e, problem, "the name of a job");
         }
-        if let Some(project) = self.declared_project()
+        for (field, is_given) in [
+            ("direct", self.direct),
+            ("sleep_after", self.sleep_after.is_some()),
+        ] {
+            if is_given && self.project.is_none() {
+                let allowed = "omit this field, and deploy a project with `maelctl deploy`";
+                top.get(field).reject(e, "requires `project`", allowed);
+            }
+        }
+        if let Some(project) = &self.project
             && !self.name.as_str().starts_with(&format!("{project}-"))
         {
             let allowed = "PROJECT, for a component named PROJECT-SERVICE";
@@ -95,7 +104,7 @@ impl Component {
             ("peers", !self.peers.is_empty()),
             ("network_aliases", !self.network_aliases.is_empty()),
             ("network_links", !self.network_links.is_empty()),
-            ("project", self.network_project.is_some()),
+            ("direct", self.direct),
             ("port_variable", !self.port_variable),
             (
                 "restart_policy",

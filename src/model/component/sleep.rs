@@ -18,35 +18,23 @@ pub const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Component {
     pub fn sleeps_with_project(&self) -> bool {
-        self.sleep_project.is_some()
+        self.sleeps_with().is_some()
     }
 
     /// The project with which the component sleeps and wakes.
     pub fn sleeps_with(&self) -> Option<&ProjectName> {
-        self.sleep_project.as_ref()
+        self.sleep_after.and(self.project.as_ref())
     }
 
     pub(super) fn check_sleep(&self, top: &Object<'_>, e: &mut Errors) {
-        let Some(project) = &self.sleep_project else {
-            if self.sleep_after.is_some() {
-                let allowed = "omit this field, and deploy a project with `--idle`";
-                top.get("sleep.after")
-                    .reject(e, "requires `sleep.project`", allowed);
-            }
+        if self.sleep_after.is_none() {
             return;
-        };
+        }
+
         let one_node = "is not supported in a project that sleeps, which runs on one node";
         let unseen =
             "is not supported in a project that sleeps, because its traffic cannot wake it";
-        let (field, problem, allowed) = if self.sleep_after.is_none() {
-            ("sleep.project", "requires `sleep.after`", "both fields")
-        } else if self
-            .network_project
-            .as_ref()
-            .is_some_and(|own| own != project)
-        {
-            ("sleep.project", "differs from `project`", "the same name")
-        } else if self.is_global {
+        let (field, problem, allowed) = if self.is_global {
             let allowed = "a number of replicas, or `--idle never`";
             ("instances.global", one_node, allowed)
         } else if self.spans_nodes() {

@@ -121,7 +121,7 @@ struct ComponentSummary {
     publish: Vec<String>,
     network_aliases: Vec<String>,
     volumes: Vec<serde_json::Value>,
-    sleep: Option<serde::de::IgnoredAny>,
+    sleep_after: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize, Default)]
@@ -155,7 +155,7 @@ impl LazyComponent {
         Some(Self {
             register: register.clone(),
             has_minimum: summary.instances.min.map_or(is_kept, |min| min > 0)
-                || summary.sleep.is_some(),
+                || summary.sleep_after.is_some(),
             publishes_ports,
             uses: uses.filter_map(|named| named.name.parse().ok()).collect(),
             mounts: mounts.map(str::to_owned).collect(),

@@ -38,8 +38,8 @@ fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
     let spec = node.get_json("/v1/projects/shop--pr-1/spec");
     assert_eq!(spec["sources"]["shop--pr-1-web-cron"]["enabled"], false);
     assert_eq!(
-        spec["components"]["shop--pr-1-web"]["definition"]["sleep"],
-        json!({"project": "shop--pr-1", "after": "5m"})
+        spec["components"]["shop--pr-1-web"]["definition"]["sleep_after"],
+        "5m"
     );
     assert_has(
         &laptop

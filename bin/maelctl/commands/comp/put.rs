@@ -357,7 +357,8 @@ mod tests {
                 "host_number",
                 "network_options",
                 "container_name",
-                "sleep",
+                "direct",
+                "sleep_after",
                 "unset_env",
             ];
             let is_flag = !others.contains(&field.as_str());

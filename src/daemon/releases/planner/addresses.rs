@@ -141,7 +141,7 @@ mod tests {
     fn service(index: u64, prefix: u64, last_byte: Option<u64>) -> (ComponentName, Vec<Endpoint>) {
         let name = format!("shop-s{index}").parse().expect("a name");
         let doc = json!({
-            "image": "app", "min": 1, "max": 1, "project": "shop",
+            "image": "app", "min": 1, "max": 1, "project": "shop", "direct": true,
             "network_aliases": ["a@own", "a@default"],
             "network_options": [{
                 "name": "own",

@@ -17,12 +17,12 @@ const KEYS: [(&str, &str); 15] = [
     ("port", "routed port"),
     ("publish", "published ports"),
     ("restart_policy", "restart"),
-    ("sleep.after", "idle"),
+    ("sleep_after", "idle"),
     ("stop.grace", "stop_grace_period"),
 ];
 
 /// The fields that follow from other services, or from fields that are shown.
-const DERIVED: [&str; 5] = ["instances", "network_links", "peers", "project", "uses"];
+const DERIVED: [&str; 5] = ["direct", "instances", "network_links", "peers", "uses"];
 
 /// Renames `fields`, each a path with an optional `: DETAIL`, and drops those that the user did not change.
 pub(super) fn rename(fields: Vec<String>, old: &Component, new: &Component) -> Vec<String> {

@@ -198,7 +198,7 @@ impl File {
             "kind": if entry.is_job { "job" } else { "worker" },
             "env": {"VERSION": entry.version.to_string(), CRASH: entry.crashes.to_string()},
             "max": replicas,
-            "project": "shop",
+            "project": "shop", "direct": true,
             "peers": peers.collect::<Vec<_>>(),
             "network_aliases": aliases.collect::<Vec<_>>(),
             "volumes": volumes.collect::<Vec<_>>(),

@@ -40,7 +40,7 @@ impl From<PutComponent> for Edit {
         Self::new(move |definitions, now| {
             let component = workers::checked(definitions, new.component, new.has_explicit_kind)?;
             let name = &component.name;
-            if let Some(project) = component.declared_project()
+            if let Some(project) = &component.project
                 && !definitions
                     .projects
                     .get(project)

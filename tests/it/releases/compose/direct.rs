@@ -135,7 +135,8 @@ networks: {default: {name: shop_default, external: true}}";
     laptop.expect(0, node, "deploy -f other.yaml --allow other-projects");
     assert_ne!(laptop.run(node, &format!("exec other-spy {fetch}")).0, 0);
     assert!(lookup(&laptop, node, "other-spy", "api").starts_with("127."));
-    let intruder = r#"{"image": "sample-web:1", "max": 1, "min": 1, "project": "shop"}"#;
+    let intruder =
+        r#"{"image": "sample-web:1", "max": 1, "min": 1, "project": "shop", "direct": true}"#;
     let (_, refusal) = node.api("PUT", "/v1/components/shop-intruder", intruder);
     assert_has(&refusal, &["is not a service of project shop"]);
     let rules = machines.hosts.on(0, || {
