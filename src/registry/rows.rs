@@ -386,10 +386,10 @@ fn set<K: Ord, V>(view: &mut BTreeMap<K, V>, name: K, value: Option<V>) -> Optio
     }
 }
 
-/// Lists a component under the keys `after` instead of `before`.
-fn reindex<'a, K: Ord + Clone + 'a>(
-    index: &mut BTreeMap<K, BTreeSet<ComponentName>>,
-    name: &ComponentName,
+/// Lists a name under the keys `after` instead of `before`.
+fn reindex<'a, K: Ord + Clone + 'a, N: Ord + Clone>(
+    index: &mut BTreeMap<K, BTreeSet<N>>,
+    name: &N,
     before: impl IntoIterator<Item = &'a K>,
     after: impl IntoIterator<Item = &'a K>,
 ) {

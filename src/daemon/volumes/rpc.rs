@@ -11,7 +11,6 @@ use maelstrom_catalog::Catalog;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::component::VolumeKind;
 use maelstrom_model::volume_state::VolumeState;
-use maelstrom_registry::rows::node_bindings;
 use maelstrom_runtime::ComposeMount;
 use serde::{Deserialize, Serialize};
 
@@ -229,13 +228,13 @@ impl Rpc for RemoveVolume {
 pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
     let definitions = catalog.read();
     let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let (unattached, bindings): (Vec<_>, Vec<_>) = definitions
-        .node_bindings
-        .iter()
-        .partition(|(row, _)| node_bindings::is_unattached(row));
-    for volume in unattached.iter().flat_map(|(_, binding)| &binding.volumes) {
-        users.entry(volume.clone()).or_default();
+    for (row, binding) in definitions.node_bindings.iter() {
+        for volume in &binding.volumes {
+            let users = users.entry(volume.clone()).or_default();
+            users.extend(row.user().map(ToString::to_string));
+        }
     }
+
     let mut add = |volume: &str, component: &str| {
         let users = users.entry(volume.to_owned()).or_default();
         users.insert(component.to_owned());
@@ -243,11 +242,7 @@ pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<Strin
     for (name, volume) in definitions.image_volumes.iter() {
         add(&volume.source, name.as_str());
     }
-    for (name, binding) in bindings {
-        for volume in &binding.volumes {
-            add(volume, node_bindings::component_of(name));
-        }
-    }
+
     // Include volumes seeded by releases, because a failed release may have seeded one for a
     // component that never ran.
     for content in definitions.releases.all() {

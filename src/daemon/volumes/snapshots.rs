@@ -213,8 +213,9 @@ pub(crate) fn owners(definitions: &Definitions) -> BTreeMap<String, NodeId> {
     let mut owners = BTreeMap::new();
     for (name, binding) in definitions.node_bindings.iter() {
         // A binding omits the volumes that its component only reads or mounted later.
-        let component = definitions.component(name).map(|entry| &entry.value);
-        let mounted = component
+        let entry = name.owner().and_then(|name| definitions.component(name));
+        let mounted = entry
+            .map(|entry| &entry.value)
             .filter(|component| component.matches_binding(binding))
             .into_iter()
             .flat_map(|component| component.named_volumes())

@@ -17,37 +17,37 @@ use crate::audit::AuditEntry;
 use crate::edit::{Edit, EditError, EditOutcome};
 
 mod group;
+mod name;
 
 pub use group::VolumeGroup;
+pub use name::BindingName;
 
 /// Node bindings by component, indexed by volume so that an update need not scan up to 100,000
 /// components.
 #[derive(Debug, Default)]
 pub struct NodeBindingRows {
-    all: BTreeMap<ComponentName, Arc<NodeBinding>>,
-    /// Components by bound volume.
-    having: VolumeIndex,
+    all: BTreeMap<BindingName, Arc<NodeBinding>>,
+    /// Rows by bound volume.
+    having: BTreeMap<String, BTreeSet<BindingName>>,
     /// Components by mounted volume.
-    mounting: VolumeIndex,
+    mounting: BTreeMap<String, BTreeSet<ComponentName>>,
     /// Components whose binding may have changed since subscribers were last notified.
     changed: BTreeSet<ComponentName>,
 }
 
-type VolumeIndex = BTreeMap<String, BTreeSet<ComponentName>>;
-
 impl Rows for NodeBindingRows {
     const KIND: Kind = Kind::NODE_BINDING;
-    type Name = ComponentName;
+    type Name = BindingName;
     type Value = NodeBinding;
     type Stored = NodeBinding;
 
-    fn read(_: &ComponentName, register: &Register) -> Option<NodeBinding> {
+    fn read(_: &BindingName, register: &Register) -> Option<NodeBinding> {
         register
             .winner()
             .and_then(|_| NodeBinding::read(values(register)))
     }
 
-    fn set(definitions: &mut Definitions, name: ComponentName, binding: Option<NodeBinding>) {
+    fn set(definitions: &mut Definitions, name: BindingName, binding: Option<NodeBinding>) {
         for name in definitions.node_bindings.insert(name, binding) {
             definitions.components.invalidate(&name);
             definitions.node_bindings.changed.insert(name);
@@ -92,8 +92,9 @@ pub fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
     let writes = node_bindings
         .filter(|(_, binding)| !binding.locates_data())
         .map(|(name, binding)| {
-            let volumes = definitions
-                .component(name)
+            let volumes = name
+                .owner()
+                .and_then(|name| definitions.component(name))
                 .into_iter()
                 .flat_map(|entry| entry.value.writable_volumes())
                 .filter(|volume| definitions.volume_claims.is_bound(binding.node, volume))
@@ -107,24 +108,9 @@ pub fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
     writes.collect()
 }
 
-/// Name infix of rows that record the location of volumes a component no longer mounts.
-const FORMER_VOLUMES_INFIX: &str = "-former-";
-
-/// Name prefix of rows that record the location of a restored volume that no component's binding
-/// lists, such as a clone.
-const UNATTACHED_PREFIX: &str = "unattached-volume-former-";
-
-/// Whether a row belongs to no component.
-pub fn is_unattached(row: &ComponentName) -> bool {
-    row.as_str().starts_with(UNATTACHED_PREFIX)
-}
-
 /// Builds the write that pins the future users of `volume` to a node.
 pub(super) fn unattached(volume: &str, node: NodeId, name: &str) -> Result<Write, EditError> {
-    let row_name = format!("{UNATTACHED_PREFIX}{:016x}", hash64(volume.as_bytes()));
-    let row = row_name
-        .parse::<ComponentName>()
-        .map_err(|error| EditError::Rejected(error.to_string()))?;
+    let row = BindingName::Unattached(format!("{:016x}", hash64(volume.as_bytes())));
     let binding = NodeBinding {
         node,
         name: name.to_owned(),
@@ -135,13 +121,6 @@ pub(super) fn unattached(volume: &str, node: NodeId, name: &str) -> Result<Write
     write(&row, Some(&binding))
 }
 
-/// Extracts the component name from a row name.
-pub fn component_of(row: &ComponentName) -> &str {
-    let name = row.as_str();
-    name.rsplit_once(FORMER_VOLUMES_INFIX)
-        .map_or(name, |(name, _)| name)
-}
-
 impl NodeBindingRows {
     /// Builds the writes that replace a component's binding. Volumes dropped from it get their own
     /// row, so that remounting them does not create empty volumes on another node.
@@ -150,7 +129,7 @@ impl NodeBindingRows {
         name: &ComponentName,
         binding: &NodeBinding,
     ) -> Result<Vec<Write>, EditError> {
-        let mut writes = vec![write(name, Some(binding))?];
+        let mut writes = vec![write(&name.into(), Some(binding))?];
         if let Some(before) = self
             .own(name)
             .filter(|own| !own.volumes.is_subset(&binding.volumes))
@@ -161,13 +140,9 @@ impl NodeBindingRows {
                 volumes: &before.volumes - &binding.volumes,
                 ..before.clone()
             };
-            let hash = hash64(&json_row(&former).bytes) as u32;
-            // Truncate the component name to keep the row name within 60 bytes.
-            if let Ok(row) =
-                format!("{:.44}{FORMER_VOLUMES_INFIX}{hash:08x}", name.as_str()).parse()
-            {
-                writes.push(write(&row, Some(&former))?);
-            }
+            let hash = format!("{:016x}", hash64(&json_row(&former).bytes));
+            let row = BindingName::Former(name.clone(), hash);
+            writes.push(write(&row, Some(&former))?);
         }
         Ok(writes)
     }
@@ -185,7 +160,7 @@ impl NodeBindingRows {
     /// its volumes.
     fn insert(
         &mut self,
-        name: ComponentName,
+        name: BindingName,
         binding: Option<NodeBinding>,
     ) -> BTreeSet<ComponentName> {
         let old_binding = self.all.remove(&name);
@@ -199,7 +174,7 @@ impl NodeBindingRows {
         if let Some(binding) = binding {
             self.all.insert(name.clone(), Arc::new(binding));
         }
-        affected.insert(name);
+        affected.extend(name.owner().cloned());
         affected
     }
 
@@ -213,17 +188,17 @@ impl NodeBindingRows {
         super::reindex(&mut self.mounting, component, before, after);
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&ComponentName, &NodeBinding)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&BindingName, &NodeBinding)> {
         self.all.iter().map(|(name, binding)| (name, &**binding))
     }
 
     /// Returns the component's own binding, ignoring inherited ones.
     pub(super) fn own(&self, name: &ComponentName) -> Option<&NodeBinding> {
-        self.all.get(name).map(|binding| &**binding)
+        self.all.get(&name.into()).map(|binding| &**binding)
     }
 
     /// Iterates over the bindings that include `volume`, with their row names.
-    pub fn having(&self, volume: &str) -> impl Iterator<Item = (ComponentName, Arc<NodeBinding>)> {
+    pub fn having(&self, volume: &str) -> impl Iterator<Item = (BindingName, Arc<NodeBinding>)> {
         let rows = self.having.get(volume).into_iter().flatten();
         rows.filter_map(|row| Some((row.clone(), Arc::clone(self.all.get(row)?))))
     }
@@ -257,7 +232,7 @@ impl NodeBindingRows {
         let affected = on_node.flat_map(|(name, binding)| {
             let volumes = binding.volumes.iter();
             let mounting = volumes.filter_map(move |volume| self.mounting.get(volume));
-            mounting.flatten().chain([name])
+            mounting.flatten().chain(name.owner())
         });
         affected.cloned().collect()
     }
@@ -293,7 +268,7 @@ impl NodeBindingRows {
     /// known to exist on only one node.
     pub fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
         let matches_binding = |binding: &&Arc<NodeBinding>| component.matches_binding(binding);
-        let own = self.all.get(&component.name);
+        let own = self.all.get(&BindingName::from(&component.name));
         if let Some(own) = own.filter(matches_binding) {
             return Some(Arc::clone(own));
         }
@@ -311,10 +286,7 @@ impl NodeBindingRows {
 }
 
 /// Builds the write for a component's binding. `None` deletes it.
-pub(super) fn write(
-    name: &ComponentName,
-    binding: Option<&NodeBinding>,
-) -> Result<Write, EditError> {
+pub(super) fn write(name: &BindingName, binding: Option<&NodeBinding>) -> Result<Write, EditError> {
     NodeBindingRows::write(name, binding.map(json_row))
 }
 
@@ -344,12 +316,12 @@ mod tests {
     #[test]
     fn unmounted_volume_keeps_its_binding() {
         let mut node_bindings = NodeBindingRows::default();
-        let name = "db".parse().expect("a name");
-        node_bindings.insert(ComponentName::clone(&name), node_binding(1, "old"));
+        let name: ComponentName = "db".parse().expect("a name");
+        node_bindings.insert(BindingName::from(&name), node_binding(1, "old"));
         let writes = node_bindings.replaced(&name, &node_binding(2, "new").expect("a home"));
         for write in writes.expect("possible") {
-            let row: ComponentName = write.key.name().parse().expect("a name");
-            assert_eq!(component_of(&row), "db");
+            let row: BindingName = write.key.name().parse().expect("a name");
+            assert_eq!(row.user(), Some(&name));
             node_bindings.insert(
                 row,
                 serde_json::from_slice(&write.row.expect("a row").bytes).ok(),
@@ -402,15 +374,13 @@ mod tests {
         node_bindings.set_mounts(&name("backup"), &[], &volume("data"));
         node_bindings.set_mounts(&name("cache"), &[], &volume("other"));
         assert!(node_bindings.has_users("other") && !node_bindings.has_users("third"));
+        let db = || BindingName::Own(name("db"));
         let both = BTreeSet::from([name("backup"), name("db")]);
-        assert_eq!(
-            node_bindings.insert(name("db"), node_binding(1, "data")),
-            both
-        );
+        assert_eq!(node_bindings.insert(db(), node_binding(1, "data")), both);
         assert_eq!(node_bindings.on(&[NodeId(1)].into()), both);
-        assert_eq!(node_bindings.insert(name("db"), None), both);
+        assert_eq!(node_bindings.insert(db(), None), both);
         node_bindings.set_mounts(&name("backup"), &volume("data"), &[]);
-        let alone = node_bindings.insert(name("db"), node_binding(1, "data"));
+        let alone = node_bindings.insert(db(), node_binding(1, "data"));
         assert_eq!(alone, BTreeSet::from([name("db")]));
     }
 

@@ -131,7 +131,7 @@ pub fn ownership_digest(definitions: &Definitions) -> u64 {
     let bindings: Vec<_> = definitions
         .node_bindings
         .iter()
-        .map(|(name, binding)| (name, binding.node))
+        .map(|(name, binding)| (name.to_string(), binding.node))
         .collect();
     hash64(&json_row(&(moves, bindings)).bytes)
 }

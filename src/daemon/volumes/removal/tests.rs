@@ -130,7 +130,7 @@ impl Case {
             History::Leaving => VolumeMove::begin(Some(&arrival), self.owner, peer).ok(),
         };
         let writes = [
-            NodeBindingRows::write(&db, Some(json_row(&binding))),
+            NodeBindingRows::write(&(&db).into(), Some(json_row(&binding))),
             ComponentRows::write(&db, component),
             VolumeMoveRows::write(&"data".to_owned(), last.as_ref().map(json_row)),
         ];

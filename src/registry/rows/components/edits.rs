@@ -223,7 +223,7 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
             .own(&name)
             .is_some_and(|binding| !binding.locates_data())
         {
-            writes.push(node_bindings::write(&name, None)?);
+            writes.push(node_bindings::write(&(&name).into(), None)?);
         }
         writes.extend(volume_claims::orphan(definitions, &name)?);
         for setting in definitions.settings.own(&name) {

@@ -8,6 +8,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
 use maelstrom_node::binding::SharedVolumeUsers;
 
+use super::BindingName;
 use crate::rows::Definitions;
 
 /// Volumes and components that can only move together.
@@ -16,7 +17,7 @@ pub struct VolumeGroup {
     pub volumes: BTreeSet<String>,
     pub components: BTreeMap<ComponentName, Arc<Component>>,
     /// Node bindings by row name, including those of removed components.
-    pub node_bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
+    pub node_bindings: BTreeMap<BindingName, Arc<NodeBinding>>,
     /// The projects whose direct services are included; see [`Definitions::moving_group`].
     pub(crate) projects: BTreeSet<ProjectName>,
 }
@@ -121,9 +122,10 @@ impl Definitions {
 
     /// The row of a component's binding, unless that is inherited. A binding due only to a constraint
     /// lists no volumes, so the index by volume lacks it.
-    fn own_binding(&self, component: &Component) -> Option<(ComponentName, Arc<NodeBinding>)> {
-        let own = self.node_bindings.all.get(&component.name)?;
-        (Some(own) == component.home.as_ref()).then(|| (component.name.clone(), Arc::clone(own)))
+    fn own_binding(&self, component: &Component) -> Option<(BindingName, Arc<NodeBinding>)> {
+        let row = BindingName::from(&component.name);
+        let own = self.node_bindings.all.get(&row)?;
+        (Some(own) == component.home.as_ref()).then(|| (row, Arc::clone(own)))
     }
 
     /// Returns the components that share a volume not yet in `component`'s binding.

@@ -1,3 +1,4 @@
+use maelstrom_base::id::ComponentName;
 use maelstrom_crdt::{Hlc, Registry};
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
@@ -50,8 +51,8 @@ impl TestCluster {
             volumes: volumes.iter().copied().map(str::to_owned).collect(),
             paths: BTreeSet::new(),
         };
-        let component = volumes[0].parse().unwrap();
-        NodeBindingRows::set(&mut self.definitions, component, Some(binding));
+        let component: ComponentName = volumes[0].parse().unwrap();
+        NodeBindingRows::set(&mut self.definitions, (&component).into(), Some(binding));
     }
 
     /// Records snapshot `sN` of a volume, with its only replica on `node`.
@@ -310,7 +311,7 @@ fn a_node_constraint_is_only_ever_overridden_by_the_operator() {
             volumes: ["data".to_owned()].into(),
             paths: BTreeSet::new(),
         };
-        NodeBindingRows::set(&mut cluster.definitions, name.clone(), Some(binding));
+        NodeBindingRows::set(&mut cluster.definitions, (&name).into(), Some(binding));
         cluster.snapshot("data", 1, replica);
 
         let selector = select("data");
