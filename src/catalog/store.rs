@@ -31,10 +31,6 @@ pub use error::StoreError;
 /// The file format version, incremented whenever older releases can no longer read the file.
 pub(crate) const FORMAT: u64 = 4;
 
-/// The last file format version that used a different checksum algorithm. Recognized only to report
-/// such files as incompatible instead of corrupt.
-const OLD_CHECKSUM_FORMAT: u64 = 2;
-
 /// Timeout for a killed process to release the lock. It holds the lock until its last disk IO
 /// returns, which under load can be after the next daemon starts.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -181,9 +177,9 @@ impl Store {
             return Ok(());
         }
         let found = text.lines().nth(1).and_then(|line| line.parse().ok());
-        match found.unwrap_or(OLD_CHECKSUM_FORMAT) {
-            FORMAT => Ok(()),
-            found => Err(StoreError::Format {
+        match found {
+            None | Some(FORMAT) => Ok(()),
+            Some(found) => Err(StoreError::Format {
                 path: Self::database(dir),
                 found,
             }),

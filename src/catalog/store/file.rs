@@ -14,7 +14,7 @@ use maelstrom_crdt::tree;
 use redb::{Builder, Database, ReadTransaction, ReadableTable, Table, TableDefinition};
 
 use crate::store::error::StoreError;
-use crate::store::{FORMAT, LoadedState, OLD_CHECKSUM_FORMAT, QuarantinedRow, SYNC_WATERMARK_KEY};
+use crate::store::{FORMAT, LoadedState, QuarantinedRow, SYNC_WATERMARK_KEY};
 
 type Bytes = &'static [u8];
 
@@ -170,14 +170,9 @@ pub(super) fn copy(
 
 /// Rejects other formats, so that they are not mistaken for corruption and moved aside.
 fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), DatabaseFailure> {
-    let stored = meta.get("format")?;
-    let has_old_checksum =
-        stored.is_some_and(|bytes| bytes.value().ends_with(&OLD_CHECKSUM_FORMAT.to_le_bytes()));
-    match number(meta, "format") {
-        Ok(FORMAT) => Ok(()),
-        Ok(found) => Err(DatabaseFailure::Format(found)),
-        Err(_) if has_old_checksum => Err(DatabaseFailure::Format(OLD_CHECKSUM_FORMAT)),
-        Err(damage) => Err(damage),
+    match number(meta, "format")? {
+        FORMAT => Ok(()),
+        found => Err(DatabaseFailure::Format(found)),
     }
 }
 

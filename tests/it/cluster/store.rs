@@ -537,28 +537,11 @@ fn row_of(change: &redb::WriteTransaction, name: &str) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn previous_checksum_format_is_not_treated_as_corruption() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(Store::open(dir.path(), 1, Wall(1)).expect("a first start"));
-    raw(dir.path(), |change| {
-        let table = TableDefinition::<&str, &[u8]>::new("meta");
-        let mut meta = change.open_table(table).expect("the table");
-        let sealed = [[7; 8], 2_u64.to_le_bytes()].concat();
-        meta.insert("format", &sealed[..]).expect("written");
-    });
-    let refused = Store::open(dir.path(), 1, Wall(2)).err();
-    assert!(
-        matches!(refused, Some(StoreError::Format { found: 2, .. })),
-        "{refused:?}"
-    );
-}
-
-#[test]
 fn a_successor_sees_whether_it_could_read_the_database_of_the_running_node() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = Store::open(dir.path(), 1, Wall(1)).expect("a first start");
     Store::check_holder(dir.path()).expect("the same format");
-    fs::write(dir.path().join("lock"), "4711\n").expect("written");
+    fs::write(dir.path().join("lock"), "4711\n2\n").expect("written");
     let refused = Store::check_holder(dir.path()).err();
     assert!(
         matches!(refused, Some(StoreError::Format { found: 2, .. })),
