@@ -85,6 +85,15 @@ impl Source {
         })
     }
 
+    /// Parses a definition that [`Self::parse`] has accepted, possibly in another version. A new rule
+    /// belongs there, so that it removes no route that works.
+    ///
+    /// # Errors
+    /// A field or its value is unknown.
+    pub fn parse_stored(name: &SourceName, doc: &Value) -> Result<Self, ValidationErrors> {
+        reader::read(doc, |top, e| Self::read(name, top, e))
+    }
+
     fn read(name: &SourceName, top: &Object<'_>, e: &mut Errors) -> Option<Self> {
         let component = top
             .get("component")

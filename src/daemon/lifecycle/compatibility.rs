@@ -3,6 +3,7 @@
 
 use maelstrom_model::bake::BakeReport;
 use maelstrom_model::failure::Failure;
+use maelstrom_model::{Component, Source};
 use maelstrom_node::sleep::SleepStatus;
 use maelstrom_node::status::{ComponentLoad, NodeInfo};
 use maelstrom_node::{KnownNodes, NodeResponse};
@@ -11,7 +12,7 @@ use maelstrom_placement::assignments::PartitionClaim;
 use maelstrom_placement::scheduler::DesiredCount;
 use maelstrom_proxy::deferred::DeferredRequest;
 use maelstrom_registry::rows::queued_events::QueuedEvent;
-use maelstrom_testing::fixtures::assert_compatible;
+use maelstrom_testing::fixtures::{assert_compatible, extends, samples};
 use maelstrom_transport::Hello;
 use maelstrom_transport::join::JoinError;
 
@@ -40,6 +41,27 @@ fn released_messages_are_compatible() {
     assert_compatible::<PartitionClaim>("PartitionClaim");
     assert_compatible::<QueuedEvent>("QueuedEvent");
     assert_compatible::<SleepStatus>("SleepStatus");
+}
+
+/// A stored definition omits its defaults, so a changed default would change what runs.
+#[test]
+fn released_definitions_keep_their_defaults() {
+    for sample in samples("definition") {
+        let (stored, expanded) = (&sample.value["stored"], &sample.value["expanded"]);
+        let shown = if stored.get("component").is_some() {
+            let name = "shop-web".parse().expect("a name");
+            Source::parse_stored(&name, stored)
+                .expect("a source")
+                .with_defaults()
+        } else {
+            let name = "shop-web".parse().expect("a name");
+            Component::parse_stored(&name, stored, &[])
+                .expect("a component")
+                .redacted()
+        };
+
+        assert!(extends(&shown, expanded), "{stored} became {shown}");
+    }
 }
 
 #[test]

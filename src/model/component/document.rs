@@ -65,18 +65,18 @@ impl Component {
         })
     }
 
-    /// Parses a stored definition that [`Self::parse`] accepted before. Skips only the costly size
-    /// check, because daemon startup may parse a hundred thousand definitions.
+    /// Parses a definition that [`Self::parse`] has accepted, possibly in another version. It skips the
+    /// rules between fields, so that a stricter one stops nothing that runs.
     ///
     /// # Errors
-    /// Same as [`Self::parse`].
+    /// A field or its value is unknown.
     pub fn parse_stored(
         name: &ComponentName,
         doc: &Value,
         image_volumes: &[Volume],
     ) -> Result<Self, ValidationErrors> {
         reader::read(doc, |top, e| {
-            Some(Self::checked(name, image_volumes, top, e))
+            Some(Self::unchecked(name, image_volumes, top, e))
         })
     }
 
@@ -85,7 +85,7 @@ impl Component {
     pub fn parse_lossy(name: &ComponentName, doc: &Value) -> Option<Self> {
         let mut component = None;
         let _ = reader::read(doc, |top, e| {
-            component = Some(Self::checked(name, &[], top, e));
+            component = Some(Self::unchecked(name, &[], top, e));
             Some(())
         });
         component
@@ -97,13 +97,23 @@ impl Component {
         top: &Object<'_>,
         e: &mut Errors,
     ) -> Self {
+        let component = Self::unchecked(name, image_volumes, top, e);
+        component.check(top, e);
+        component.check_port_variable(e);
+        component
+    }
+
+    fn unchecked(
+        name: &ComponentName,
+        image_volumes: &[Volume],
+        top: &Object<'_>,
+        e: &mut Errors,
+    ) -> Self {
         let workload = Workload::read(top, e);
         let is_image = matches!(workload, Workload::Image(_));
         let mut component = Self::read(name.clone(), workload, image_volumes.to_vec(), top, e);
         component.is_max_set = is_image && top.get("instances.max").is_given();
         component.is_update_order_set = is_image && top.get("update_order").is_given();
-        component.check(top, e);
-        component.check_port_variable(e);
         component
     }
 
@@ -305,7 +315,10 @@ impl Component {
         }
         let mut doc = self.to_doc();
         doc["kind"] = Kind::Worker.written();
-        Self::parse_stored(&self.name, &doc, &self.image_volumes).ok()
+        let worker = reader::read(&doc, |top, e| {
+            Some(Self::checked(&self.name, &self.image_volumes, top, e))
+        });
+        worker.ok()
     }
 
     /// The document of this component after a merge patch (RFC 7396): objects are merged, `null`

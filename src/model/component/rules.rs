@@ -1,5 +1,8 @@
 //! Cross-field validation of components. Defaults never conflict, so a rejected value always comes
 //! from the user.
+//!
+//! These rules apply only to input. A new limit on a field belongs here too, because a stored
+//! definition must stay readable.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;

@@ -237,7 +237,7 @@ fn a_port_in_the_environment_counts_like_the_field() {
             let error = validation_error(doc.clone());
             assert_eq!(error.field, "env.PORT", "{error}");
             assert!(error.allowed.contains("1 to 65535"), "{error}");
-            assert!(Component::parse_stored(&name(), &doc, &[]).is_err());
+            assert!(Component::parse_stored(&name(), &doc, &[]).is_ok());
         }
     }
     // For a job, `PORT` may mean something else, such as a database port.

@@ -69,7 +69,7 @@ impl<'a> Change<'a> {
             && let Ok(name) = name.parse()
         {
             let new = doc()
-                .map(|doc| Source::parse(&name, &doc))
+                .map(|doc| Source::parse_stored(&name, &doc))
                 .transpose()
                 .map_err(EditError::Invalid)?;
             self.sources.insert(name, new);
@@ -123,7 +123,7 @@ impl<'a> Change<'a> {
             self.components.insert(name.clone(), Some(new));
         }
         for (name, doc) in &target.sources {
-            let new = Source::parse(name, doc).map_err(EditError::Invalid)?;
+            let new = Source::parse_stored(name, doc).map_err(EditError::Invalid)?;
             self.sources.insert(name.clone(), Some(new));
         }
         Ok(())

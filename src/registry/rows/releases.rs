@@ -182,7 +182,7 @@ impl ProjectState {
             .components
             .retain(|name, _| !self.prune && !self.components.contains_key(name));
         before.sources.retain(|name, doc| {
-            Source::parse(name, doc)
+            Source::parse_stored(name, doc)
                 .is_ok_and(|source| before.components.contains_key(&source.component))
         });
         before.components.extend(self.components);

@@ -65,7 +65,11 @@ impl Rows for SourceRows {
     type Stored = super::Whole;
 
     fn read(name: &SourceName, register: &Register) -> Option<Entry<Source>> {
-        entry(register, |doc| Source::parse(name, doc), name.as_str())
+        entry(
+            register,
+            |doc| Source::parse_stored(name, doc),
+            name.as_str(),
+        )
     }
 
     fn set(definitions: &mut Definitions, name: SourceName, entry: Option<Entry<Source>>) {

@@ -86,7 +86,7 @@ fn object_pointers(value: &Value) -> Vec<String> {
 }
 
 /// Whether `new` differs from `old` only by additional fields.
-fn extends(new: &Value, old: &Value) -> bool {
+pub fn extends(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(_), Value::Object(old)) => {
             old.iter().all(|(key, old)| extends(&new[key], old))

@@ -91,7 +91,7 @@ impl Definitions {
             .flat_map(|it| &it.members.sources);
         let stored = members.filter_map(|name| Some(&*self.sources.get(name)?.value));
         let wanted = content.sources.iter().map(|(name, doc)| {
-            let new = Source::parse(name, doc)?;
+            let new = Source::parse_stored(name, doc)?;
             let has_moved = |old: &&Source| {
                 let is_exclusive = matches!(old.trigger, Trigger::Http(_) | Trigger::Tcp(_));
                 is_same_trigger(old, &new)
