@@ -199,7 +199,7 @@ impl Client {
 
     /// Explains a component's placement.
     pub async fn explain(&self, name: &str) -> Result<PlacementPlanView, ClientError> {
-        self.get(&["components", name, "plan"], &()).await
+        self.get(&["components", name, "explain"], &()).await
     }
 
     /// Returns a component's rollout progress.
@@ -225,7 +225,7 @@ impl Client {
         name: &str,
         enabled: bool,
     ) -> Result<PutResponse, ClientError> {
-        let action = if enabled { "enable" } else { "disable" };
+        let action = if enabled { "resume" } else { "pause" };
         self.post(&["sources", name, action], &()).await
     }
 
@@ -449,7 +449,7 @@ impl Client {
 
     /// Streams a backup of the cluster state for `maelstromd restore`.
     pub async fn backup(&self) -> Result<BodyStream, ClientError> {
-        let request = self.request(Method::GET, &["backup"], &(), "")?;
+        let request = self.request(Method::GET, &["backup", "file"], &(), "")?;
         let response = self.send(request, BACKUP_TIMEOUT).await?;
         Ok(BodyStream::new(self.target().clone(), response.into_body()))
     }
@@ -489,7 +489,7 @@ impl Client {
         port: Option<NonZeroU16>,
     ) -> Result<Connection, ClientError> {
         let port = port.map(|port| port.get().into());
-        let path = ["components", name, "connect"];
+        let path = ["components", name, "port-forward"];
         let request = self.request(Method::POST, &path, &api::PortQuery { port }, "")?;
         self.upgrade(request, api::TCP_PROTOCOL, INVOKE_DEFAULT_TIMEOUT)
             .await

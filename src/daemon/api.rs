@@ -216,7 +216,7 @@ macro_rules! routes {
 fn routes() -> Vec<Route> {
     routes! {
         components::list_components => View, Cluster;
-        instances::get_plan => View, Component;
+        instances::explain_component => View, Component;
         rollouts::get_rollout => View, Component;
         rollouts::start_component => Deploy, Component;
         projects::list_projects => View, Cluster;
@@ -227,8 +227,8 @@ fn routes() -> Vec<Route> {
         sources::get_source => View, Source;
         sources::put_source => Deploy, Source;
         sources::delete_source => Deploy, Source;
-        sources::enable_source => Deploy, Source;
-        sources::disable_source => Deploy, Source;
+        sources::resume_source => Deploy, Source;
+        sources::pause_source => Deploy, Source;
         schedules::list_runs => View, Source;
         schedules::start_run => Deploy, Source;
         settings::list_settings => View, Cluster;
@@ -289,8 +289,8 @@ fn routes() -> Vec<Route> {
         nodes::discard => Admin, Cluster;
         rotation::get_rotation => Admin, Cluster;
         rotation::rotate => Admin, Cluster;
-        backup::get_backup => Admin, Cluster;
-        offsite::run_offsite => Admin, Cluster;
+        backup::get_backup_file => Admin, Cluster;
+        offsite::run_backup => Admin, Cluster;
         get_version => View, Cluster;
         get_openapi => View, Cluster;
     }
@@ -306,17 +306,17 @@ fn waiting_routes() -> Vec<Route> {
         projects::get_project => View, Project;
         projects::put_project => Deploy, Project;
         projects::delete_project => Deploy, Project;
-        offsite::get_offsite => Admin, Cluster;
-        offsite::put_offsite => Admin, Cluster;
-        offsite::delete_offsite => Admin, Cluster;
-        projects::undo_project => Deploy, Project;
+        offsite::get_backup => Admin, Cluster;
+        offsite::put_backup => Admin, Cluster;
+        offsite::delete_backup => Admin, Cluster;
+        projects::roll_back_project => Deploy, Project;
         blobs::put_blob => Deploy, Cluster;
         // Calls need no name scope check: the call ID is known only to its client and acts as a
         // capability.
         calls::get_call => Deploy, Cluster;
         calls::end_call => Deploy, Cluster;
         invoke::invoke => Deploy, Component;
-        invoke::connect_to_component => Deploy, Component;
+        invoke::forward_port => Deploy, Component;
     }
 }
 

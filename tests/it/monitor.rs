@@ -107,7 +107,7 @@ fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
             rollout(node)["bake"]["failed"] == 1
         });
         cluster.until("the request in flight is shown", || {
-            let plan = node.get_json("/v1/components/api/plan");
+            let plan = node.get_json("/v1/components/api/explain");
             let mut nodes = plan["nodes"].as_array().into_iter().flatten();
             nodes.any(|node| node["events"] == 1)
         });

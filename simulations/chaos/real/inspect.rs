@@ -26,7 +26,7 @@ pub fn pause_schedules(testbed: &Testbed) {
             let answer = |node: &Node| {
                 node.call(
                     "POST",
-                    &format!("/v1/sources/{name}/disable"),
+                    &format!("/v1/sources/{name}/pause"),
                     "",
                     API_TIMEOUT,
                 )

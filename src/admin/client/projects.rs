@@ -52,7 +52,11 @@ impl Client {
                 vec!["projects", name],
                 serde_json::json!(spec).to_string(),
             ),
-            None => (Method::POST, vec!["projects", name, "undo"], String::new()),
+            None => (
+                Method::POST,
+                vec!["projects", name, "rollback"],
+                String::new(),
+            ),
         };
         self.edit(method, &path, query, body, &VersionPrecondition::Any)
             .await

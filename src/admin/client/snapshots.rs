@@ -57,22 +57,22 @@ impl Client {
     }
 
     pub async fn offsite(&self) -> Result<OffsiteView, ClientError> {
-        self.get(&["offsite"], &()).await
+        self.get(&["backup"], &()).await
     }
 
     pub async fn put_offsite(&self, spec: &OffsiteSpec) -> Result<OffsiteView, ClientError> {
         let body = serde_json::json!(spec).to_string();
-        let request = self.request(Method::PUT, &["offsite"], &(), body)?;
+        let request = self.request(Method::PUT, &["backup"], &(), body)?;
         self.request_json(request, CHANGE_TIMEOUT).await
     }
 
     /// Stops the off-site backup, and returns its last status.
     pub async fn delete_offsite(&self) -> Result<OffsiteView, ClientError> {
-        self.remove(&["offsite"], &()).await
+        self.remove(&["backup"], &()).await
     }
 
     /// Starts a backup of all volumes and the cluster state.
     pub async fn run_offsite(&self) -> Result<OperationView, ClientError> {
-        self.post(&["offsite", "run"], &()).await
+        self.post(&["backup", "run"], &()).await
     }
 }

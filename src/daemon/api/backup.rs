@@ -15,10 +15,10 @@ use crate::volumes::backup;
 /// Downloads a backup of the cluster state, including secrets, for `maelstromd restore`.
 #[utoipa::path(
     get,
-    path = "/v1/backup",
+    path = "/v1/backup/file",
     responses((status = 200, body = String, content_type = "application/octet-stream"))
 )]
-pub(super) async fn get_backup(
+pub(super) async fn get_backup_file(
     State(context): ApiState,
     _: Query<()>,
 ) -> Result<Response, ApiError> {

@@ -112,10 +112,10 @@ pub(super) async fn counters(
 /// Explains the scaling and placement decisions for a component.
 #[utoipa::path(
     get,
-    path = "/v1/components/{name}/plan",
+    path = "/v1/components/{name}/explain",
     responses((status = 200, body = PlacementPlanView))
 )]
-pub(super) async fn get_plan(
+pub(super) async fn explain_component(
     State(context): ApiState,
     Name(component): Name<ComponentName>,
     _: Query<()>,

@@ -245,11 +245,11 @@ fn failure_to_api_error(failure: &Failure) -> ApiError {
 /// the headers `Connection: upgrade` and `Upgrade: tcp`.
 #[utoipa::path(
     post,
-    path = "/v1/components/{name}/connect",
+    path = "/v1/components/{name}/port-forward",
     params(PortQuery),
     responses((status = 101))
 )]
-pub(super) async fn connect_to_component(
+pub(super) async fn forward_port(
     State(context): ApiState,
     Name(name): Name<ComponentName>,
     Query(PortQuery { port }): Query<PortQuery>,

@@ -22,8 +22,8 @@ const BACKENDS: [&str; 8] = [
 ];
 
 /// Returns the status of the off-site backup.
-#[utoipa::path(get, path = "/v1/offsite", responses((status = 200, body = OffsiteView)))]
-pub(super) async fn get_offsite(State(context): ApiState, _: Query<()>) -> ApiResult<OffsiteView> {
+#[utoipa::path(get, path = "/v1/backup", responses((status = 200, body = OffsiteView)))]
+pub(super) async fn get_backup(State(context): ApiState, _: Query<()>) -> ApiResult<OffsiteView> {
     view(&context.catalog)
 }
 
@@ -31,11 +31,11 @@ pub(super) async fn get_offsite(State(context): ApiState, _: Query<()>) -> ApiRe
 /// durably first.
 #[utoipa::path(
     put,
-    path = "/v1/offsite",
+    path = "/v1/backup",
     request_body = OffsiteSpec,
     responses((status = 200, body = OffsiteView))
 )]
-pub(super) async fn put_offsite(
+pub(super) async fn put_backup(
     State(context): ApiState,
     _: Query<()>,
     document: JsonBody,
@@ -64,8 +64,8 @@ pub(super) async fn put_offsite(
 }
 
 /// Stops the off-site backup and returns its last status. The repository is not modified.
-#[utoipa::path(delete, path = "/v1/offsite", responses((status = 200, body = OffsiteView)))]
-pub(super) async fn delete_offsite(
+#[utoipa::path(delete, path = "/v1/backup", responses((status = 200, body = OffsiteView)))]
+pub(super) async fn delete_backup(
     State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<OffsiteView> {
@@ -76,11 +76,8 @@ pub(super) async fn delete_offsite(
 
 /// Starts a backup of all volumes and the cluster state. Poll the operation under the reserved
 /// volume name `_all`.
-#[utoipa::path(post, path = "/v1/offsite/run", responses((status = 200, body = OperationView)))]
-pub(super) async fn run_offsite(
-    State(context): ApiState,
-    _: Query<()>,
-) -> ApiResult<OperationView> {
+#[utoipa::path(post, path = "/v1/backup/run", responses((status = 200, body = OperationView)))]
+pub(super) async fn run_backup(State(context): ApiState, _: Query<()>) -> ApiResult<OperationView> {
     let manager = Arc::clone(&context.volumes);
     let operations = &context.volumes.snapshots.operations;
     let started = operations.spawn(["_all".to_owned()], |progress| async move {

@@ -214,11 +214,11 @@ pub(super) async fn put_project(
 /// A component outside any project counts as a project of its own.
 #[utoipa::path(
     post,
-    path = "/v1/projects/{name}/undo",
+    path = "/v1/projects/{name}/rollback",
     params(ReleaseQuery),
     responses((status = 200, body = ProjectPlan))
 )]
-pub(super) async fn undo_project(
+pub(super) async fn roll_back_project(
     State(context): ApiState,
     Name(name): Name<ProjectName>,
     Query(query): Query<ReleaseQuery>,

@@ -188,13 +188,13 @@ pub(super) async fn delete_source(
     }))
 }
 
-/// Enables an event source.
+/// Resumes a paused event source.
 #[utoipa::path(
     post,
-    path = "/v1/sources/{name}/enable",
+    path = "/v1/sources/{name}/resume",
     responses((status = 200, body = PutResponse))
 )]
-pub(super) async fn enable_source(
+pub(super) async fn resume_source(
     State(context): ApiState,
     Name(name): Name<SourceName>,
     _: Query<()>,
@@ -203,13 +203,13 @@ pub(super) async fn enable_source(
     context.put(name.as_str(), edit).await
 }
 
-/// Disables an event source and keeps its definition.
+/// Pauses an event source and keeps its definition.
 #[utoipa::path(
     post,
-    path = "/v1/sources/{name}/disable",
+    path = "/v1/sources/{name}/pause",
     responses((status = 200, body = PutResponse))
 )]
-pub(super) async fn disable_source(
+pub(super) async fn pause_source(
     State(context): ApiState,
     Name(name): Name<SourceName>,
     _: Query<()>,

@@ -105,7 +105,7 @@ fn memory_is_never_overcommitted_and_the_lru_instance_is_evicted() {
             "{name}"
         );
         cluster.until_all("all count it", |node| {
-            node.get_json(&format!("/v1/components/{name}/plan"))["wanted"] == 1
+            node.get_json(&format!("/v1/components/{name}/explain"))["wanted"] == 1
         });
     }
     let there = |name: &str| spread(&cluster, name).iter().sum::<usize>();
@@ -293,7 +293,7 @@ fn explain_shows_the_desired_count_its_reason_and_the_result_for_each_node() {
     let more = json!({"instances": {"min": 2, "per_node": 1}, "memory": "150MiB", "constraints": ["place!=n1"]});
     cluster.deploy("api", &testapp_with(&more));
     cluster.until_all("all know that two are planned and ready", |node| {
-        let plan = node.get_json("/v1/components/api/plan");
+        let plan = node.get_json("/v1/components/api/explain");
         let ready = plan["nodes"]
             .as_array()
             .into_iter()
@@ -302,7 +302,7 @@ fn explain_shows_the_desired_count_its_reason_and_the_result_for_each_node() {
             .count();
         plan["wanted"] == 2 && ready == 2
     });
-    let plan = cluster.nodes[1].get_json("/v1/components/api/plan");
+    let plan = cluster.nodes[1].get_json("/v1/components/api/explain");
     assert_eq!(plan["why"], "the configured minimum");
     let refused = plan["nodes"]
         .as_array()
@@ -324,7 +324,7 @@ fn explain_shows_the_desired_count_its_reason_and_the_result_for_each_node() {
     );
     assert_eq!(
         cluster.nodes[0]
-            .api("GET", "/v1/components/none/plan", "")
+            .api("GET", "/v1/components/none/explain", "")
             .0,
         404
     );

@@ -13,8 +13,8 @@ use crate::support::workstation::{assert_has, outcome};
 
 /// Admin-only endpoints. Deliberately duplicated here so that a one-line change cannot lower a
 /// required role.
-const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET backup, PUT certificates/x, \
-    GET offsite, PUT offsite, DELETE offsite, POST offsite/run, \
+const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET backup/file, PUT certificates/x, \
+    GET backup, PUT backup, DELETE backup, POST backup/run, \
     DELETE certificates/x, PATCH nodes/x, DELETE nodes/x, POST nodes/x/cordon, POST nodes/x/drain, POST nodes/x/unfence, \
     POST nodes/x/uncordon, POST queues/x/peek, POST queues/x/purge, POST queues/x/redrive, GET rotation, \
     POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move, \

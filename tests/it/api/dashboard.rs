@@ -130,12 +130,12 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
         assert_eq!(ask("POST", &format!("/{key}/{path}")).0, 403, "{path}");
     }
     for path in [
-        "v1/backup",
+        "v1/backup/file",
         "v1/cfg",
-        "page/../v1/backup",
+        "page/../v1/backup/file",
         "page/..%2Fv1%2Fbackup",
         "v1/sources/../runs",
-        "v1/components/shop/connect",
+        "v1/components/shop/port-forward",
         "v1/projects/shop/spec",
     ] {
         assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 403, "{path}");
@@ -179,7 +179,7 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
         ("POST", "actions/component/--help/stop"),
         ("POST", "actions/component/shop/stop/--no-wait"),
         ("POST", "v1/components/shop/stop"),
-        ("POST", "v1/projects/shop/undo"),
+        ("POST", "v1/projects/shop/rollback"),
         ("PUT", "v1/components/shop"),
         ("DELETE", "v1/projects/shop"),
     ] {

@@ -54,7 +54,7 @@ fn wait_for_mode(cluster: &Cluster, node_index: usize, mode: &str) {
         _ => json!(format!("is {mode}")),
     };
     cluster.until_all(&format!("all plan with a node that is {mode}"), |node| {
-        let plan = node.get_json("/v1/components/api/plan");
+        let plan = node.get_json("/v1/components/api/explain");
         let mut nodes = plan["nodes"].as_array().into_iter().flatten();
         let node = nodes.find(|node| node["node"] == format!("n{node_index}"));
         node.is_some_and(|node| node["refused"] == refused)

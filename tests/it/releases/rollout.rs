@@ -426,7 +426,7 @@ fn a_setting_with_which_instances_fail_is_not_reported_as_rolled_back() {
 /// After `fault` has hit the component's owner, another node must run its rollout and binding controllers.
 fn check_owner_failover(test: &str, fault: impl FnOnce(&Cluster, usize)) {
     let cluster = start(test);
-    let owner = |node: &Daemon| node.get_json("/v1/components/api/plan")["counted_by"].clone();
+    let owner = |node: &Daemon| node.get_json("/v1/components/api/explain")["counted_by"].clone();
     let first = owner(&cluster.nodes[0]);
     let other = (index_of(&first) + 1) % 3;
     let node = &cluster.nodes[other];

@@ -76,7 +76,7 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
     for name in ["often", "once"] {
         assert_eq!(
             cluster.nodes[0]
-                .api("POST", &format!("/v1/sources/{name}/disable"), "")
+                .api("POST", &format!("/v1/sources/{name}/pause"), "")
                 .0,
             200
         );
@@ -203,7 +203,7 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
             .iter()
             .any(|delivery| delivery.header("maelstrom-cron-source") == "rests")
     });
-    assert_eq!(node.api("POST", "/v1/sources/rests/disable", "").0, 200);
+    assert_eq!(node.api("POST", "/v1/sources/rests/pause", "").0, 200);
     let (status, refusal) = node.api("POST", "/v1/sources/rests/run", "");
     assert_eq!(status, 409, "{refusal}");
     cluster.until("all know that it rests", || {
@@ -214,7 +214,7 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     let mut last = rested();
     std::thread::sleep(Duration::from_secs(4));
     last = last.max(rested());
-    assert_eq!(node.api("POST", "/v1/sources/rests/enable", "").0, 200);
+    assert_eq!(node.api("POST", "/v1/sources/rests/resume", "").0, 200);
     cluster.until("it fires again", || rested() > last.map(|last| last + 1000));
     let gaps: Vec<u64> = planned(&fired(&path))
         .into_keys()

@@ -426,7 +426,7 @@ async fn messages_of_a_pending_receive_are_released_once_the_source_is_disabled(
     });
     // The pending `ReceiveMessage` call is not aborted.
     let node = testbed.node();
-    assert_eq!(node.api("POST", "/v1/sources/jobs/disable", "").0, 200);
+    assert_eq!(node.api("POST", "/v1/sources/jobs/pause", "").0, 200);
     node.until("it has stopped", || node.log().contains("stopped polling"));
     testbed.send(&old, &["late"]).await;
     node.until("the poller has ended", || {

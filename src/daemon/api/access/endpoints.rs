@@ -133,15 +133,15 @@ pub(super) fn authorize(
         )
     };
     let (subject, text) = match pattern {
-        "backup" => (
+        "backup/file" => (
             Subject::Node(context.name.to_string()),
             "a backup was downloaded",
         ),
-        "components/{name}/connect" => (own(), "a port was forwarded"),
+        "backup/run" => (Subject::Offsite, "a backup was started"),
+        "components/{name}/port-forward" => (own(), "a port was forwarded"),
         "exec/{name}" => (own(), "an exec session was opened"),
         "instances/{name}/stop" => (Subject::Instance(name), "stop requested"),
         "nodes/{name}/unfence" => (Subject::Node(name), "unfenced"),
-        "offsite/run" => (Subject::Offsite, "a backup was started"),
         "queues/{name}/purge" => (Subject::Queue(name), "purged"),
         "queues/{name}/redrive" => (Subject::Queue(name), "dead-lettered messages were redriven"),
         "sources/{name}/run" => (Subject::Source(name), "a run was started"),

@@ -76,7 +76,7 @@ fn put(url: &str, key: &str) -> String {
 
 fn await_task(node: &Daemon, task: &str) {
     node.until(task, || {
-        node.get_json("/v1/offsite")[task]["succeeded_at"].is_string()
+        node.get_json("/v1/backup")[task]["succeeded_at"].is_string()
     });
 }
 
@@ -159,7 +159,7 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
     assert!(is_off_site());
     fleet.ok(1, &put(&bucket.server.url("other"), &key.to_string_lossy()));
     assert!(!is_off_site());
-    assert_eq!(production.get_json("/v1/offsite")["problem"], Value::Null);
+    assert_eq!(production.get_json("/v1/backup")["problem"], Value::Null);
 }
 
 #[tokio::test]
