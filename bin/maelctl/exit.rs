@@ -12,7 +12,7 @@ use crate::cli::Format;
 
 /// The exit codes. Scripts use them, so their meaning never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum Exit {
     Ok = 0,
     Failure = 1,

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 /// A machine-readable error code. Scripts should match on this instead of the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
     /// The request is invalid.
     Invalid,

@@ -109,7 +109,7 @@ impl RestoredVolume {
 
 /// The data that a volume receives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(tag = "type", rename_all = "snake_case")]
+#[serde(tag = "type", rename_all = "kebab-case")]
 pub enum VolumeContent {
     Snapshot {
         /// The volume that the snapshot was taken of.

@@ -117,7 +117,7 @@ pub struct OperationView {
 
 /// The state of a volume operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "kebab-case")]
 pub enum OperationState {
     #[default]
     Running,

@@ -45,7 +45,7 @@ impl<T> List<T> {
 
 /// The effect of a write on a definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum PutOutcome {
     Created,

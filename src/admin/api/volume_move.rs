@@ -36,7 +36,7 @@ pub struct VolumeMoveView {
 
 /// The phase of a volume move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "kebab-case")]
 pub enum MoveState {
     /// The destination node is pulling images. The components are still running.
     Preparing,
