@@ -231,7 +231,7 @@ impl From<ClientError> for Failure {
 
 impl From<ApiError> for Failure {
     fn from(api_error: ApiError) -> Self {
-        let exit = match api_error.code {
+        let exit = match api_error.code.known().unwrap_or(ErrorCode::Internal) {
             ErrorCode::Unauthorized => Exit::Auth,
             ErrorCode::NotFound => Exit::NotFound,
             ErrorCode::Conflict | ErrorCode::Busy => Exit::Conflict,

@@ -2,7 +2,7 @@
 //!
 //! Separate from internal types, so a refactoring cannot accidentally change the API. Durations are
 //! integer milliseconds with the unit in the name, times are RFC 3339 in UTC, and memory is in
-//! bytes. Doc comments become the OpenAPI descriptions.
+//! bytes. An enum in a response is wrapped in [`Open`]. Doc comments become the OpenAPI descriptions.
 
 use maelstrom_base::time::Wall;
 
@@ -16,6 +16,7 @@ mod edit_error;
 mod error;
 mod invoke;
 mod offsite;
+mod open;
 mod overview;
 mod project;
 mod query;
@@ -39,6 +40,7 @@ pub use invoke::{CallView, EnqueueResponse, InvokeRequest, InvokeTiming, MULTIPL
 pub use maelstrom_model::node_change::NodeChange;
 pub use maelstrom_model::role::Role;
 pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
+pub use open::Open;
 pub use overview::{
     ByteUsage, ComponentSummary, EventSummary, HealthView, HistoryPoint, HistoryQuery,
     InstanceSummary, MetricsHistory, NodeSummary, Overview, PathMetrics, ProblemCause, ProblemView,

@@ -96,7 +96,7 @@ pub fn status(
             failed: bake.new.failed,
         }),
         name: name.to_string(),
-        state,
+        state: state.into(),
         message: message(
             &definitions,
             name,

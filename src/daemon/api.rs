@@ -462,7 +462,8 @@ mod tests {
             version = "v1",
             description = "Durations are integers in milliseconds, timestamps use RFC 3339 in UTC, and \
                            memory sizes are in bytes. Names match `[a-z0-9][a-z0-9_-]*` and are at most \
-                           60 bytes long. New versions may add fields but never remove them. Remote \
+                           60 bytes long. New versions may add fields and enum values, which clients must \
+                           accept, but never remove them. Remote \
                            requests require TLS and an `Authorization: Bearer TOKEN` header. Local \
                            requests are rejected if the Host header contains a hostname other than \
                            localhost. Cross-site browser requests are always rejected. The response to a \
@@ -475,13 +476,22 @@ mod tests {
     )]
     struct OpenApiDocument;
 
-    /// Generates the OpenAPI document, adding what utoipa cannot infer and deduplicating schemas.
-    fn document() -> Value {
+    /// The document as utoipa derives it from the types.
+    fn derived_document() -> Value {
         let mut router = OpenApiRouter::with_openapi(OpenApiDocument::openapi());
         for route in routes().into_iter().chain(waiting_routes()) {
             router = router.routes(route.operation);
         }
-        let mut document = serde_json::to_value(router.into_openapi()).expect("JSON");
+        serde_json::to_value(router.into_openapi()).expect("JSON")
+    }
+
+    /// Generates the OpenAPI document, adding what utoipa cannot infer and deduplicating schemas.
+    fn document() -> Value {
+        let mut document = derived_document();
+        list_known_values(&mut document);
+        let text = document.to_string().replace("Open_", "");
+        let mut document: Value = serde_json::from_str(&text).expect("JSON");
+
         let rejection = json!({
             "description": "An error",
             "content": {"application/json": {"schema": {"$ref": "#/components/schemas/ApiError"}}}
@@ -544,6 +554,44 @@ mod tests {
         }
     }
 
+    /// If `schema` is that of an `Open<T>`, returns that of `T`.
+    fn known_values(schema: &Value) -> Option<&Value> {
+        let [known, unknown] = two(schema.get("oneOf")?)?;
+        (known["enum"].is_array() && *unknown == json!({"type": "string"})).then_some(known)
+    }
+
+    /// Describes each `Open<T>` as `T`, because a node sends only the values that it knows.
+    fn list_known_values(value: &mut Value) {
+        if let Some(known) = known_values(value) {
+            *value = known.clone();
+        } else if let Value::Array(values) = value {
+            values.iter_mut().for_each(list_known_values);
+        } else if let Value::Object(fields) = value {
+            fields.values_mut().for_each(list_known_values);
+        }
+    }
+
+    /// Collects the schemas, reachable from `value`, that have an enum without `Open`.
+    fn closed_enums<'a>(document: &'a Value, name: &'a str, value: &'a Value) -> BTreeSet<&'a str> {
+        if known_values(value).is_some() {
+            return BTreeSet::new();
+        }
+        if value["enum"].is_array() {
+            return [name].into();
+        }
+        if let Some(path) = value["$ref"].as_str() {
+            let schema = document.pointer(&path[1..]).expect(path);
+            return closed_enums(document, path.rsplit('/').next().expect(path), schema);
+        }
+
+        let items = value.as_array().into_iter().flatten();
+        let fields = value.as_object().into_iter().flat_map(|it| it.values());
+        items
+            .chain(fields)
+            .flat_map(|value| closed_enums(document, name, value))
+            .collect()
+    }
+
     fn two(value: &Value) -> Option<&[Value; 2]> {
         value.as_array()?.as_slice().try_into().ok()
     }
@@ -574,6 +622,22 @@ curl --unix-socket /run/maelstrom/maelstrom.sock http://localhost/v1/components
         let conventions = document["info"]["description"].as_str().expect("text");
         let page = format!("{INTRODUCTION}\n\n{conventions}\n\n## Endpoints\n\n{endpoints}");
         reference::check_page("api", &page);
+    }
+
+    #[test]
+    fn every_enum_in_a_response_accepts_unknown_values() {
+        let document = derived_document();
+        let error = &document["components"]["schemas"]["ApiError"];
+        let mut closed = closed_enums(&document, "ApiError", error);
+        for (path, item) in document["paths"].as_object().expect("paths") {
+            for operation in item.as_object().expect("operations").values() {
+                closed.extend(closed_enums(&document, path, &operation["responses"]));
+            }
+        }
+
+        // Clients send these back in a project's spec or a restore step, so they must understand them.
+        let also_in_requests = ["DependencyCondition", "VolumeContent"].into();
+        assert_eq!(closed, also_in_requests, "wrap the new enum in `Open`");
     }
 
     #[test]

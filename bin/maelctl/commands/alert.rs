@@ -171,7 +171,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
     let table = context
         .table(&list.items, |alert| &alert.name)
         .column("NAME", |alert| &alert.name)
-        .column("FORMAT", |alert| alert.format)
+        .column("FORMAT", |alert| &alert.format)
         .column("CONDITIONS", kinds)
         .column("STATE", state)
         .column("FIRING", |alert| alert.open.len())

@@ -47,20 +47,21 @@ async fn diagnose(context: &Context) -> Result<(), Failure> {
     let name = |check: &CheckResult| format!("{}/{}", check.check, check.subject);
     let table = context
         .table(&diagnosis.checks, name)
-        .column("CHECK", |check| check.check)
+        .column("CHECK", |check| &check.check)
         .column("SUBJECT", |check| &check.subject)
-        .column("STATE", |check| check.state)
+        .column("STATE", |check| &check.state)
         .column("DETAIL", |check| &check.detail);
     let mut remedies = BTreeMap::<_, Vec<_>>::new();
     for check in &diagnosis.checks {
         if let Some(remedy) = &check.remedy {
             remedies
-                .entry((check.check, remedy))
+                .entry((&check.check, remedy))
                 .or_default()
                 .push(name(check));
         }
     }
-    let summary = match diagnosis.verdict {
+    let verdict = diagnosis.verdict.known().unwrap_or_default();
+    let summary = match verdict {
         Verdict::Healthy => "All checks passed.",
         Verdict::Problems => "Some checks failed. Next steps:",
         Verdict::Unknown => "Some checks were inconclusive. Next steps:",
@@ -70,5 +71,5 @@ async fn diagnose(context: &Context) -> Result<(), Failure> {
         lines.push(sanitized(&format!("  {}: {remedy}", names.join(", "))).into_owned());
     }
     context.show(&diagnosis, table.names.join("\n"), lines.join("\n"))?;
-    super::status::exit_with(diagnosis.verdict)
+    super::status::exit_with(verdict)
 }

@@ -178,8 +178,8 @@ impl Wait {
         let problem = rollout.problem.as_deref().unwrap_or("unknown reason");
         let has_ended = self.request == Request::Restart
             && matches!(
-                rollout.state,
-                RolloutState::Failed | RolloutState::RolledBack
+                rollout.state.known(),
+                Some(RolloutState::Failed | RolloutState::RolledBack)
             );
         if has_ended || (is_new && rollout.failures >= FAILED_STARTS_MAX) {
             return Err(Failure::other(format!("{name} fails to start: {problem}"))

@@ -157,9 +157,9 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let table = context
         .table(&list.items, |project| &project.name)
         .column("NAME", |project| &project.name)
-        .column("STATUS", |project| project.status)
+        .column("STATUS", |project| &project.status)
         .column("RELEASE", |project| project.number)
-        .column("RESULT", |project| project.state)
+        .column("RESULT", |project| &project.state)
         .column("AGE", |project| context.ago(&project.began_at))
         .column("COMPONENTS", |project| project.components.len())
         .column("EXPIRES", |project| {
@@ -226,7 +226,7 @@ fn recovery_table<'a>(
         .column("RECOVERY POINT", |point| &point[0].id)
         .column("AGE", |point| context.ago(&point[0].taken))
         .column("RELEASE", |point| optional(point[0].release))
-        .column("TRIGGER", |point| point[0].trigger)
+        .column("TRIGGER", |point| &point[0].trigger)
         .column("VOLUMES", |point| {
             let names: Vec<_> = point.iter().map(|it| it.volume.as_str()).collect();
             names.join(",")
@@ -263,7 +263,7 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let mut details = DetailView::default();
     details
         .field("name", &view.name)
-        .field("status", view.status)
+        .field("status", &view.status)
         .field(
             "last use",
             optional(last_use.map(|(by, at)| format!("{by}, {} ago", context.ago(at)))),
@@ -281,7 +281,7 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
                 context.ago(&view.began_at)
             ),
         )
-        .field("state", view.state)
+        .field("state", &view.state)
         .field("expires", optional(view.expires_at.as_ref()))
         .field("problem", problem(view))
         .field("not rolled back", lines(&view.kept))

@@ -183,7 +183,7 @@ pub(super) async fn follow(
             // The release retries or reports a failure.
             let _ = operation::follow(context, running.clone()).await;
         }
-        if [ReleaseState::Done, ReleaseState::Failed].contains(&view.state) {
+        if matches!(view.state.known(), Some(ReleaseState::Done | ReleaseState::Failed)) {
             for (component, reason) in &view.kept {
                 context.print_status(&format!("not rolled back: {component}: {reason}"));
             }

@@ -101,7 +101,10 @@ async fn start(mut args: Args, context: &Context) -> Result<u8, Failure> {
         Ok(view) => one_off::kind(&view.definition).is_some(),
         // A project token is denied any name that is not yet in its project.
         Err(ClientError::Api(error)) => {
-            matches!(error.code, ErrorCode::NotFound | ErrorCode::Unauthorized)
+            matches!(
+                error.code.known(),
+                Some(ErrorCode::NotFound | ErrorCode::Unauthorized)
+            )
         }
         Err(_) => false,
     };

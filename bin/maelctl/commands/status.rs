@@ -81,7 +81,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         let names = names.join(", ");
         context.print_status(&format!("note: the following volumes are not protected against disk loss: {names}; see `maelctl volume ls`"));
     }
-    exit_with(health.verdict)
+    exit_with(health.verdict.known().unwrap_or_default())
 }
 
 pub(super) fn exit_with(verdict: Verdict) -> Result<(), Failure> {

@@ -88,10 +88,10 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
                     if !detach {
                         until_empty(name, time, context).await?;
                     }
-                    let state = match response.changed {
-                        PutOutcome::Unchanged => "already stopped",
-                        PutOutcome::Created | PutOutcome::Updated if detach => "stopping",
-                        PutOutcome::Created | PutOutcome::Updated => "stopped",
+                    let state = match response.changed.known() {
+                        Some(PutOutcome::Unchanged) => "already stopped",
+                        _ if detach => "stopping",
+                        _ => "stopped",
                     };
                     context.show(&response, name, format!("{name}: {state}"))
                 }

@@ -90,7 +90,12 @@ fn view(path: &str) -> Result<String, &'static str> {
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     // Fail early if the node is unreachable, and trigger any ssh password prompt now.
-    let role = context.client.overview().await?.role;
+    let role = context
+        .client
+        .overview()
+        .await?
+        .role
+        .and_then(|role| role.known());
     let may_act = !args.read_only && role.is_some_and(|role| role.includes(Role::Deploy));
     let port = args.port.unwrap_or(0);
     let failed = |error| {

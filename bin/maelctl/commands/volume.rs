@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Subcommand;
-use maelstrom_admin::api::{NodeOutage, SnapshotView, VolumeView};
+use maelstrom_admin::api::{NodeOutage, Open, SnapshotView, VolumeView};
 use maelstrom_model::snapshot::FREEZE_WARNING;
 
 use crate::cli::Confirmation;
@@ -129,7 +129,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
 }
 
 fn node(volume: &VolumeView) -> String {
-    match volume.node_outage {
+    match &volume.node_outage {
         Some(outage) => format!("{} ({outage})", volume.node),
         None => volume.node.clone(),
     }
@@ -176,7 +176,7 @@ fn explain_protection(volumes: &[VolumeView], context: &Context) {
         let freeze = Duration::from_millis(freeze.unwrap_or(0));
         if (volume.missing
             || matches!(
-                volume.node_outage,
+                volume.node_outage.as_ref().and_then(Open::known),
                 Some(NodeOutage::Down | NodeOutage::Removed)
             ))
             && protection.snapshot.is_some()

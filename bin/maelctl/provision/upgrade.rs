@@ -85,7 +85,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let check_health = async |host: &Host, nodes: &[NodeView]| -> Result<(), Failure> {
         check_nodes(host, nodes, SETTLE_MS).await?;
         let overview = host.client.overview().await?;
-        if overview.health.verdict == Verdict::Unknown && !args.force {
+        let verdict = overview.health.verdict.known().unwrap_or_default();
+        if verdict == Verdict::Unknown && !args.force {
             return Err(Failure::new(Exit::HealthUnknown, overview.health.summary));
         }
         let mut problems = open_problems(&overview);

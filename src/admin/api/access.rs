@@ -10,7 +10,7 @@ use maelstrom_model::role::Role;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::ApiError;
+use super::{ApiError, Open};
 
 const TOKEN_PREFIX: &str = "maelapi1-";
 
@@ -102,7 +102,7 @@ pub struct TokenSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenView {
     pub name: String,
-    pub role: Role,
+    pub role: Open<Role>,
     pub only: Vec<String>,
     pub privileged: bool,
     pub created_at: String,

@@ -6,6 +6,8 @@ use maelstrom_model::alert::{AlertFormat, ProblemKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Open;
+
 /// The definition of an alert.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -38,8 +40,8 @@ impl fmt::Debug for AlertSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AlertView {
     pub name: String,
-    pub format: AlertFormat,
-    pub on: Vec<ProblemKind>,
+    pub format: Open<AlertFormat>,
+    pub on: Vec<Open<ProblemKind>>,
     pub wait_ms: u64,
     pub quiet_ms: u64,
     /// Keys of unresolved problems, such as `crash/shop`.

@@ -5,6 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Open;
+
 /// A user-provided certificate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -27,7 +29,7 @@ impl fmt::Debug for CertificateSpec {
 pub struct CertificateView {
     /// A host name, or a wildcard such as `*.example.com`.
     pub name: String,
-    pub state: CertificateState,
+    pub state: Open<CertificateState>,
     /// Whether the certificate is user-provided.
     pub own: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]

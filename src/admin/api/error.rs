@@ -4,6 +4,8 @@ use maelstrom_model::{FieldError, ValidationErrors};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Open;
+
 /// A machine-readable error code. Scripts should match on this instead of the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -28,8 +30,6 @@ pub enum ErrorCode {
     Unavailable,
     /// The component failed to respond to an event.
     Upstream,
-    /// An internal error, or a code unknown to this version.
-    #[serde(other)]
     Internal,
 }
 
@@ -57,7 +57,7 @@ impl ErrorCode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
-    pub code: ErrorCode,
+    pub code: Open<ErrorCode>,
     /// A human-readable description of the error.
     pub message: String,
     /// A suggested fix.
@@ -79,7 +79,7 @@ impl ApiError {
     /// Creates an error without a hint.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
-            code,
+            code: code.into(),
             message: message.into(),
             hint: None,
             fields: Vec::new(),
@@ -159,10 +159,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_code_of_a_newer_node_reads_as_internal() {
-        let error: ApiError =
-            serde_json::from_str(r#"{"code":"brand_new","message":"m"}"#).expect("an error");
-        assert_eq!(error.code, ErrorCode::Internal);
+    fn an_unknown_code_of_a_newer_node_is_passed_on() {
+        let json = r#"{"code":"brand-new","message":"m"}"#;
+        let error: ApiError = serde_json::from_str(json).expect("an error");
+
+        assert!(error.code.status().is_server_error());
+        assert_eq!(serde_json::to_string(&error).expect("JSON"), json);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use maelstrom_model::node_mode::NodeMode;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::api::{NodeState, ProjectStatus, Role};
+use crate::api::{NodeState, Open, ProjectStatus, Role};
 
 /// A snapshot of the cluster. All collections are maps, so updates are small JSON merge patches
 /// (RFC 7396).
@@ -25,7 +25,7 @@ pub struct Overview {
     pub node: String,
     /// The role of the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<Role>,
+    pub role: Option<Open<Role>>,
     pub health: HealthView,
     /// Whether a rotation of the cluster key is in progress.
     #[serde(default)]
@@ -71,7 +71,7 @@ pub enum Verdict {
 /// The health verdict that the dashboard and `maelctl status` show.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 pub struct HealthView {
-    pub verdict: Verdict,
+    pub verdict: Open<Verdict>,
     /// The verdict in one sentence.
     pub summary: String,
 }
@@ -86,15 +86,18 @@ impl HealthView {
             (1, _) => (Verdict::Problems, "1 problem.".to_owned()),
             (count, _) => (Verdict::Problems, format!("{count} problems.")),
         };
-        Self { verdict, summary }
+        Self {
+            verdict: verdict.into(),
+            summary,
+        }
     }
 }
 
 /// A node in the overview. Metrics are absent if it did not respond.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeSummary {
-    pub state: NodeState,
-    pub mode: NodeMode,
+    pub state: Open<NodeState>,
+    pub mode: Open<NodeMode>,
     /// Time of the last state change.
     pub since: u64,
     /// Whether the node responded to the overview query, so that its requests are included in
@@ -140,7 +143,7 @@ impl ByteUsage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProjectSummary {
     #[serde(default)]
-    pub status: ProjectStatus,
+    pub status: Open<ProjectStatus>,
     /// The latest release, regardless of its outcome.
     pub latest: ProjectRelease,
     /// The latest successful release.
@@ -172,7 +175,7 @@ pub struct ProjectRelease {
 /// A component in the overview.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ComponentSummary {
-    pub kind: Kind,
+    pub kind: Open<Kind>,
     /// The project to which the component belongs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
@@ -215,7 +218,7 @@ pub struct ComponentSummary {
 pub struct InstanceSummary {
     pub component: String,
     pub node: String,
-    pub state: InstanceState,
+    pub state: Open<InstanceState>,
     pub started: u64,
     /// The number of the definition that the instance runs; 0 if no longer in the history.
     pub revision: u32,
@@ -298,7 +301,7 @@ pub struct ScheduleSummary {
 pub struct RunSummary {
     pub planned: u64,
     pub took_ms: u64,
-    pub status: RunState,
+    pub status: Open<RunState>,
 }
 
 /// A queue in the overview.
@@ -344,7 +347,7 @@ impl QueueSummary {
 pub struct ProblemView {
     /// The kind and the name of the subject, such as `errors/shop`. It stays the same while the problem lasts.
     pub key: String,
-    pub kind: ProblemKind,
+    pub kind: Open<ProblemKind>,
     /// The kind of the subject: `component`, `source`, `queue`, `volume` or `node`.
     pub what: String,
     pub subject: String,
@@ -375,7 +378,7 @@ pub struct ProblemView {
 /// A problem that explains others: a dead node, a dead Docker, or a crash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProblemCause {
-    pub kind: ProblemKind,
+    pub kind: Open<ProblemKind>,
     /// The node, or the component that crashes.
     pub subject: String,
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
 use super::query::flag;
-use crate::api::{ComponentDefinition, OperationView, SourceDefinition};
+use crate::api::{ComponentDefinition, Open, OperationView, SourceDefinition};
 
 /// The complete desired state of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -204,7 +204,7 @@ pub struct PlannedVolume {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedChange {
-    pub action: PlannedAction,
+    pub action: Open<PlannedAction>,
     /// The kind of the changed resource: `component`, `source`, `volume` or `project`.
     pub kind: String,
     pub name: String,
@@ -229,8 +229,8 @@ pub enum PlannedAction {
 pub struct ProjectView {
     pub name: String,
     #[serde(default)]
-    pub status: ProjectStatus,
-    pub state: ReleaseState,
+    pub status: Open<ProjectStatus>,
+    pub state: Open<ReleaseState>,
     /// The number of the latest release.
     pub number: u32,
     /// The ID of the latest release.
@@ -327,7 +327,7 @@ pub struct FailoverView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReleaseView {
     pub number: u32,
-    pub state: ReleaseState,
+    pub state: Open<ReleaseState>,
     /// Whether this release is in place: it is the latest that has succeeded or halted.
     pub current: bool,
     pub began_at: String,

@@ -3,14 +3,14 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::RolloutState;
+use crate::api::{Open, RolloutState};
 
 /// Rollout progress of a component's current definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutView {
     /// The name of the component.
     pub name: String,
-    pub state: RolloutState,
+    pub state: Open<RolloutState>,
     /// A human-readable status.
     pub message: String,
     /// The number of the release that is rolled out. For a component of a project, this is the

@@ -4,6 +4,8 @@ use maelstrom_cron::history::{RunState, RunTrigger};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Open;
+
 /// A run of a schedule, or one attempt at it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RunView {
@@ -13,8 +15,8 @@ pub struct RunView {
     pub planned_at: String,
     /// The attempt number, starting at 1.
     pub attempt: u32,
-    pub cause: RunTrigger,
-    pub status: RunState,
+    pub cause: Open<RunTrigger>,
+    pub status: Open<RunState>,
     /// When the request was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_at: Option<String>,

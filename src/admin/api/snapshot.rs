@@ -5,6 +5,8 @@ use maelstrom_model::snapshot::{SnapshotPolicy, Trigger};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::Open;
+
 /// A point-in-time copy of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotView {
@@ -14,7 +16,7 @@ pub struct SnapshotView {
     pub taken: String,
     /// When the volume was last seen to have exactly this content.
     pub verified: String,
-    pub trigger: Trigger,
+    pub trigger: Open<Trigger>,
     /// The number of the release that the data belongs to, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<u32>,
@@ -99,7 +101,7 @@ pub struct OperationView {
     /// The name of the node that runs the operation.
     pub node: String,
     pub volumes: Vec<String>,
-    pub state: OperationState,
+    pub state: Open<OperationState>,
     /// A description of the current step.
     pub phase: String,
     /// Bytes processed in the current step.

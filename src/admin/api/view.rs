@@ -13,7 +13,7 @@ use super::overview::ByteUsage;
 use super::schedule::RunView;
 use super::snapshot::{NodeOutage, ProtectionView};
 use super::volume_move::ProposedMove;
-use crate::api::{ComponentDefinition, NodeState, SourceDefinition};
+use crate::api::{ComponentDefinition, NodeState, Open, SourceDefinition};
 
 /// The version of these types; it changes only if a field is removed or changes its meaning.
 pub const API_VERSION: &str = "v1";
@@ -59,7 +59,7 @@ pub struct PutResponse {
     pub name: String,
     /// The current version.
     pub version: String,
-    pub changed: PutOutcome,
+    pub changed: Open<PutOutcome>,
     /// Warnings about valid but probably unintended values.
     pub warnings: Vec<String>,
     /// Informational messages about the change.
@@ -128,7 +128,7 @@ pub struct ComponentView {
     #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
     /// Cluster-wide instance counts by state.
-    pub instances: BTreeMap<InstanceState, u32>,
+    pub instances: BTreeMap<Open<InstanceState>, u32>,
     /// Number of events queued for an instance.
     pub waiting: u64,
     /// The limit that keeps the component from scaling for its queued events, and how to raise it.
@@ -193,7 +193,7 @@ pub struct VolumeView {
     pub recreated: bool,
     /// Present if the node did not respond, so that this entry comes from the cluster state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node_outage: Option<NodeOutage>,
+    pub node_outage: Option<Open<NodeOutage>>,
     /// Allocated size at the last snapshot attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
@@ -235,7 +235,7 @@ pub struct ConflictView {
 pub struct StartFailureView {
     /// The error message.
     pub message: String,
-    pub phase: Phase,
+    pub phase: Open<Phase>,
     pub at: String,
     /// The last lines that the instance wrote, oldest first.
     pub log: Vec<String>,
@@ -336,7 +336,7 @@ pub struct InstanceView {
     pub component: String,
     /// The version of the definition that the instance runs.
     pub version: String,
-    pub state: InstanceState,
+    pub state: Open<InstanceState>,
     /// Whether the instance is failing its health checks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unhealthy: bool,
@@ -374,7 +374,7 @@ pub struct NodeView {
     pub name: String,
     /// The HTTP listen address.
     pub address: String,
-    pub state: NodeState,
+    pub state: Open<NodeState>,
     /// The version of `maelstromd`.
     pub version: String,
     /// The node's uptime.
@@ -417,7 +417,7 @@ pub struct NodeView {
     /// Whether the node responded to this query. If not, all fields except `state` are stale or
     /// absent.
     pub answered: bool,
-    pub mode: NodeMode,
+    pub mode: Open<NodeMode>,
     /// During a drain, the components that are kept or stopped last because no other node can run
     /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::Open;
+
 /// Query parameters for moving a volume.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -18,7 +20,7 @@ pub struct VolumeMoveView {
     /// A per-volume sequence number of the move. 0 if the volume is already on the destination
     /// node.
     pub number: u64,
-    pub state: MoveState,
+    pub state: Open<MoveState>,
     /// The name of the source node.
     pub from: String,
     pub to: String,

@@ -119,7 +119,7 @@ mod tests {
             (name.expect("a name"), value.expect("a value"))
         };
         let headers: HeaderMap = headers.iter().map(header).collect();
-        check(&headers).err().map(|error| error.code)
+        check(&headers).err()?.code.known()
     }
 
     #[test]

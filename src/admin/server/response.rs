@@ -34,9 +34,10 @@ pub fn etag(version: &str) -> [(HeaderName, String); 1] {
 
 impl IntoResponse for PutResponse {
     fn into_response(self) -> Response {
-        let status = match self.changed {
-            PutOutcome::Created => StatusCode::CREATED,
-            PutOutcome::Updated | PutOutcome::Unchanged => StatusCode::OK,
+        let status = if self.changed == PutOutcome::Created {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
         };
         (status, etag(&self.version), Json(self)).into_response()
     }

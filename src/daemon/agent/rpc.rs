@@ -48,7 +48,7 @@ impl Rpc for ListInstances {
                     id: instance.id.to_string(),
                     component: component.to_string(),
                     version: instance.fingerprint.clone(),
-                    state: instance.state,
+                    state: instance.state.into(),
                     unhealthy: instance.unhealthy,
                     node: node.clone(),
                     address: instance.address.map(|address| address.to_string()),

@@ -162,8 +162,8 @@ fn alert_view(context: &ApiContext, name: &AlertName) -> Result<AlertView, ApiEr
     let (failed_at, error) = notification_log.failed.unzip();
     Ok(AlertView {
         name: name.to_string(),
-        format: alert.format,
-        on: alert.on.into_iter().collect(),
+        format: alert.format.into(),
+        on: alert.on.into_iter().map(Into::into).collect(),
         wait_ms: millis(alert.wait),
         quiet_ms: millis(alert.quiet),
         open: open.map(|(key, _)| key.clone()).collect(),

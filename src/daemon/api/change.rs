@@ -116,9 +116,9 @@ pub(super) fn put_response(name: &str, edited: EditOutcome) -> PutResponse {
         name: name.to_owned(),
         version: version.unwrap_or_default(),
         changed: match (edited.changed, edited.created) {
-            (false, _) => PutOutcome::Unchanged,
-            (true, true) => PutOutcome::Created,
-            (true, false) => PutOutcome::Updated,
+            (false, _) => PutOutcome::Unchanged.into(),
+            (true, true) => PutOutcome::Created.into(),
+            (true, false) => PutOutcome::Updated.into(),
         },
         warnings: edited.warnings,
         notes: Vec::new(),

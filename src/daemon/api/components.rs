@@ -484,13 +484,13 @@ impl ApiContext {
         let name = &entry.value.name;
         let mut instances = BTreeMap::new();
         for shown in status.iter().flat_map(|status| &status.instances) {
-            *instances.entry(shown.state).or_default() += 1;
+            *instances.entry(shown.state.into()).or_default() += 1;
         }
         let mut problem = status
             .and_then(|status| status.problem.as_ref())
             .map(|problem| StartFailureView {
                 message: problem.reason.clone(),
-                phase: problem.phase,
+                phase: problem.phase.into(),
                 at: rfc3339(problem.at),
                 log: problem.log.clone(),
             });
@@ -498,7 +498,7 @@ impl ApiContext {
         let loads = cluster.loads.get(name).into_iter().flatten();
         for (node, load) in loads.filter(|(node, _)| **node != self.me.node) {
             for instance in &load.instances {
-                *instances.entry(instance.state).or_default() += 1;
+                *instances.entry(instance.state.into()).or_default() += 1;
             }
             if let (None, Some(failure)) = (&problem, &load.failure) {
                 let node = cluster
@@ -507,7 +507,7 @@ impl ApiContext {
                     .map_or_else(|| node.to_string(), |info| info.name.clone());
                 problem = Some(StartFailureView {
                     message: format!("on node {node}: {}", failure.problem),
-                    phase: failure.phase,
+                    phase: failure.phase.into(),
                     at: rfc3339(Wall(failure.at)),
                     log: Vec::new(),
                 });
@@ -603,7 +603,7 @@ fn fencing_problem(status: &StatusView, component: &Component) -> Option<StartFa
         .find(|problem| problem.kind == ProblemKind::Fenced)?;
     component.has_pinned_volume().then(|| StartFailureView {
         message: format!("node {} is fenced. {}", node.name, fenced.text),
-        phase: Phase::Start,
+        phase: Phase::Start.into(),
         at: rfc3339(fenced.since),
         log: Vec::new(),
     })

@@ -192,11 +192,11 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
         nodes.push(NodeView {
             id: node.to_string(),
             name: context.cluster.name(*node),
-            mode: context.catalog.node_mode(*node),
+            mode: context.catalog.node_mode(*node).into(),
             state: if view.stopped.contains_key(node) {
-                MemberState::Left
+                MemberState::Left.into()
             } else {
-                MemberState::Down
+                MemberState::Down.into()
             },
             ..NodeView::default()
         });
@@ -286,7 +286,7 @@ async fn set_mode(
         .edit(nodes::set_mode(of, name, mode, !force))
         .await?;
     Ok(Json(NodeView {
-        mode,
+        mode: mode.into(),
         bound,
         leaving: None,
         uploads: None,
@@ -327,7 +327,7 @@ fn peer_view(
     });
     NodeView {
         id: peer.node.to_string(),
-        state,
+        state: state.into(),
         peer: peer.address.to_string(),
         own: false,
         since_ms: millis(now.since(since)),
@@ -349,7 +349,7 @@ fn peer_view(
         },
         clock_offset_ms: info.map(|info| info.clock_offset_ms),
         answered,
-        mode: context.catalog.node_mode(peer.node),
+        mode: context.catalog.node_mode(peer.node).into(),
         runtime_lost,
         ..reported
     }

@@ -45,7 +45,7 @@ fn overview(
 ) -> Overview {
     let is_visible = visibility(context, caller);
     let mut overview = context.monitor.overview(samples, is_visible);
-    overview.role = Some(caller.role());
+    overview.role = Some(caller.role().into());
     let definitions = context.catalog.read();
     for source in definitions.sources.values().map(|entry| &entry.value) {
         let summary = overview.components.get_mut(source.component.as_str());

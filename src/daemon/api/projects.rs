@@ -88,7 +88,7 @@ pub(super) async fn list_releases(
     let project = context.with_rollout(&owner, &project);
     let views = project.releases().map(|release| ReleaseView {
         number: release.number,
-        state: state(release),
+        state: state(release).into(),
         current: project.in_place() == Some(release),
         began_at: rfc3339(release.began),
         author: release.author.clone(),
@@ -398,13 +398,13 @@ impl ApiContext {
         if let Some(rollout) = rollout
             && project.release.stage == Stage::Done
         {
-            project.release.stage = match rollout.state {
-                RolloutState::Rolling | RolloutState::Failing => Stage::Rolling,
-                RolloutState::Failed => Stage::Halted(ReleaseFailure::of(
+            project.release.stage = match rollout.state.known() {
+                Some(RolloutState::Rolling | RolloutState::Failing) | None => Stage::Rolling,
+                Some(RolloutState::Failed) => Stage::Halted(ReleaseFailure::of(
                     name,
                     &rollout.problem.unwrap_or_default(),
                 )),
-                RolloutState::Done | RolloutState::RolledBack | RolloutState::Stopped => {
+                Some(RolloutState::Done | RolloutState::RolledBack | RolloutState::Stopped) => {
                     Stage::Done
                 }
             };
@@ -466,11 +466,11 @@ impl ApiContext {
         });
         ProjectView {
             name: owner.as_str().to_owned(),
-            status,
+            status: status.into(),
             last_used_by: None,
             last_used_at: None,
             sleeps_at: None,
-            state: state(release),
+            state: state(release).into(),
             number: release.number,
             release: format!("{:016x}", release.id),
             undo: release.undo_to.is_some(),

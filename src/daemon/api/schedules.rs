@@ -170,7 +170,7 @@ pub(super) fn run_views(
         .iter_mut()
         .filter(|run| run.status == RunState::Running);
     for run in sent.skip(slots) {
-        run.status = RunState::Waiting;
+        run.status = RunState::Waiting.into();
         run.started_at = None;
     }
     let ended = history.ended().iter();
@@ -211,8 +211,8 @@ fn open_run(view: &ClusterView, name: &SourceName, run: &Run) -> RunView {
         run: format!("{name}/{}", run.id()),
         planned_at: rfc3339(run.id().planned),
         attempt: run.attempt,
-        cause: run.cause,
-        status: run.state(),
+        cause: run.cause.into(),
+        status: run.state().into(),
         started_at: run.held.map(|(_, at)| rfc3339(at)),
         ended_at: None,
         node: run
@@ -231,8 +231,8 @@ fn ended_run(view: &ClusterView, name: &SourceName, ended: &FinishedAttempt) -> 
         run: format!("{name}/{}", ended.id()),
         planned_at: rfc3339(ended.id().planned),
         attempt: ended.attempt,
-        cause: ended.cause,
-        status: outcome.status(),
+        cause: ended.cause.into(),
+        status: outcome.status().into(),
         started_at: ended.held.map(|(_, at)| rfc3339(at)),
         ended_at: Some(rfc3339(ended.at)),
         node: ended

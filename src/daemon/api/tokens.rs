@@ -155,7 +155,7 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
 fn view(name: &str, grant: &TokenGrant) -> TokenView {
     TokenView {
         name: name.to_owned(),
-        role: grant.role,
+        role: grant.role.into(),
         only: grant.only.clone(),
         privileged: grant.is_privileged,
         created_at: rfc3339(grant.created),

@@ -159,7 +159,7 @@ fn unreported(
         let stale = is_stale(&context.catalog.read(), &name, node);
         Some(VolumeView {
             node: node_name(context, &name, node),
-            node_outage: Some(outage),
+            node_outage: Some(outage.into()),
             components: users.get(&name)?.iter().cloned().collect(),
             stale,
             name,
@@ -209,7 +209,8 @@ async fn find_volume(
     }
     if volume
         .node_outage
-        .is_some_and(|outage| outage != NodeOutage::Removed)
+        .as_ref()
+        .is_some_and(|outage| *outage != NodeOutage::Removed)
     {
         return Err(unreachable(context, name, node_of(&volume)?));
     }

@@ -17,7 +17,7 @@ use maelstrom_base::time::{Now, Wall};
 use maelstrom_catalog::Catalog;
 use maelstrom_crdt::{Row, Version};
 use maelstrom_io::telemetry;
-use maelstrom_model::alert::Alert;
+use maelstrom_model::alert::{Alert, ProblemKind};
 use maelstrom_node::ClusterView;
 use maelstrom_observe::alerts::{NotificationError, Notifier, Problem};
 use maelstrom_placement::controller::Scope;
@@ -188,18 +188,18 @@ impl Controller for AlertController {
         };
         let all = Arc::clone(&self.problems.borrow());
         let is_cause_sent = |view: &ProblemView| {
-            let cause = view.cause.as_ref();
-            cause.is_some_and(|cause| state.notifier.covers(cause.kind))
+            let cause = view.cause.as_ref().and_then(|cause| cause.kind.known());
+            cause.is_some_and(|kind| state.notifier.covers(kind))
         };
         // Oldest first, so that a component's latest failed rollout wins.
         let open = all.iter().rev().filter(|view| {
-            if view.kind.is_event() {
+            if view.kind.known().is_some_and(ProblemKind::is_event) {
                 now.wall.since(Wall(view.since)) < EVENT_DURATION
             } else {
                 view.until.is_none() && !view.planned && !is_cause_sent(view)
             }
         });
-        let open = open.map(problem).collect();
+        let open = open.filter_map(problem).collect();
         let stored = context.catalog.read().notification_logs.of(name);
         let is_leader = leader(&context.view, name, now) == Some(context.view.me());
         state.notifier.handle_tick(open, stored, is_leader, now);
@@ -226,7 +226,7 @@ impl Controller for AlertController {
     }
 }
 
-fn problem(view: &ProblemView) -> Problem {
+fn problem(view: &ProblemView) -> Option<Problem> {
     let release = view.release.iter().map(|release| {
         let name = &release.name;
         let rollback = &release.rollback;
@@ -242,13 +242,13 @@ fn problem(view: &ProblemView) -> Problem {
         .into_iter()
         .chain(release)
         .chain(command);
-    Problem {
+    Some(Problem {
         key: view.key.clone(),
-        kind: view.kind,
+        kind: view.kind.known()?,
         subject: view.subject.clone(),
         component: view.component.clone(),
         title: view.title.clone(),
         text: lines.collect::<Vec<_>>().join("\n"),
         since: Wall(view.since),
-    }
+    })
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use maelstrom_admin::api::{CheckKind, CheckResult, CheckState};
+use maelstrom_admin::api::{CheckKind, CheckResult, CheckState, Open};
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::alert::ProblemKind;
 use maelstrom_model::units::round_bytes;
@@ -71,11 +71,11 @@ impl Finding {
         }
     }
 
-    fn about(self, check: CheckKind, subject: &str) -> CheckResult {
+    fn about(self, check: impl Into<Open<CheckKind>>, subject: &str) -> CheckResult {
         CheckResult {
-            check,
+            check: check.into(),
             subject: subject.to_owned(),
-            state: self.state,
+            state: self.state.into(),
             detail: self.detail,
             remedy: self.remedy,
         }

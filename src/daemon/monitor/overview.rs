@@ -125,7 +125,7 @@ impl Monitor {
         let projects = (*self.context.catalog.read().projects).clone();
         for (name, project) in &projects {
             let summary = ProjectSummary {
-                status: project_status(&self.context, project),
+                status: project_status(&self.context, project).into(),
                 latest: project_release(&project.release),
                 current: project.current().map(project_release),
                 failover: failover::status::view(&self.context, name),
@@ -235,8 +235,8 @@ impl Monitor {
             };
             let rtt = sample.and_then(|_| self.context.cluster.transport.rtt(node));
             let summary = NodeSummary {
-                state,
-                mode: self.context.catalog.node_mode(node),
+                state: state.into(),
+                mode: self.context.catalog.node_mode(node).into(),
                 since: since.0,
                 answered: sample.is_some(),
                 version: sample.map(|sample| sample.version.clone()),
@@ -300,7 +300,7 @@ impl Monitor {
                     let summary = InstanceSummary {
                         component: name.to_string(),
                         node: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
-                        state: instance.state,
+                        state: instance.state.into(),
                         started: instance.started,
                         revision: revisions.number_of(&instance.version),
                         memory: (memory > 0).then_some(memory),
@@ -314,7 +314,7 @@ impl Monitor {
                 && component.overrides.rerun.is_none()
                 && project.is_some_and(|(_, project)| has_run(project, name));
             let summary = ComponentSummary {
-                kind: component.kind,
+                kind: component.kind.into(),
                 project: project.map(|(project, _)| project.to_string()),
                 revision: revisions.number_of(&revisions.current),
                 rolling: (new < all).then_some([new, all]),
@@ -344,7 +344,7 @@ fn health(overview: &Overview, uncertainty: Option<String>) -> HealthView {
     match (open.count(), recent_errors(overview)) {
         // A problem opens only once failures have lasted, but "healthy" would be wrong until then.
         (0, Some(summary)) => HealthView {
-            verdict: Verdict::Unknown,
+            verdict: Verdict::Unknown.into(),
             summary,
         },
         (count, _) => HealthView::new(count, uncertainty),
@@ -379,12 +379,13 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
     let visible = overview.problems.values();
     let open: BTreeSet<_> = visible
         .filter(|problem| problem.until.is_none() && concerns(problem.component.as_deref()))
-        .map(|problem| (problem.kind, problem.subject.clone()))
+        .map(|problem| (problem.kind.to_string(), problem.subject.clone()))
         .collect();
     overview.problems.retain(|_, problem| {
         // An effect that outlasts its cause is all that tells of it.
         let is_explained = problem.cause.as_ref().is_some_and(|cause| {
-            problem.until.is_some() || open.contains(&(cause.kind, cause.subject.clone()))
+            problem.until.is_some()
+                || open.contains(&(cause.kind.to_string(), cause.subject.clone()))
         });
         concerns(problem.component.as_deref()) && !is_explained
     });
@@ -454,7 +455,7 @@ mod tests {
         let mut overview = Overview::default();
         for (index, (succeeded, failed)) in traffic.iter().enumerate() {
             let summary = ComponentSummary {
-                kind: Kind::Service,
+                kind: Kind::Service.into(),
                 project: None,
                 revision: 1,
                 rolling: None,

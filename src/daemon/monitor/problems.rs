@@ -604,7 +604,10 @@ fn node_problem(fault: &Fault) -> Option<ProblemCause> {
         return None;
     };
     let subject = node.clone();
-    Some(ProblemCause { kind, subject })
+    Some(ProblemCause {
+        kind: kind.into(),
+        subject,
+    })
 }
 
 /// Makes the problem of each dead node or Docker list the components that it takes down.
@@ -672,7 +675,7 @@ fn attribute_to_crashes(now: Wall, all: &mut [ProblemView]) {
         view.cause.take_if(|cause| cause.kind == ProblemKind::Crash);
         if is_effect && view.cause.is_none() {
             view.cause = Some(ProblemCause {
-                kind: ProblemKind::Crash,
+                kind: ProblemKind::Crash.into(),
                 subject: view.subject.clone(),
             });
         }
@@ -683,10 +686,12 @@ fn attribute_to_crashes(now: Wall, all: &mut [ProblemView]) {
 /// died. Detecting it again takes time, during which the cluster must not appear healthy.
 fn may_be_redetected(facts: &Facts, problem: &ProblemView) -> bool {
     let now = facts.now;
-    matches!(problem.kind, ProblemKind::Errors | ProblemKind::Overloaded)
-        && facts.node_changes.iter().any(|change| {
-            (Wall(problem.since)..=now).contains(change) && now.since(*change) < REDETECTION_TIME
-        })
+    matches!(
+        problem.kind.known(),
+        Some(ProblemKind::Errors | ProblemKind::Overloaded)
+    ) && facts.node_changes.iter().any(|change| {
+        (Wall(problem.since)..=now).contains(change) && now.since(*change) < REDETECTION_TIME
+    })
 }
 
 /// Records failed rollouts and failovers as problems that are already over. If one leaves a component

@@ -140,12 +140,12 @@ impl CachedSchedule {
         let ended = history.ended().iter().map(|run| RunSummary {
             planned: run.id().planned.0,
             took_ms: millis(took(run)),
-            status: run.outcome.status(),
+            status: run.outcome.status().into(),
         });
         let open = history.open().iter().map(|run| RunSummary {
             planned: run.id().planned.0,
             took_ms: 0,
-            status: run.state(),
+            status: run.state().into(),
         });
         let last_ok = history
             .ended()

@@ -66,7 +66,7 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
         });
         CertificateView {
             name: name.to_owned(),
-            state,
+            state: state.into(),
             own: record.is_own(),
             issuer: certificate.map(|certificate| certificate.issuer.clone()),
             expires_at: certificate.map(|certificate| rfc3339(certificate.not_after)),

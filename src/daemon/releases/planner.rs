@@ -191,7 +191,7 @@ impl<'a> ReleasePlanner<'a> {
         let changes = plan
             .changes
             .iter()
-            .map(|change| (change.action, &change.name, &change.fields));
+            .map(|change| (&change.action, &change.name, &change.fields));
         let release = history.as_ref().map(|project| project.release.id);
         let base = json_hash(&(release, &before, docs, changes.collect::<Vec<_>>()));
         plan.base = format!("{base:016x}");
@@ -537,7 +537,7 @@ fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String>
 /// A change that lists no fields.
 fn planned(action: PlannedAction, kind: &str, name: &impl ToString, effect: &str) -> PlannedChange {
     PlannedChange {
-        action,
+        action: action.into(),
         kind: kind.to_owned(),
         name: name.to_string(),
         fields: Vec::new(),

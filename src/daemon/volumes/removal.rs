@@ -116,7 +116,7 @@ pub(crate) fn plan(
         );
         return Err(not_removed(volume, &reason).hint(hint));
     }
-    if volume.node_outage == Some(NodeOutage::Removed) {
+    if volume.node_outage == Some(NodeOutage::Removed.into()) {
         return Ok(Removal::Forget { unbind: is_last });
     }
     Ok(Removal::Delete { is_last })

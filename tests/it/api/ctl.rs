@@ -1,6 +1,9 @@
 //! `maelctl` against a real daemon, as a user runs it: its output on stdout and stderr, and its
 //! exit codes, which scripts rely on.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+
 use crate::support::daemon::Daemon;
 use crate::support::maelctl::{expect, maelctl, maelctl_at, maelctl_with_input};
 use crate::support::workstation::{Workstation, assert_has};
@@ -25,6 +28,47 @@ fn put_hello(daemon: &Daemon) {
         daemon,
         "es put web --component hello --http-host h.localhost",
     );
+}
+
+/// Starts a node of a newer version, which answers like `daemon` but calls a ready instance `paused`.
+fn newer_node(daemon: &Daemon) -> String {
+    let responses = ["/v1/instances", "/v1/projects"].map(|path| {
+        let body = daemon.get_json(path).to_string();
+        (path, body.replace(r#""ready""#, r#""paused""#))
+    });
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = format!("http://{}", listener.local_addr().expect("an address"));
+
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: String = lines.take_while(|line| !line.is_empty()).collect();
+            let response = responses.iter().find(|(path, _)| head.contains(path));
+            let (_, body) = response.expect(&head);
+            let length = body.len();
+            write!(
+                stream,
+                "HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}"
+            )
+            .expect("a client");
+        }
+    });
+    address
+}
+
+#[test]
+fn an_unknown_instance_state_is_shown_as_it_is() {
+    let daemon = Daemon::start("process");
+    put_hello(&daemon);
+    assert_eq!(daemon.get("h.localhost"), 200);
+    let node = newer_node(&daemon);
+
+    let (code, table, errors) = maelctl_at(&node, &["ps"]);
+    assert!(code == 0 && table.contains(" paused "), "{table}{errors}");
+
+    let (_, json, errors) = maelctl_at(&node, &["ps", "-o", "json"]);
+    let list: serde_json::Value = serde_json::from_str(&json).expect(&errors);
+    assert_eq!(list["items"][0]["state"], "paused");
 }
 
 #[test]

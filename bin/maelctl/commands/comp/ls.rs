@@ -113,10 +113,10 @@ impl RecentMetrics {
 /// The state of a component in one word.
 pub(super) fn state(component: &ComponentView) -> &'static str {
     use maelstrom_model::instance::InstanceState as State;
-    let some = |state| {
+    let some = |state: State| {
         component
             .instances
-            .get(&state)
+            .get(&state.into())
             .is_some_and(|count| *count > 0)
     };
     if component.conflict.is_some() {

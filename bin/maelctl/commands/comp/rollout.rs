@@ -25,8 +25,10 @@ pub(super) async fn wait(name: &str, time: WaitOptions, context: &Context) -> Re
     );
     let view = time.until(&problem, &hint, async || {
         let view = context.client.rollout(name).await?;
-        if matches!(view.state, RolloutState::Done | RolloutState::Rolling)
-            && !view.healthy
+        if matches!(
+            view.state.known(),
+            Some(RolloutState::Done | RolloutState::Rolling)
+        ) && !view.healthy
             && view.min + view.ready + view.coming + view.old == 0
             && !std::mem::replace(&mut is_start_requested, true)
         {
@@ -44,8 +46,8 @@ pub(super) async fn wait(name: &str, time: WaitOptions, context: &Context) -> Re
             view.state == RolloutState::Done && (view.healthy || stable_polls >= STABLE_POLLS);
         let is_over = is_done
             || matches!(
-                view.state,
-                RolloutState::Failed | RolloutState::RolledBack | RolloutState::Stopped
+                view.state.known(),
+                Some(RolloutState::Failed | RolloutState::RolledBack | RolloutState::Stopped)
             );
         if !is_over && view.message != printed {
             context.print_status(&view.message);
@@ -61,7 +63,10 @@ pub(super) async fn wait(name: &str, time: WaitOptions, context: &Context) -> Re
 fn report_outcome(view: &RolloutView, context: &Context) -> Result<(), Failure> {
     let name = &view.name;
     let message = &view.message;
-    let has_failed = matches!(view.state, RolloutState::Failed | RolloutState::RolledBack);
+    let has_failed = matches!(
+        view.state.known(),
+        Some(RolloutState::Failed | RolloutState::RolledBack)
+    );
     if !has_failed || context.format.is_for_scripts() {
         context.show(view, name, format!("rollout {}: {message}", view.state))?;
     }

@@ -46,7 +46,10 @@ pub(in crate::commands) fn repin_advice(component: &ComponentView) -> String {
 
 /// Describes a rollout that is in progress or has failed.
 fn describe_rollout(rollout: &RolloutView) -> String {
-    if matches!(rollout.state, RolloutState::Done | RolloutState::Stopped) {
+    if matches!(
+        rollout.state.known(),
+        Some(RolloutState::Done | RolloutState::Stopped)
+    ) {
         return String::new();
     }
     let bake = rollout.bake.map(|bake| match bake.answers {

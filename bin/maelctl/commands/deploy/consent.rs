@@ -67,7 +67,10 @@ async fn deployed(name: &str, context: &Context) -> Result<Vec<Permission>, Fail
     let mut doc = match context.client.component(name).await {
         // A component is outside a token's scope until it has joined the project.
         Err(ClientError::Api(error))
-            if matches!(error.code, ErrorCode::NotFound | ErrorCode::Unauthorized) =>
+            if matches!(
+                error.code.known(),
+                Some(ErrorCode::NotFound | ErrorCode::Unauthorized)
+            ) =>
         {
             return Ok(Vec::new());
         }

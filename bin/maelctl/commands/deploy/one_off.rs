@@ -89,9 +89,9 @@ pub(crate) async fn define(
     if own.is_empty() {
         return Ok(());
     }
-    if matches!(
-        before.state,
-        ReleaseState::Rolling | ReleaseState::GoingBack
+    if !matches!(
+        before.state.known(),
+        Some(ReleaseState::Done | ReleaseState::Failed)
     ) || others.iter().any(|change| change.kind != "volume")
     {
         let problem = format!("cannot add {component} while project {name} has pending changes");

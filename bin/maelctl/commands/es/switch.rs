@@ -80,9 +80,10 @@ async fn set_hold(
 
 fn report(response: &PutResponse, state: &str, context: &Context) -> Result<(), Failure> {
     context.warn_all(&response.warnings);
-    let already = match response.changed {
-        PutOutcome::Unchanged => " already",
-        PutOutcome::Created | PutOutcome::Updated => "",
+    let already = if response.changed == PutOutcome::Unchanged {
+        " already"
+    } else {
+        ""
     };
     let text = format!("event source {}{already} {state}", response.name);
     context.show(response, &response.name, text)

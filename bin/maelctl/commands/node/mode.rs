@@ -154,7 +154,10 @@ async fn offer_moves(
                 move_project: proposal.project.clone(),
                 ..args.which.query()
             };
-            let moved = context.client.set_mode(&node.id, node.mode, &query).await?;
+            let moved = context
+                .client
+                .set_mode(&node.id, NodeMode::Draining, &query)
+                .await?;
             node.bound = moved.bound;
         }
         let mut remaining: BTreeSet<_> = proposal.volumes.iter().collect();
@@ -300,8 +303,8 @@ fn partial_drain_error(node: &NodeView, can_move: bool) -> Failure {
 }
 
 fn show(node: &NodeView, context: &Context) -> Result<(), Failure> {
-    let left = match (node.mode, node.answered, node.instances) {
-        (NodeMode::Active, ..) | (_, false, _) => String::new(),
+    let left = match (node.mode.known(), node.answered, node.instances) {
+        (Some(NodeMode::Active), ..) | (_, false, _) => String::new(),
         (_, true, 0) => ", with no instances".to_owned(),
         (_, true, 1) => ", with 1 instance".to_owned(),
         (_, true, count) => format!(", with {count} instances"),

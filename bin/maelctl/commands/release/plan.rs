@@ -1,6 +1,6 @@
 //! Formats the plan of a release.
 
-use maelstrom_admin::api::{PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
+use maelstrom_admin::api::{Open, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
 use maelstrom_model::terminal::sanitized;
 
 /// Maximum number of changed fields that a summary names for each resource.
@@ -32,13 +32,14 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
     let widths = changes.iter().map(|change| label(change).len());
     let width = widths.max().unwrap_or(0);
     for change in changes {
-        let action = match change.action {
-            PlannedAction::Create => "+ create",
-            PlannedAction::Change => "~ change",
-            PlannedAction::Remove => "- remove",
-            PlannedAction::Run => "> run   ",
+        let action = match &change.action {
+            Open::Known(PlannedAction::Create) => "+ create",
+            Open::Known(PlannedAction::Change) => "~ change",
+            Open::Known(PlannedAction::Remove) => "- remove",
+            Open::Known(PlannedAction::Run) => "> run",
+            Open::Unknown(action) => &format!("? {action}"),
         };
-        let start = format!("  {action} {:width$}", label(change));
+        let start = format!("  {action:8} {:width$}", label(change));
         // Any field of a source can decide who reaches a service.
         if detail == Detail::Summary && !change.fields.is_empty() && change.kind != "source" {
             let fields = summarized(&change.fields);
@@ -120,7 +121,7 @@ mod tests {
         let plan = ProjectPlan {
             name: "p".to_owned(),
             changes: vec![PlannedChange {
-                action: PlannedAction::Change,
+                action: PlannedAction::Change.into(),
                 kind: "component".to_owned(),
                 name: "p-web".to_owned(),
                 fields: ('a'..='g').map(String::from).collect(),

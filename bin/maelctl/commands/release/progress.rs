@@ -43,8 +43,8 @@ impl Progress {
         let mut lines: Vec<_> = snapshots
             .map(|(volume, outcome)| format!("volume {volume}: {outcome}"))
             .collect();
-        match view.state {
-            ReleaseState::Rolling | ReleaseState::Done => {
+        match view.state.known() {
+            Some(ReleaseState::Rolling | ReleaseState::Done) => {
                 lines.extend(self.settled_lines(view));
                 lines.extend(
                     view.waiting
@@ -52,8 +52,11 @@ impl Progress {
                         .filter_map(|waiting| self.waiting_line(waiting)),
                 );
             }
-            ReleaseState::GoingBack => lines.push(format!("rolling back release {}", view.number)),
-            ReleaseState::Failed => {}
+            Some(ReleaseState::GoingBack) => {
+                lines.push(format!("rolling back release {}", view.number))
+            }
+            Some(ReleaseState::Failed) => {}
+            None => lines.push(format!("release {}: {}", view.number, view.state)),
         }
         lines.retain(|line| self.printed.insert(line.clone()));
         lines

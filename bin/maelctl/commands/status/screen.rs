@@ -32,7 +32,10 @@ impl<'a> Screen<'a> {
             .filter(|it| it.until.is_none())
             .collect();
         problems.sort_by_key(|problem| {
-            let is_cause = matches!(problem.kind, ProblemKind::Node | ProblemKind::Docker);
+            let is_cause = matches!(
+                problem.kind.known(),
+                Some(ProblemKind::Node | ProblemKind::Docker)
+            );
             (!is_cause, problem.since)
         });
         Self {
@@ -75,7 +78,7 @@ impl<'a> Screen<'a> {
             rates,
             ..
         } = self.overview;
-        let color = match health.verdict {
+        let color = match health.verdict.known().unwrap_or_default() {
             Verdict::Healthy => GREEN,
             Verdict::Unknown => YELLOW,
             Verdict::Problems => RED,

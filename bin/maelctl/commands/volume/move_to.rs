@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maelstrom_admin::api::{ErrorCode, MoveState, VolumeMoveView};
+use maelstrom_admin::api::{ErrorCode, MoveState, Open, VolumeMoveView};
 use maelstrom_admin::client::ClientError;
 use maelstrom_model::terminal::sanitized;
 use maelstrom_model::units::round_bytes;
@@ -106,15 +106,15 @@ async fn watch(
     let label = format!("copying to node {}", sanitized(&view.to));
     let bar = transfer_bar(None).with_message(label.clone());
     loop {
-        let text = match view.state {
-            MoveState::Preparing => format!("preparing node {}", view.to),
-            MoveState::Stopping if view.components.is_empty() => String::new(),
-            MoveState::Stopping => format!("stopping {}", view.components.join(", ")),
-            MoveState::Copying if !bar.is_hidden() => {
+        let text = match &view.state {
+            Open::Known(MoveState::Preparing) => format!("preparing node {}", view.to),
+            Open::Known(MoveState::Stopping) if view.components.is_empty() => String::new(),
+            Open::Known(MoveState::Stopping) => format!("stopping {}", view.components.join(", ")),
+            Open::Known(MoveState::Copying) if !bar.is_hidden() => {
                 bar.set_position(view.bytes.unwrap_or_else(|| bar.position()));
                 String::new()
             }
-            MoveState::Copying => {
+            Open::Known(MoveState::Copying) => {
                 requests += 1;
                 match view.bytes {
                     Some(bytes) if requests % PROGRESS_EVERY == 1 => {
@@ -123,7 +123,10 @@ async fn watch(
                     _ => String::new(),
                 }
             }
-            MoveState::Stalled | MoveState::Failed | MoveState::Done => return Ok(view),
+            Open::Known(MoveState::Stalled | MoveState::Failed | MoveState::Done) => {
+                return Ok(view);
+            }
+            Open::Unknown(state) => state.clone(),
         };
         if !text.is_empty() && text != shown {
             context.print_status(&text);

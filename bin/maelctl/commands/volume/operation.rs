@@ -37,7 +37,8 @@ pub(crate) async fn follow(
     let mut warnings = 0;
     let mut bar = None;
     loop {
-        if view.state == OperationState::Running {
+        // An unknown state is no outcome, so the wait goes on.
+        if matches!(view.state.known(), Some(OperationState::Running) | None) {
             tokio::time::sleep(POLL_INTERVAL).await;
             view = poll(context, &view).await?;
         }
@@ -47,10 +48,10 @@ pub(crate) async fn follow(
         }
         context.warn_all(view.warnings.iter().skip(warnings));
         warnings = view.warnings.len();
-        match view.state {
-            OperationState::Running => {}
-            OperationState::Succeeded => return Ok(view),
-            OperationState::Failed => {
+        match view.state.known() {
+            Some(OperationState::Running) | None => {}
+            Some(OperationState::Succeeded) => return Ok(view),
+            Some(OperationState::Failed) => {
                 return Err(Failure::other(view.error.unwrap_or_default()));
             }
         }

@@ -342,7 +342,10 @@ async fn wait_for_component(
             let instances = context.client.instances(component.as_ref()).await?;
             let is_ready = |instance: &InstanceView| {
                 instance.node == step.node
-                    && matches!(instance.state, InstanceState::Ready | InstanceState::Frozen)
+                    && matches!(
+                        instance.state.known(),
+                        Some(InstanceState::Ready | InstanceState::Frozen)
+                    )
             };
             return Ok(instances.items.iter().any(is_ready).then_some(()));
         }

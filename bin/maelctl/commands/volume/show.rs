@@ -67,7 +67,7 @@ fn table<'a>(snapshots: &'a [SnapshotView], context: &Context) -> Table<'a, Snap
         .column("SNAPSHOT", |snapshot| &snapshot.id)
         .column("AGE", |snapshot| context.ago(&snapshot.taken))
         .wide("TAKEN", |snapshot| &snapshot.taken)
-        .column("TRIGGER", |snapshot| snapshot.trigger)
+        .column("TRIGGER", |snapshot| &snapshot.trigger)
         .column("RELEASE", |snapshot| optional(snapshot.release))
         .column("SIZE", |snapshot| bytes(snapshot.bytes))
         .column("FREEZE", |snapshot| {

@@ -66,18 +66,20 @@ pub(crate) fn check_certificates(
     has_https: bool,
 ) -> impl Iterator<Item = CheckResult> {
     views.into_iter().map(move |view| {
-        let finding = match (view.state, view.error) {
-            (CertificateState::Unused, _) => Finding::skipped("not used by any route"),
-            (CertificateState::Missing, _) if !has_https => Finding::skipped("HTTPS is disabled"),
-            (CertificateState::Valid, None) => Finding::ok(format!(
+        let finding = match (view.state.known(), view.error) {
+            (Some(CertificateState::Unused), _) => Finding::skipped("not used by any route"),
+            (Some(CertificateState::Missing), _) if !has_https => {
+                Finding::skipped("HTTPS is disabled")
+            }
+            (Some(CertificateState::Valid), None) => Finding::ok(format!(
                 "expires at {}",
                 view.expires_at.unwrap_or_default()
             )),
-            (CertificateState::Ordering, None) => {
+            (Some(CertificateState::Ordering), None) => {
                 Finding::unknown("not issued yet", "try again in a minute")
             }
-            (state, error) => Finding::failed(
-                error.unwrap_or_else(|| state.to_string()),
+            (_, error) => Finding::failed(
+                error.unwrap_or_else(|| view.state.to_string()),
                 &remedy(ProblemKind::Certificate),
             ),
         };
@@ -95,7 +97,10 @@ pub(crate) fn add_problems(checks: &mut Vec<CheckResult>, overview: Overview) {
     {
         let finding = Finding::failed(
             format!("{}. {}", problem.title, problem.text),
-            &remedy(problem.kind),
+            &problem
+                .kind
+                .known()
+                .map_or_else(|| "run `maelctl status`".to_owned(), remedy),
         );
         let kind = problem.kind.to_string();
         match checks
@@ -103,11 +108,11 @@ pub(crate) fn add_problems(checks: &mut Vec<CheckResult>, overview: Overview) {
             .find(|check| check.subject == problem.subject && check.check.to_string() == kind)
         {
             Some(check) if check.state == CheckState::Failed => {}
-            Some(check) => *check = finding.about(check.check, &problem.subject),
+            Some(check) => *check = finding.about(check.check.clone(), &problem.subject),
             None => checks.push(finding.about(CheckKind::Status, &problem.subject)),
         }
     }
-    let finding = match overview.health.verdict {
+    let finding = match overview.health.verdict.known().unwrap_or_default() {
         Verdict::Problems => return,
         Verdict::Healthy => Finding::ok("no problems detected"),
         Verdict::Unknown => {

@@ -33,7 +33,7 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
     let runbook = [kind.runbook_command(), "read the runbook".to_owned()];
     ProblemView {
         key: format!("{kind}/{subject}"),
-        kind: *kind,
+        kind: (*kind).into(),
         what: what.to_owned(),
         subject: subject.clone(),
         title: fill(title),

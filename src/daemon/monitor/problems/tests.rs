@@ -371,8 +371,13 @@ fn a_dead_docker_explains_the_crashes_and_errors_on_its_node() {
     monitor.cause = Some((name("web"), Fault::DockerDown("n2".to_owned())));
     monitor.open_at(1);
 
-    let causes = ["docker/n2", "crash/web", "errors/web"]
-        .map(|key| monitor.get(key).cause.as_ref().map(|cause| cause.kind));
+    let causes = ["docker/n2", "crash/web", "errors/web"].map(|key| {
+        monitor
+            .get(key)
+            .cause
+            .as_ref()
+            .and_then(|cause| cause.kind.known())
+    });
     let docker = Some(ProblemKind::Docker);
     assert_eq!(causes, [None, docker, docker]);
     let text = &monitor.get("docker/n2").text;

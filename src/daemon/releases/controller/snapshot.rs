@@ -99,9 +99,11 @@ async fn poll(
         let response = cluster.call(*node, &GetOperation(operation.clone())).await;
         if let Some(view) = response.map_err(|error| unavailable(*node, error))? {
             let cause = view.error.unwrap_or_default();
-            return match (view.state, view.snapshot) {
-                (OperationState::Running, _) => Ok(None),
-                (OperationState::Succeeded, Some(id)) => Ok(Some((view.volumes, finished(Ok(id))))),
+            return match (view.state.known(), view.snapshot) {
+                (Some(OperationState::Running), _) => Ok(None),
+                (Some(OperationState::Succeeded), Some(id)) => {
+                    Ok(Some((view.volumes, finished(Ok(id)))))
+                }
                 _ if view.interrupted => Err(TransientError::Remote(cause)),
                 _ => Ok(Some((only, finished(Err(SnapshotFailure(cause)))))),
             };

@@ -121,7 +121,7 @@ fn plan_with_data(
 fn actions(plan: &ProjectPlan) -> Vec<(PlannedAction, &str)> {
     let changes = plan.changes.iter();
     changes
-        .map(|change| (change.action, change.name.as_str()))
+        .map(|change| (change.action.known().unwrap(), change.name.as_str()))
         .collect()
 }
 

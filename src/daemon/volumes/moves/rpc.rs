@@ -138,7 +138,7 @@ fn view_of(
 ) -> VolumeMoveView {
     VolumeMoveView {
         number,
-        state,
+        state: state.into(),
         from: context.node_bindings().name(from),
         to: context.node_bindings().name(to),
         volumes: group.volumes.iter().cloned().collect(),

@@ -156,7 +156,7 @@ impl Case {
         let volume = VolumeView {
             missing: matches!(self.target, Target::Missing | Target::Recreated),
             recreated: self.target == Target::Recreated,
-            node_outage: (self.target == Target::NodeRemoved).then_some(NodeOutage::Removed),
+            node_outage: (self.target == Target::NodeRemoved).then_some(NodeOutage::Removed.into()),
             ..self.view(N1)
         };
         // Neither another volume nor a node that never had this one may affect the decision.

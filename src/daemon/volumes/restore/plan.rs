@@ -208,7 +208,10 @@ impl Planner<'_> {
         if let Some(first) = errors.first()
             && self.steps.is_empty()
         {
-            return Err(ApiError::new(first.code, skipped.join("; ")));
+            return Err(ApiError {
+                code: first.code.clone(),
+                ..ApiError::invalid(skipped.join("; "))
+            });
         }
         self.warn_about_remaining();
         for step in self.steps.values_mut() {

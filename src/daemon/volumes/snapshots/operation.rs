@@ -144,9 +144,9 @@ impl Operations {
                 Err(_) => Some("internal error; see the maelstromd log".to_owned()),
             };
             view.state = if view.error.is_some() {
-                OperationState::Failed
+                OperationState::Failed.into()
             } else {
-                OperationState::Succeeded
+                OperationState::Succeeded.into()
             };
         });
         Ok(started)

@@ -34,8 +34,8 @@ impl TestNode {
             ..ReleaseQuery::default()
         };
         match self.client.release("shop", None, &query).await {
-            Ok(_) => Ok(self.await_release().await.state),
-            Err(ClientError::Api(error)) => Err(error.code),
+            Ok(_) => Ok(self.await_release().await.state.known().unwrap()),
+            Err(ClientError::Api(error)) => Err(error.code.known().unwrap()),
             Err(error) => panic!("{error}"),
         }
     }
