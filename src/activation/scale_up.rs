@@ -59,7 +59,11 @@ impl Activation {
     /// Thaws enough instances for the current load and the warm minimum.
     pub(super) fn thaw(&mut self, out: &mut Vec<Effect>) {
         let want = self.needed_awake();
-        let mut awake = self.count(|instance| instance.is_awake() && !instance.is_unhealthy());
+        // A thaw is faster than a start, so no event should wait for one that is under way.
+        let mut awake = self.count(|it| {
+            it.is_awake() && !it.is_unhealthy() && !matches!(it.state, State::Starting(_))
+        });
+
         let bound = self.queue.bound();
         for (id, instance) in &mut self.instances {
             let is_wanted = awake < want || bound.iter().any(|(_, _, bound)| bound == id);
