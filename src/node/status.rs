@@ -677,8 +677,11 @@ impl StatusView {
         let mut peers = Vec::new();
         let mut last = Vec::new();
         for (&node, load) in self.loads.get(&component.name).into_iter().flatten() {
+            let mut instances = load.instances.iter();
+            let can_thaw = instances.any(|it| it.state == InstanceState::Frozen);
+
             if node == me {
-                is_ready_here = load.ready > 0;
+                is_ready_here = load.ready > 0 || can_thaw;
             } else if !avoid.contains(&node) {
                 let peer = PeerLoad {
                     node,
@@ -690,13 +693,18 @@ impl StatusView {
                 };
                 if placement.is_schedulable(node) {
                     peers.push(peer);
+                    last.extend(can_thaw.then_some(PeerLoad {
+                        ready: peer.ready.saturating_add(1),
+                        permits: peer.permits.saturating_add(1),
+                        ..peer
+                    }));
                 } else if placement.keeps_bound(node) {
                     last.push(peer);
                 }
             }
         }
 
-        // A draining node keeps serving, so that no event waits for a replacement to start.
+        // Draining nodes and frozen instances serve too, so that no event waits for a start.
         if !is_ready_here && !peers.iter().any(PeerLoad::has_capacity) {
             peers.extend(last);
         }
