@@ -484,6 +484,7 @@ impl Simulation {
         self.check_revision()?;
         self.check_bake()?;
         self.check_visits()?;
+        self.check_holds()?;
         self.check_instances()?;
         self.check_assignments()?;
         // A project cannot leave the node of its volume, so its messages wait if that is too small.

@@ -58,6 +58,7 @@ pub const COVERAGE_POINTS: &[&str] = &[
     "dependency stopped after its dependents",
     "probe answered asleep",
     "own call refused asleep",
+    "held for a move",
     "volume moved",
     "move of a volume failed",
     "volume restored",

@@ -113,6 +113,26 @@ impl Simulation {
         }
     }
 
+    /// Checks that no node still holds events for a move, once the cluster has settled.
+    pub fn check_holds(&self) -> Result<(), String> {
+        let mut held = Vec::new();
+        for (host, machine) in self.machines.iter().enumerate() {
+            let Some(process) = &machine.process else {
+                continue;
+            };
+            process.endpoint_sets.for_each(|endpoints| {
+                if endpoints.is_held() {
+                    held.push(format!("{} on host {host}", endpoints.component));
+                }
+            });
+        }
+
+        if !held.is_empty() {
+            return Err(format!("events are still held for {}", held.join(", ")));
+        }
+        Ok(())
+    }
+
     /// Checks that the direct services and the members that sleep run on one host, once the cluster has settled.
     pub fn check_project(&self) -> Result<(), String> {
         let is_direct = |name| {

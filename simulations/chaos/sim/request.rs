@@ -40,6 +40,9 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before routing is retried, as in the proxy.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
+/// Interval at which a request checks whether its project is still held, as in the proxy.
+const HOLD_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Origin of a request.
 #[derive(Debug, Clone)]
 pub enum RequestKind {
@@ -227,7 +230,11 @@ impl Simulation {
             // the listen backlog.
             return self.later(host, now.after(MS * 10), SimTask::RequestArrival(request));
         }
+        let is_held = process.endpoint_sets.get(&name).is_held();
         self.begin_use(host, &mut request);
+        if is_held && request.sender != Sender::Member {
+            return self.hold(host, request);
+        }
         self.note_first(host, &name);
         self.expect_return(host, &mut request);
         let host_now = self.now(host);
@@ -295,6 +302,18 @@ impl Simulation {
                 self.finish(request, RequestOutcome::Rejected);
             }
         }
+    }
+
+    /// Keeps a request at its ingress node while a volume of its project is moved or restored.
+    fn hold(&mut self, host: Host, mut request: Request) {
+        self.coverage.note("held for a move");
+        self.returned(&mut request);
+
+        let at = self.net.now().after(HOLD_INTERVAL);
+        if request.deadline <= at {
+            return self.finish(request, RequestOutcome::Rejected);
+        }
+        self.later(host, at, SimTask::RequestArrival(request));
     }
 
     /// Whether the proxy would balance the request across nodes and use it for outlier detection.
