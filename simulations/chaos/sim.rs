@@ -21,5 +21,6 @@ pub mod sleep;
 pub mod tick;
 pub mod traffic;
 pub mod volume;
+pub mod votes;
 pub mod wire;
 mod writer;

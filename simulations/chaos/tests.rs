@@ -62,6 +62,8 @@ regression_scenarios! {
     power_failure_during_a_pause,
     project_follows_its_volume,
     ready_at_the_end_of_a_pause,
+    reload_in_a_cluster_of_two,
+    reload_of_a_schedule_owner,
     request_before_the_first_plan,
     rollout_judged_by_a_clock_that_is_ahead,
     rows_that_wait_for_a_hanging_disk,

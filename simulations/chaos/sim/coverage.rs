@@ -76,6 +76,8 @@ pub const COVERAGE_POINTS: &[&str] = &[
     "planned time fired again",
     "run of a job taken over",
     "skipped for votes",
+    "peers granted a run to a restarted owner",
+    "skipped although all nodes were reachable",
     "message deleted",
     "message handled again",
     "lease lost",

@@ -99,6 +99,11 @@ impl Simulation {
         let Some(schedule) = process.schedule_workers.get_mut(name) else {
             return;
         };
+        let voted_on = if let Input::Vote(id, _) = input {
+            Some(id)
+        } else {
+            None
+        };
         schedule.worker.handle(input, &context);
         while let Some(output) = self.schedule(host, name).and_then(Worker::poll_output) {
             match output {
@@ -106,6 +111,7 @@ impl Simulation {
                 Output::Send(run) => {
                     self.note(host, || format!("{name}: sends {}", run.id()));
                     self.check_send(host, name, &run);
+                    self.note_claim(host, name, run.id());
                     self.oracle.sent.insert(name.clone(), now.mono);
                     // Give jobs longer run times, so that they are more likely to outlive a daemon
                     // restart.
@@ -137,8 +143,9 @@ impl Simulation {
                 // Ignore the cancellation: the simulated component keeps processing the run.
                 Output::Cancel(_) => {}
                 Output::Report { text, .. } => {
-                    if text.contains("granted the lock") {
+                    if let Some(id) = voted_on.filter(|_| text.contains("granted the lock")) {
                         self.coverage.note("skipped for votes");
+                        self.check_skip(host, name, id, &text);
                     }
                     self.note(host, || format!("{name}: {text}"));
                 }

@@ -23,7 +23,8 @@ use super::browser::{Browser, WebSocket};
 use super::checks::ColdStartStats;
 use super::coverage::Coverage;
 use super::faults::{RELAY_FALLBACK_MS, WRITE_TIMEOUT};
-use super::machine::{Disk, Instance};
+use super::machine::{Disk, Instance, REJOIN_GRACE};
+use super::maintenance::MaintenanceOracle;
 use super::oracle::Oracle;
 use super::process::{InitialState, Process};
 use super::queue::Queue;
@@ -43,6 +44,9 @@ pub const START_WALL_MS: u64 = 1_790_000_000_000;
 
 /// Bound on pending events: 100 times the maximum observed in several thousand healthy runs.
 const PENDING_EVENTS_MAX: usize = 300_000;
+
+/// Time within which a daemon that has started knows its peers, and they know it.
+const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 #[expect(clippy::large_enum_variant, reason = "a message holds it in a box")]
@@ -356,6 +360,33 @@ impl Simulation {
 
     pub fn process(&mut self, host: Host) -> Option<&mut Process> {
         self.machines[host].process.as_mut()
+    }
+
+    /// Whether a host's daemon runs, and no fault has hit it lately. A restart does not count as one.
+    pub fn is_undisturbed(&self, host: Host) -> bool {
+        let machine = &self.machines[host];
+        let (Some(process), Some(since)) = (&machine.process, machine.healthy_since) else {
+            return false;
+        };
+
+        let is_past = |at: Mono| self.net.now().since(at) > REJOIN_GRACE;
+        let is_network_sound = !self.is_partitioned && self.air.loss <= 100;
+        is_network_sound
+            && (since == process.began || is_past(since))
+            && machine.resumed.is_none_or(is_past)
+            && machine.hangs.is_none()
+    }
+
+    /// Whether a host is undisturbed, has had time to find its peers, and is not shutting down.
+    pub fn is_steady(&self, host: Host) -> bool {
+        let mut process = self.machines[host].process.iter();
+        self.is_undisturbed(host)
+            && process.all(|it| !it.stops && self.net.now().since(it.began) > DISCOVERY_TIME)
+    }
+
+    /// Whether two hosts reach each other without a relay.
+    pub fn are_linked(&self, a: Host, b: Host) -> bool {
+        a == b || (self.reaches(a, b) && self.reaches(b, a))
     }
 
     pub fn fail(&mut self, property: &'static str, text: String) {
