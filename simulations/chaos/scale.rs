@@ -86,6 +86,7 @@ fn script(nodes: usize) -> Script {
         direct: false,
         rolls_back: false,
         sleep_tier: None,
+        start_ms: 0,
     };
     Script {
         seed: 0,

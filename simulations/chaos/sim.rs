@@ -7,6 +7,7 @@ pub mod checks;
 pub mod coverage;
 pub mod faults;
 pub mod machine;
+pub mod maintenance;
 pub mod oracle;
 pub mod process;
 pub mod project;

@@ -294,6 +294,7 @@ impl Simulation {
         }
         if !is_success && let Some(instance) = self.machines[host].instances.get(id) {
             *self.crashes.entry(instance.version.clone()).or_default() += 1;
+            self.maintenance.record_crash(id, self.net.now());
         }
         self.instance_gone(host, id);
         let input = ActivationInput::Exited {

@@ -71,7 +71,7 @@ pub struct Request {
     pub project_use: Option<Use>,
     /// The queue messages that this request delivers.
     pub messages: Vec<u64>,
-    sent: Mono,
+    pub sent: Mono,
     pub deadline: Mono,
     /// Set for requests from a simulated browser.
     pub visit: Option<BrowserRequestState>,

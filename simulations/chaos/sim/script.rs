@@ -85,6 +85,9 @@ pub struct ComponentProfile {
     /// Set if the component sleeps with the project. It depends on the members of all lower tiers.
     #[serde(default)]
     pub sleep_tier: Option<u8>,
+    /// Additional time that an instance needs to become ready, until the faults are over.
+    #[serde(default)]
+    pub start_ms: u64,
 }
 
 /// A fault of the project's node, which is known only at run time.
@@ -528,6 +531,11 @@ impl Script {
         if rng.below(4) == 0 {
             add_sleep(&mut config, &mut steps, hosts, end, &mut rng);
         }
+        let mut rng = root.child("maintenance");
+        let is_replaced = |step: &Step| matches!(step.act, ScriptAction::Replace { .. });
+        if rng.below(4) == 0 && !is_short && !is_quiet && !steps.iter().any(is_replaced) {
+            steps.extend(draw_maintenance(&mut config, hosts, end, &mut rng));
+        }
         steps.sort_by_key(|step| step.at_ms);
         Self {
             seed,
@@ -588,6 +596,81 @@ fn sleep(at: u64, host: usize) -> [Step; 3] {
     ]
 }
 
+/// Adds a service that starts slowly. After the faults, it is drained, updated and scaled up while
+/// it gets requests through all hosts.
+fn draw_maintenance(
+    config: &mut ScenarioConfig,
+    hosts: usize,
+    end_ms: u64,
+    rng: &mut Rng,
+) -> Vec<Step> {
+    let component = config.components.len();
+    let min = rng.below(3) as u32;
+    config.components.push(ComponentProfile {
+        kind: Kind::Service,
+        min,
+        max: min.max(1) + rng.below(3) as u32,
+        slots: 4,
+        memory_mib: 16,
+        strict: false,
+        bad_starts: 0,
+        home: None,
+        direct: false,
+        rolls_back: false,
+        sleep_tier: None,
+        start_ms: 3_000 + rng.below(5_000),
+    });
+
+    let mut steps = Vec::new();
+    let mut add = |at_ms, act| steps.push(Step { at_ms, act });
+    let air = NetworkProfile::CALM;
+    add(end_ms, ScriptAction::Heal);
+    add(end_ms, ScriptAction::Weather { air });
+    add(2_000, ScriptAction::Put { host: 0, component });
+    for host in 0..hosts {
+        add(end_ms + 2_000, ScriptAction::Uncordon { host, of: host });
+    }
+
+    let mut at_ms = end_ms + QUIET_MS / 2;
+    let until_ms = at_ms + 2 * QUIET_MS;
+    while at_ms < until_ms {
+        let [host, of] = [(); 2].map(|()| rng.below(hosts as u64) as usize);
+        let ask = |count, takes_ms| ScriptAction::Ask {
+            host,
+            component,
+            count,
+            takes_ms,
+            once: false,
+        };
+        let action = match rng.below(24) {
+            0..=2 => {
+                add(at_ms + 8_000, ScriptAction::Uncordon { host, of });
+                ScriptAction::Drain { host, of }
+            }
+            3 => ScriptAction::Put { host, component },
+            4 => ScriptAction::PutBroken {
+                host,
+                component,
+                defect: StartupDefect::Hangs,
+            },
+            5 | 6 => ask(12, 400),
+            _ => ask(1, 20),
+        };
+        add(at_ms, action);
+
+        // The longer pauses let instances freeze.
+        let longest = [600, 600, 600, 4_000][rng.below(4) as usize];
+        at_ms += rng.below(longest);
+    }
+
+    // The final checks need a version that starts, even if one host still fails to write it.
+    for host in 0..2 {
+        let at_ms = until_ms + host as u64 * 1_000;
+        add(at_ms, ScriptAction::Put { host, component });
+    }
+    steps
+}
+
 impl ScenarioConfig {
     fn draw(rng: &mut Rng) -> Self {
         let weather = match rng.below(3) {
@@ -627,6 +710,7 @@ impl ScenarioConfig {
                 direct: false,
                 rolls_back: false,
                 sleep_tier: None,
+                start_ms: 0,
             }
         };
         let mut components: Vec<ComponentProfile> =
@@ -816,6 +900,7 @@ fn draw_project(
             direct: true,
             rolls_back: false,
             sleep_tier: None,
+            start_ms: 0,
         });
         let later = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         for at_ms in [FAULTS_START_MS - 1_000, later] {
@@ -880,6 +965,7 @@ fn add_sleep(
             direct: false,
             rolls_back: false,
             sleep_tier: Some(tier),
+            start_ms: 0,
         });
         let act = ScriptAction::Put { host: 0, component };
         steps.push(Step { at_ms: 3_000, act });
@@ -988,6 +1074,7 @@ fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
         direct: false,
         rolls_back: false,
         sleep_tier: None,
+        start_ms: 0,
     });
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
@@ -1204,6 +1291,7 @@ fn draw_rollouts(
         direct: false,
         rolls_back: true,
         sleep_tier: None,
+        start_ms: 0,
     });
     let action = ScriptAction::Put { host: 0, component };
     let mut steps = vec![Step {
@@ -1312,6 +1400,7 @@ fn draw_turnover(
         direct: false,
         rolls_back: false,
         sleep_tier: None,
+        start_ms: 0,
     });
     config.schedules.push(ScheduleProfile {
         every_s: 1 + rng.below(4),

@@ -150,6 +150,7 @@ pub struct Simulation {
     pub queues: Vec<Queue>,
     pub model: Model,
     pub oracle: Oracle,
+    pub maintenance: MaintenanceOracle,
     pub coverage: Coverage,
     /// RNG for everything the script does not specify.
     pub rng: Rng,
@@ -255,6 +256,7 @@ impl Simulation {
                 .collect(),
             model: Model::default(),
             oracle: Oracle::default(),
+            maintenance: MaintenanceOracle::default(),
             coverage: Coverage::default(),
             count: 0,
             mtu: 1_500,
@@ -434,6 +436,7 @@ impl Simulation {
                 }
                 NetEvent::Wake(host) => self.wake(host),
             }
+            self.check_waiting();
         }
     }
 

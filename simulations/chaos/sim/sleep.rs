@@ -113,7 +113,7 @@ impl Process {
     }
 
     /// A drain stops the project at a moment of the node's choosing, even if it is in use.
-    fn is_drained(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         let status = self.node.view().status();
         let info = status.nodes.get(&self.id);
         info.is_some_and(|info| info.mode == NodeMode::Draining)

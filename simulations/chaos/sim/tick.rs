@@ -255,7 +255,9 @@ impl Simulation {
                 };
                 self.started(host, instance);
                 let started = ms(self, 1, 50);
-                let ready = ms(self, 50, 900);
+                let slow = self.shape(name).filter(|_| !self.is_fault_free);
+                let delay = Duration::from_millis(slow.map_or(0, |profile| profile.start_ms));
+                let ready = ms(self, 50, 900).after(delay);
                 let bad = self.shape(name).map_or(0, |profile| profile.bad_starts);
                 if defect == Some(StartupDefect::Hangs) {
                     self.hangs_at_start(host, id);
@@ -370,6 +372,9 @@ impl Simulation {
                     self.coverage.note("a consent ran out");
                 }
                 self.note(host, || format!("{name} {id:?}: {text}"));
+                if let Some(id) = &id {
+                    self.check_replaced(host, id, &text);
+                }
                 if let Some(id) = id.filter(|_| text == STOPS_FOR_SLEEP) {
                     self.check_stop_for_sleep(host, &id);
                 }
