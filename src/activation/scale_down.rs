@@ -62,8 +62,7 @@ impl Activation {
             self.count(|instance| instance.state == State::Ready && !instance.is_unhealthy());
         let spare = if self.target.count == 0 && self.target.placed_total > 0 {
             // The component is moving to other nodes, so their instances count as replacements.
-            (fresh + replaced + self.target.serving_elsewhere)
-                .saturating_sub(self.target.placed_total)
+            (fresh + replaced + self.staying_elsewhere()).saturating_sub(self.target.placed_total)
         } else {
             (fresh + replaced).saturating_sub(self.target_count())
         };
@@ -72,13 +71,17 @@ impl Activation {
         });
     }
 
+    /// The ready instances on other nodes that can replace those on this one.
+    fn staying_elsewhere(&self) -> u32 {
+        self.target.serving_elsewhere - self.target.leaving_elsewhere
+    }
+
     /// Drains instances above this node's target once they are no longer needed. Returns the number
     /// kept because of open connections.
     pub(super) fn scale_down(&mut self, now: Mono, out: &mut Vec<Effect>) -> u32 {
         let NodeTarget {
             count,
             placed_total: placed,
-            serving_elsewhere,
             draining: leave,
             ..
         } = self.target;
@@ -109,7 +112,7 @@ impl Activation {
             self.drain_where(now, &StopReason::Rescheduled, out, |it| it.starting);
         }
         let ready = self.count(|instance| instance.state == State::Ready);
-        let serving = self.serving().saturating_add(serving_elsewhere);
+        let serving = self.serving().saturating_add(self.staying_elsewhere());
         let spare = ready
             .saturating_sub(count)
             .min(serving.saturating_sub(placed));

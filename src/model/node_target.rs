@@ -13,6 +13,8 @@ pub struct NodeTarget {
     pub placed_total: u32,
     /// Ready instances on other nodes.
     pub serving_elsewhere: u32,
+    /// Those of them that are surplus and stop before this node's, so that they replace none here.
+    pub leaving_elsewhere: u32,
     /// Number of instances that will move to this node once their clients on other nodes
     /// disconnect.
     pub held_elsewhere: u32,

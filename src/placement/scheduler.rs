@@ -717,7 +717,19 @@ impl Scheduler {
             let node = self.nodes.get(id)?;
             Some((key.cost(*id, InverseWeight::of(node.weight)), *id))
         };
+
+        // Surplus instances stop in the same order on all nodes, or each would rely on the other.
+        let stop_order = |id: &NodeId| {
+            let stays = |node: &Node| node.mode != NodeMode::Draining;
+            (self.nodes.get(id).is_some_and(stays), *id)
+        };
+        let leaving_elsewhere = others()
+            .filter(|(id, _)| here.ready > count && stop_order(id) < stop_order(&self.me))
+            .map(|(id, there)| there.ready.saturating_sub(*targets.get(id).unwrap_or(&0)))
+            .fold(0, u32::saturating_add);
+
         NodeTarget {
+            leaving_elsewhere,
             count: count.max(kept).max(last),
             warm: warm.min(count.max(kept)).max(min.min(last)),
             held_elsewhere: warm.saturating_sub(count),
