@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Mono;
+use maelstrom_cron::claim::CLOCK_TOLERANCE;
 use maelstrom_gossip::{Member, Peer, State};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,18 @@ impl Cluster {
     pub(crate) fn may_have_missed_restart(&self, now: Mono) -> bool {
         // The monotonic clock starts with the daemon.
         self.is_successor && now.since(Mono::default()) < REJOIN_TIMEOUT
+    }
+
+    /// The peers that have restarted in place, and do not grant at-most-once runs again yet.
+    pub(crate) fn abstaining(&self, now: Mono) -> Vec<NodeId> {
+        let members = self.members.load();
+        let announced = self.restarts.lock();
+        let recent = members.all.iter().filter(|member| {
+            announced.contains_key(&member.peer.node)
+                && member.state == State::Alive
+                && now.since(member.since) < SYNC_PERIOD + CLOCK_TOLERANCE
+        });
+        recent.map(|member| member.peer.node).collect()
     }
 
     /// The peers that are restarting in place.

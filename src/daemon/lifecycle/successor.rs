@@ -11,7 +11,9 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
 use maelstrom_gossip::State;
+use maelstrom_model::source::{DeliveryGuarantee, Trigger};
 use maelstrom_proxy::Forwarder;
 
 use super::Daemon;
@@ -179,8 +181,7 @@ impl Daemon {
         let mut is_announced = false;
         let mut is_logged = false;
         loop {
-            let restarting = context.cluster.restarting(context.clock.mono());
-            match restarting.into_keys().find(|node| *node != context.me.node) {
+            match self.awaited_peer() {
                 None if is_announced => return,
                 Some(peer) if !is_announced || peer > context.me.node => {
                     if !std::mem::replace(&mut is_logged, true) {
@@ -195,6 +196,25 @@ impl Daemon {
                 }
             }
         }
+    }
+
+    /// The first peer whose restart has not ended. Without its vote and this node's, an at-most-once
+    /// run could lack a majority.
+    fn awaited_peer(&self) -> Option<NodeId> {
+        let context = &self.agent.context;
+        let now = context.clock.mono();
+        let mut peers: Vec<_> = context.cluster.restarting(now).into_keys().collect();
+
+        let needs_votes = context.catalog.read().sources.values().any(|entry| {
+            matches!(&entry.value.trigger, Trigger::Cron(cron) if cron.delivery == DeliveryGuarantee::AtMostOnce)
+        });
+        if needs_votes {
+            peers.extend(context.cluster.abstaining(now));
+        }
+        peers
+            .into_iter()
+            .filter(|node| *node != context.me.node)
+            .min()
     }
 
     /// Tells the peers whether to wait for a successor. One that misses this sees an ordinary stop.
