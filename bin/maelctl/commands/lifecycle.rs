@@ -165,8 +165,9 @@ impl Wait {
 
         let is_new = *self.old_failures.get_or_insert(rollout.failures) != rollout.failures;
         if let Some(state) = settled(self.request, &component, &rollout) {
-            self.settled
-                .get_or_insert_with(|| (Instant::now(), state.clone()));
+            #[expect(clippy::disallowed_methods, reason = "the client is not simulated")]
+            let now = Instant::now();
+            self.settled.get_or_insert_with(|| (now, state.clone()));
             return Ok(Some(state));
         }
         // An instance may stop for being idle while it is watched.
