@@ -175,6 +175,7 @@ impl Membership {
         if detector.is_isolated() {
             detector.restart();
         }
+
         if let Some(probe) = detector.probe.take_if(|probe| probe.number == number) {
             detector.consecutive_failures = 0;
             for suspicion in detector.suspicions.values_mut() {
@@ -191,6 +192,7 @@ impl Membership {
         if let Some(probe) = self.detector.probe.take_if(|probe| probe.due <= now) {
             self.retry_probe(probe);
         }
+
         let detector = &mut self.detector;
         if detector.probe.is_none() && detector.next_probe.take_if(|due| *due <= now).is_some() {
             self.fire(Timer::ProbeRandomMember(self.detector.token));
@@ -200,6 +202,7 @@ impl Membership {
                 self.swim.discard_updates();
             }
         }
+
         let suspicions = &mut self.detector.suspicions;
         let due = suspicions.extract_if(.., |_, suspicion| suspicion.due <= now);
         for (_, suspicion) in due.collect::<Vec<_>>() {
@@ -213,6 +216,7 @@ impl Membership {
             *failures = failures.saturating_add(1);
             return;
         }
+
         let is_live = self.members.live(probe.target.node) == Some(probe.target);
         // Probe a relayed member indirectly only on the last retry: behind NAT, all twelve packets
         // would pass through the same relay.
@@ -222,6 +226,7 @@ impl Membership {
         {
             self.probe_indirectly(probe.target);
         }
+
         if is_live {
             let digest = self.digest();
             let message = probe.ping.clone();
@@ -247,6 +252,7 @@ impl Membership {
         let (Some(peer), Some(known)) = (self.members.live(node), self.swim.get(node)) else {
             return;
         };
+
         let suspicions = &mut self.detector.suspicions;
         if let Some(current) = suspicions.get_mut(&node)
             && current.entry == known
@@ -268,6 +274,7 @@ impl Membership {
                 has_connectivity: false,
             });
         }
+
         if cause == SuspicionCause::ProbeFailed {
             self.set_live_state(peer, State::Suspect, Event::Suspect(peer));
         }
@@ -281,6 +288,7 @@ impl Membership {
             // refutation, which makes a healthy member change its identity. So drop the timer.
             return self.set_live_state(peer, State::Alive, Event::Trusted(peer));
         }
+
         let (rounds, scope) = self.suspicion_timeout(&suspicion);
         if suspicion.rounds < rounds {
             // Notify the suspect directly, so that it can refute without waiting for gossip

@@ -358,6 +358,7 @@ impl Membership {
         {
             self.announce_leave(sent, now);
         }
+
         self.step(now, |this| {
             this.run_detector();
             this.run_gossip();
@@ -424,6 +425,7 @@ impl Membership {
         if self.phase != Phase::Running {
             return None;
         }
+
         let delay = now.since(self.poll_timeout()?.max(self.now));
         self.now = now;
         if delay > STALL_THRESHOLD {
@@ -433,6 +435,7 @@ impl Membership {
         if delay > LONG_STALL_THRESHOLD {
             self.discard_gossip_until = now.after(DRAIN_TIME);
         }
+
         let digest = self.members.digest();
         let result = input(self);
         self.disseminate(self.members.digest() != digest);
@@ -474,10 +477,12 @@ impl Membership {
         }
         self.next_maintenance = self.now.after(MAINTENANCE_INTERVAL);
         self.tokens_spent.clear();
+
         for peer in self.members.expired(self.now) {
             self.members.remove(peer.node);
             self.fire(foca::Timer::RemoveDown(peer));
         }
+
         let is_member = |node: &NodeId| self.members.get(*node).is_some();
         self.detector.rtt.retain(|node, _| is_member(node));
         self.routes.retain(is_member);
@@ -496,6 +501,7 @@ impl Membership {
         let was_live = self.members.live(peer.node).is_some();
         let since = self.now;
         self.members.insert(Member { peer, state, since });
+
         match state {
             State::Alive | State::Suspect => {
                 self.emit(Event::Up(peer));

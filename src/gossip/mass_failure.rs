@@ -39,11 +39,13 @@ impl MassFailureDetector {
     pub(super) fn lost(&mut self, node: NodeId, alive: usize, now: Mono) -> bool {
         self.losses.retain(|_, at| now.since(*at) <= FREEZE_WINDOW);
         self.losses.insert(node, now);
+
         let lost = self.losses.len();
         let before = alive + lost;
         if lost < 2 || lost * 3 <= before {
             return false;
         }
+
         let previous = self.frozen.map_or(0, |(before, _)| before);
         let fresh = self.frozen.is_none();
         self.frozen = Some((before.max(previous), now.after(FREEZE_MAX)));

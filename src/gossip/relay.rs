@@ -54,6 +54,7 @@ impl Membership {
         self.check_ban(from)?;
         let packet = Packet::decode(bytes)?;
         self.routes.record_direct(from, self.now);
+
         let Packet::Relayed {
             origin,
             target,
@@ -62,15 +63,18 @@ impl Membership {
         else {
             return self.handle_packet(from, packet);
         };
+
         if target == self.me().node {
             return self.receive_relayed(origin, from, &packet);
         }
+
         // Relay only packets received directly from their origin. This also limits each packet to
         // one relay.
         if origin != from {
             let claimed = origin;
             return Err(PacketError::Sender { claimed, from });
         }
+
         if let Some(member) = self.members.get(target) {
             let to = member.peer;
             let bytes = Bytes::copy_from_slice(bytes);
@@ -87,8 +91,10 @@ impl Membership {
     ) -> Result<(), PacketError> {
         self.check_ban(origin)?;
         let packet = Packet::decode(bytes)?;
+
         self.routes.relays.insert(origin, relay);
         let result = self.handle_packet(origin, packet);
+
         // If the origin also reached us directly, drop its relay route now that the reply is sent.
         // Otherwise one lost packet would keep both nodes relaying forever.
         if self.routes.recent().any(|node| node == origin) {
@@ -124,6 +130,7 @@ impl Membership {
         let packet = packet.encode();
         let bytes = packet.clone();
         self.outputs.push_back(Output::Send { to, bytes });
+
         let known = self.routes.relays.get(&to.node).copied();
         let relays = [known, if candidate != known { candidate } else { None }];
         for relay in relays.into_iter().flatten() {

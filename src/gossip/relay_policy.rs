@@ -76,6 +76,7 @@ impl RelayPolicy {
         let was_reported = before.is_some_and(|before| before.is_reported);
         let is_persistent = before.is_some_and(|before| before.relay.is_none());
         let is_reported = relay.is_none() && (is_persistent || was_reported);
+
         self.search = Some(RelaySearch {
             ended: now,
             relay,

@@ -118,6 +118,7 @@ impl Membership {
     ) -> Result<(), PacketError> {
         let header = Codec.decode_header(message)?;
         self.check_sender(from, &header.src)?;
+
         // Send a correction if the sender uses an outdated identity for itself or for this node,
         // because foca does not.
         let is_superseded = |known: &Member| known.peer.wins_over(&header.src);
@@ -125,12 +126,15 @@ impl Membership {
             self.send_correction(header.src);
             return Ok(());
         }
+
         self.try_drive(|foca, runtime| foca.handle_data(message, runtime))
             .map_err(|error| PacketError::Swim(error.to_string()))?;
+
         if let Message::Ack(number) = header.message {
             let rtt = self.detector.rtt(from);
             self.detector.congestion.record_ack(number, rtt, self.now);
         }
+
         if let Message::Ack(probe_number) | Message::ForwardedAck { probe_number, .. } =
             header.message
             && self.members.live(from).is_some()
@@ -162,6 +166,7 @@ impl Membership {
                 (0..BURST_ROUNDS).for_each(|_| self.gossip());
             }
         }
+
         // Schedule gossip only while updates are pending. foca's periodic gossip would also wake an
         // idle node.
         if self.swim.has_updates() && self.swim.next_gossip.is_none() {
@@ -201,6 +206,7 @@ impl Membership {
         let size = self.swim.foca.num_members();
         let mut runtime = FocaRuntime::new();
         let result = call(&mut self.swim.foca, &mut runtime);
+
         if *self.me() != me {
             // Apply an empty update, because after an identity change foca resumes probing only on
             // the next update.
@@ -210,6 +216,7 @@ impl Membership {
             self.detector.handle_renewal();
             self.emit(Event::Renewed(*self.me()));
         }
+
         while let Some(notification) = runtime.to_notify() {
             if let OwnedNotification::MemberUp(peer)
             | OwnedNotification::MemberDown(peer)
@@ -218,9 +225,11 @@ impl Membership {
                 self.reindex(peer);
             }
         }
+
         while let Some((to, message)) = runtime.to_send() {
             self.transmit(to, message);
         }
+
         while let Some((delay, timer)) = runtime.to_schedule() {
             if let Timer::RemoveDown(peer) = timer {
                 // This timer is the only indication that foca marked a previously unknown member as
@@ -230,6 +239,7 @@ impl Membership {
                 self.schedule(timer, delay);
             }
         }
+
         let foca = &mut self.swim.foca;
         if foca.num_members() != size {
             foca.set_config(config(foca.num_members()))?;
@@ -245,6 +255,7 @@ impl Membership {
         let Some(entry) = self.swim.get(node) else {
             return;
         };
+
         let peer = *entry.id();
         let state = state_of(&entry);
         let is_current = |old: &Member| old.peer == peer && old.state.is_live() == state.is_live();
@@ -266,6 +277,7 @@ impl Membership {
                 self.start_probe(to, number, ping);
             }
         }
+
         let digest = self.digest();
         self.send(to, &Packet::Swim { digest, message });
     }

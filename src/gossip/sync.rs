@@ -91,6 +91,7 @@ impl Membership {
             return;
         }
         self.send_sync(peer, SyncKind::Pull, self.swim.get(peer.node));
+
         let join = PendingJoin {
             peer,
             attempts: attempts + 1,
@@ -105,11 +106,13 @@ impl Membership {
             sender: swim::entry(*self.me(), State::Left),
             entries: Vec::new(),
         };
+
         // foca's member list is shuffled, so its first entries are a random sample.
         let members = self.swim.foca.iter_members().take(LEAVE_FANOUT);
         for peer in members.map(|entry| *entry.id()).collect::<Vec<_>>() {
             self.send(peer, &packet);
         }
+
         let sent = sent + 1;
         let due = now.after(LEAVE_INTERVAL);
         self.phase = if sent < LEAVE_ROUNDS {
@@ -127,6 +130,8 @@ impl Membership {
             .filter(|member| member.state == State::Down)
             .map(|member| member.peer)
             .collect();
+
+        // With more slots than down members, some rounds contact nobody, which keeps to `RECONNECT_RATE`.
         let slots = (down.len() as u64).max(self.alive_count() as u64 / RECONNECT_RATE);
         if let Some(peer) = down.get(self.rng.below(slots) as usize) {
             self.drive(|foca, runtime| foca.announce(*peer, runtime));
@@ -145,6 +150,7 @@ impl Membership {
             self.sync.last_sync = self.now;
             return;
         }
+
         let mut interval =
             SYNC_INTERVAL_MIN.max(SYNC_INTERVAL_PER_MEMBER * self.alive_count() as u32);
         if self.now.since(self.sync.last_change) < CONVERGENCE_TIME {
@@ -168,6 +174,7 @@ impl Membership {
         if is_leaving {
             return;
         }
+
         let is_member = self.members.live(peer.node) == Some(peer);
         let mut needs_correction = !is_member;
         for entry in entries {
@@ -180,6 +187,7 @@ impl Membership {
         if needs_correction {
             self.send_correction(peer);
         }
+
         match kind {
             SyncKind::Pull => self.send_list(peer, SyncKind::Response),
             SyncKind::Response if is_member => {
@@ -216,6 +224,7 @@ impl Membership {
         if state != foca::State::Down && self.detect_duplicate_id(&claimed) {
             return false;
         }
+
         if claimed.wins_over(&me) {
             // Adopt an identity that supersedes the claimed one. This node's start epoch went
             // backward, for example because its data directory was restored.
@@ -255,11 +264,14 @@ impl Membership {
         if !self.take_tokens(to.node, LIST_COST) {
             return;
         }
+
         let entries: Vec<MemberEntry> = self
             .live_members()
             .chain(self.members.departed().take(LISTED_DEPARTED_MAX))
             .map(|Member { peer, state, .. }| swim::entry(*peer, *state))
             .collect();
+
+        // Only the first page asks for the peer's list, so that the peer sends it once.
         for page in entries.chunks(ENTRIES_MAX) {
             self.send_sync(to, kind, page.iter().cloned());
             if kind == SyncKind::Pull {
