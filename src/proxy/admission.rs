@@ -244,6 +244,7 @@ impl Permit {
         {
             return Ok(AdmissionOutcome::Permit(permit));
         }
+
         let endpoints = Arc::clone(&request.endpoints);
         Ok(match admission.wait(request).await? {
             Some(endpoint) => {
@@ -331,6 +332,7 @@ impl Permit {
         if self.is_connection || !self.endpoint.try_connect(limit) {
             return self.is_connection;
         }
+
         self.is_connection = true;
         self.endpoint.release(self.admission.now());
         if self.endpoints.waiting() > 0 {

@@ -32,6 +32,7 @@ impl StickySession {
             Kind::Service if !is_single => component.affinity,
             Kind::Service | Kind::Job | Kind::Function | Kind::Worker => Affinity::None,
         };
+
         let proto = parts.headers.get("x-forwarded-proto");
         Self {
             instance: if affinity != Affinity::None {
@@ -55,6 +56,7 @@ impl StickySession {
         if !is_wanted || self.instance.as_ref() == Some(instance) {
             return;
         }
+
         let Some((component, suffix)) = instance.as_str().rsplit_once('-') else {
             return;
         };
@@ -85,6 +87,7 @@ fn is_private<B>(response: &Response<B>) -> bool {
 fn take(headers: &mut HeaderMap, component: &ComponentName) -> Option<InstanceId> {
     join_cookies(headers);
     let cookies = headers.get(header::COOKIE)?.as_bytes();
+
     let ours = |cookie: &[u8]| {
         cookie
             .trim_ascii()
@@ -96,11 +99,13 @@ fn take(headers: &mut HeaderMap, component: &ComponentName) -> Option<InstanceId
     if found.is_empty() {
         return None;
     }
+
     let others: Vec<_> = parts().filter(|part| ours(part).is_none()).collect();
     match HeaderValue::from_bytes(others.join(&b';').trim_ascii()) {
         Ok(rest) if !rest.is_empty() => drop(headers.insert(header::COOKIE, rest)),
         Ok(_) | Err(_) => drop(headers.remove(header::COOKIE)),
     }
+
     found.iter().find_map(|cookie| {
         let (name, suffix) = std::str::from_utf8(cookie).ok()?.split_once('=')?;
         (name == component.as_str()).then(|| format!("{name}-{suffix}").parse().ok())?

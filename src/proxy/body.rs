@@ -222,11 +222,13 @@ impl Upload {
         let Some(body) = &mut self.body else {
             return Poll::Ready(None);
         };
+
         if let Some(end) = &mut self.end {
             std::task::ready!(end.as_mut().poll(cx));
             self.body = None;
             return Poll::Ready(None);
         }
+
         match std::task::ready!(Pin::new(&mut *body).poll_frame(cx)) {
             Some(frame) => {
                 if let (Some(unread), Ok(frame)) = (&self.unread, &frame) {
@@ -263,6 +265,7 @@ impl Drop for Upload {
         let Some(mut rest) = self.body.take().filter(is_unread) else {
             return;
         };
+
         if tokio::runtime::Handle::try_current().is_ok() {
             let unread = self.unread.take();
             telemetry::spawn("upload drain", async move {
@@ -312,6 +315,7 @@ impl Payload {
         if body.is_end_stream() {
             return Self::default();
         }
+
         let is_http2 = head.version == http::Version::HTTP_2;
         let is_grpc = headers::is_grpc(&head.headers);
         Self {
@@ -390,6 +394,7 @@ impl HttpBody for Payload {
                 return Poll::Ready(None);
             }
         };
+
         let ended = this.source.is_end();
         if let (Some(data), Some(left)) = (frame.data_ref(), &mut this.left) {
             let Some(rest) = left.checked_sub(data.len() as u64) else {
@@ -403,6 +408,7 @@ impl HttpBody for Payload {
                 .bytes
                 .fetch_add(data.len() as u64, Ordering::Relaxed);
         }
+
         if let Some(trailers) = frame.trailers_mut() {
             headers::strip_request(trailers, None);
         }
@@ -582,6 +588,7 @@ impl HttpBody for Body {
                 .map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken))),
             (source, _) => source.poll(cx),
         };
+
         if let Some(watch) = &mut this.watch {
             if polled.is_ready() {
                 watch.registered.note();
@@ -593,11 +600,13 @@ impl HttpBody for Body {
                 return Poll::Ready(None);
             }
         }
+
         match std::task::ready!(polled) {
             Some(Ok(mut frame)) => {
                 if let Some(trailers) = frame.trailers_mut() {
                     headers::strip_response(trailers);
                 }
+
                 if let Some(count) = &mut this.count {
                     count.sent(frame.data_ref().map_or(0, Bytes::len));
                 }
@@ -609,6 +618,7 @@ impl HttpBody for Body {
                         _slots: Arc::clone(slots),
                     });
                 }
+
                 if frame.is_trailers() || this.source.is_end() {
                     this.finish();
                 }

@@ -211,6 +211,7 @@ impl<'a> Delivery<'a> {
                         if self.endpoints.waiting() > 0 {
                             self.admission.freed(&self.component.name);
                         }
+
                         let rejection;
                         (event, rejection) = match attempt? {
                             AttemptOutcome::Responded(answer) => {
@@ -261,10 +262,12 @@ impl<'a> Delivery<'a> {
                     None => {}
                 }
             }
+
             let Some(mut permit) = permit else { continue };
             permit.project_use.clone_from(&project_use);
             self.forwarding = None;
             let instance = permit.endpoint().instance.clone();
+
             let attempt = sender.try_instance(self, permit, event).await?;
             let is_sent = matches!(attempt, AttemptOutcome::Failed(_));
             event = match attempt {
@@ -358,6 +361,7 @@ impl<'a> Delivery<'a> {
         if !self.purpose.is_admitted(endpoints) {
             return None;
         }
+
         let connections = self.is_connection.then(|| self.component.connections.get());
         if let Some(instance) = instance {
             return Permit::try_return(admission, endpoints, instance, connections);
@@ -398,6 +402,7 @@ impl<'a> Delivery<'a> {
             purpose: self.purpose.clone(),
             instance,
         };
+
         let work = async {
             // Back off, because the permit may come from an instance that just failed.
             if !self.failed.is_empty() {
@@ -417,6 +422,7 @@ impl<'a> Delivery<'a> {
                 true = is_still_waking, if self.is_navigation => Err(Failure::Waking),
             }
         };
+
         let limit = self.start_by.since(started) + REJECTION_GRACE;
         let admitted = tokio::time::timeout(limit, work).await;
         self.waited += self.admission.now().since(started);

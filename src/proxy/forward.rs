@@ -259,6 +259,7 @@ impl Forwarder {
     ) -> Result<(Response<Body>, Timing), Failure> {
         let live = live_component(target, origin)?;
         let component = &live.0;
+
         // Exempt gRPC from the body size limit: streams may have any length, and gRPC servers limit
         // each message instead.
         let is_grpc = request.version() == Version::HTTP_2 && headers::is_grpc(request.headers());
@@ -273,6 +274,7 @@ impl Forwarder {
         {
             return Err(too_large(limit));
         }
+
         let on_upgrade = hyper::upgrade::on(&mut request);
         let (mut parts, payload) = request.into_parts();
         let protocol = headers::upgrade(&parts);
@@ -288,6 +290,7 @@ impl Forwarder {
         if !is_grpc {
             declare_chunked(&mut parts.headers, &payload);
         }
+
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
         let dispatch = &mut dispatch_state(component, origin, &request, &sticky);
@@ -296,6 +299,7 @@ impl Forwarder {
             delivery.purpose = Purpose::Own;
             delivery.is_own_call = true;
         }
+
         let is_client_request =
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let tracked = (!origin.is_internal())
@@ -303,6 +307,7 @@ impl Forwarder {
         let departure = delivery.departure_guard();
         let outcome = delivery.run(&mut sender, dispatch, request).await;
         departure.end(&outcome);
+
         let result = match outcome {
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
                 self.local_response(local, upgrade, request_id)
@@ -322,6 +327,7 @@ impl Forwarder {
                 _ => failure,
             }),
         };
+
         match (tracked, &result) {
             (Some(tracked), Ok((response, _))) => tracked.responded(response.status()),
             (Some(tracked), Err(failure)) => tracked.failed(failure),
@@ -330,6 +336,7 @@ impl Forwarder {
         let (mut response, timing) = result.inspect_err(|failure| {
             outcome::count_failure(&live.1, failure, limit.saturating_sub(delivery.remaining()));
         })?;
+
         if is_client_request {
             sticky.mark(&mut response, &timing.instance);
         }
@@ -352,6 +359,7 @@ impl Forwarder {
             request_id,
             upgrade,
         };
+
         headers::to_instance(parts, &info);
         headers::set_route(parts, target);
         if component.kind == Kind::Function {
@@ -415,11 +423,13 @@ pub(super) fn address(parts: &mut request::Parts, prefix: Option<&str>, http2: b
     } else {
         Version::HTTP_11
     };
+
     let asterisk = parts.method == Method::OPTIONS && parts.uri.path() == "*";
     let origin_form = parts.uri.authority().is_none() && !asterisk;
     if origin_form && prefix.is_none() && !http2 {
         return;
     }
+
     let whole = parts
         .uri
         .path_and_query()
@@ -435,6 +445,7 @@ pub(super) fn address(parts: &mut request::Parts, prefix: Option<&str>, http2: b
             }
         }
     };
+
     let mut uri = http::uri::Parts::default();
     uri.path_and_query = path.or_else(|| Some(PathAndQuery::from_static("/")));
     if http2 {
@@ -448,6 +459,7 @@ pub(super) fn address(parts: &mut request::Parts, prefix: Option<&str>, http2: b
         };
         uri.scheme = uri.authority.is_some().then_some(scheme);
     }
+
     if let Ok(uri) = Uri::from_parts(uri) {
         parts.uri = uri;
     }

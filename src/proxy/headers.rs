@@ -110,6 +110,7 @@ pub(crate) fn upgrade(parts: &request::Parts) -> Option<HeaderValue> {
     {
         return None;
     }
+
     let text = value.to_str().ok()?;
     let http2 = text.split(',').any(|token| {
         let token = token.trim();
@@ -166,10 +167,12 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
     let host = authority
         .or_else(|| parts.headers.get(header::HOST).cloned())
         .or_else(|| info.origin.host().cloned());
+
     strip_request(&mut parts.headers, Some(info.origin));
     if parts.version == Version::HTTP_2 {
         join_cookies(&mut parts.headers);
     }
+
     let headers = &mut parts.headers;
     headers.reserve(ADDED_HEADERS_MAX);
     if let Some(host) = &host {
@@ -179,6 +182,7 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
     if let Some(identity) = parts.extensions.remove::<IdentityHeaders>() {
         identity.apply(headers);
     }
+
     if trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
@@ -186,6 +190,7 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, protocol.clone());
     }
+
     if let Ok(component) = HeaderValue::from_str(info.component.as_str()) {
         headers.insert(COMPONENT, component);
     }
@@ -213,6 +218,7 @@ pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
             }
         }
     }
+
     if let Some(Ok(prefix)) = target.strip.as_ref().map(HeaderValue::try_from) {
         parts.headers.insert(FORWARDED_PREFIX, prefix);
     }
@@ -234,6 +240,7 @@ pub(crate) fn ids(random: u64) -> (HeaderValue, HeaderValue) {
         let digit = |at: usize| b"0123456789abcdef"[(number >> (60 - 4 * at)) as usize & 15];
         std::array::from_fn(digit)
     };
+
     // W3C Trace Context forbids an all-zero ID.
     let id = hex(random.max(1));
     let mut text = [b'-'; 55];
@@ -242,6 +249,7 @@ pub(crate) fn ids(random: u64) -> (HeaderValue, HeaderValue) {
         text[at..at + 16].copy_from_slice(&id);
     }
     text[53..].copy_from_slice(b"01");
+
     let text = Bytes::from_owner(text);
     // Digits and hyphens are always a valid header value.
     let value = |bytes| {
@@ -316,6 +324,7 @@ pub(crate) fn to_client(parts: &mut response::Parts, request_id: HeaderValue, up
     } else {
         None
     };
+
     // RFC 9112, 6.3: `Transfer-Encoding` overrides `Content-Length`.
     if parts.headers.contains_key(header::TRANSFER_ENCODING) {
         parts.headers.remove(header::CONTENT_LENGTH);
@@ -324,6 +333,7 @@ pub(crate) fn to_client(parts: &mut response::Parts, request_id: HeaderValue, up
     if let Some(code) = exit_code.and_then(|code| code.to_str().ok()?.parse().ok()) {
         parts.extensions.insert(ExitCode(code));
     }
+
     strip_response(&mut parts.headers);
     if let Some(protocol) = protocol {
         parts
@@ -331,6 +341,7 @@ pub(crate) fn to_client(parts: &mut response::Parts, request_id: HeaderValue, up
             .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         parts.headers.insert(header::UPGRADE, protocol);
     }
+
     parts.headers.insert(REQUEST_ID, request_id);
     // The instance's HTTP version does not concern the client; hyper's server sets the client's.
     parts.version = Version::HTTP_11;
@@ -369,6 +380,7 @@ fn strip(headers: &mut HeaderMap, unwanted: impl Fn(&str) -> bool) {
         let present = tokens.filter(|token| headers.contains_key(*token));
         names.extend(present.filter_map(|token| HeaderName::from_bytes(token.as_bytes()).ok()));
     }
+
     headers.remove(header::CONNECTION);
     for name in names {
         headers.remove(name);
@@ -410,6 +422,7 @@ pub(super) fn join_cookies(headers: &mut HeaderMap) {
     let (Some(first), Some(second)) = (cookies.next(), cookies.next()) else {
         return;
     };
+
     let mut all = first.as_bytes().to_vec();
     for cookie in std::iter::once(second).chain(cookies) {
         all.extend_from_slice(b"; ");

@@ -187,6 +187,7 @@ impl HttpSource {
             drain: options.drain,
         };
         let connections = Connections::data_plane(limits, shutdown);
+
         let shared = Arc::new(Server {
             routes: Routes::Table(table),
             admission: options.admission(),
@@ -200,6 +201,7 @@ impl HttpSource {
             options,
             connections: Arc::clone(&connections),
         });
+
         let server = connections::Server::spawn(connections, run(Arc::clone(&shared), listeners));
         Self { shared, server }
     }
@@ -335,6 +337,7 @@ impl Server {
         if failure.is_healthy_sleep() && *failure != Failure::Waking && self.edge.is_some() {
             return error_response::text("asleep\n".to_owned());
         }
+
         tracing::debug!(%failure, "a request failed before a component responded");
         let logs = self.options.logs.as_ref();
         error_response::failed(failure, format, |component, reason| {
@@ -359,6 +362,7 @@ async fn run(server: Arc<Server>, listeners: Vec<(ListenerRole, TcpListener)>) {
             server.forwarder.close_tunnels();
         }
     };
+
     let Some(edge) = &server.edge else { return };
     tokio::select! {
         () = served => {}
@@ -371,6 +375,7 @@ async fn accept(server: &Arc<Server>, port: ListenerRole, listener: TcpListener)
     let connections = &server.connections;
     let next = || DescriptorClass::Client.accept(&listener);
     connections.accept(next, serve).await;
+
     // During an upgrade, the new daemon process inherits the listen backlog. Otherwise serve the
     // queued connections now, because closing the listener would reset them.
     if !connections.has_successor() {
@@ -404,6 +409,7 @@ fn backlog(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
     let Ok(listener) = listener.into_std() else {
         return Vec::new();
     };
+
     let accepted = std::iter::from_fn(|| listener.accept().ok());
     let usable = |(stream, peer): (std::net::TcpStream, SocketAddr)| {
         let stream = DescriptorClass::Client.admit(stream).ok()?;

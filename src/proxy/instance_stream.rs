@@ -62,6 +62,7 @@ impl AsyncRead for InstanceStream {
         if remaining == 0 || buf.filled().len() > before {
             return Poll::Ready(result);
         }
+
         self.ended = true;
         match self.failed {
             // Report the deferred write error, because the kernel reports a reset only once and a

@@ -118,6 +118,7 @@ impl LongLivedTracker {
             end: end.clone(),
         };
         self.open.lock().insert(number, open);
+
         LongLivedGuard {
             all: Arc::clone(self),
             number,
@@ -131,6 +132,7 @@ impl LongLivedTracker {
         self.tcp.lock().retain(|_, HeldPermit { permit, since }| {
             !permit.endpoint().is_ending() || permit.now().since(*since) < NEW_CONNECTION_GRACE
         });
+
         for open in self.open.lock().values_mut() {
             let frames = open.frames.as_ref().map(|all| all.load(Ordering::Relaxed));
             if open.grace.is_over(&open.endpoint, frames, now) {

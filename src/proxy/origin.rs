@@ -87,6 +87,7 @@ impl FromStr for TrustedProxies {
         if text.trim() == "none" {
             return Ok(Self(Vec::new()));
         }
+
         let mut trusted = Vec::new();
         for part in text
             .split(',')
@@ -112,6 +113,7 @@ impl FromStr for TrustedProxies {
                 }
             }
         }
+
         Ok(if trusted.is_empty() {
             Self::default()
         } else {
@@ -315,6 +317,7 @@ impl ClientOrigin {
             FORWARDED_PROTO,
             HeaderValue::from_static(self.scheme.into()),
         );
+
         let host = host.unwrap_or(&self.host);
         let first = self.first_host.get_or_init(|| self.for_host(host));
         let values = if first.host == host {
@@ -322,6 +325,7 @@ impl ClientOrigin {
         } else {
             self.for_host(host)
         };
+
         headers.insert(FORWARDED_PORT, values.port);
         if let Some(forwarded) = values.forwarded {
             headers.insert(header::FORWARDED, forwarded);
@@ -352,6 +356,7 @@ impl ClientOrigin {
             let node = self.forwarded.split(';').next().unwrap_or_default();
             append(headers, header::FORWARDED, node.as_bytes());
         }
+
         if !headers.contains_key(FORWARDED_PROTO) {
             let is_https = HTTPS_HEADERS.iter().any(|(name, value)| {
                 headers
@@ -367,6 +372,7 @@ impl ClientOrigin {
             let scheme = if is_https { Scheme::Https } else { self.scheme };
             headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme.into()));
         }
+
         if let (Some(host), false) = (host, headers.contains_key(FORWARDED_HOST)) {
             headers.insert(FORWARDED_HOST, host.clone());
         }
@@ -425,10 +431,12 @@ pub(super) fn header_kind(name: &str) -> HeaderKind {
     if is_override(name) {
         return HeaderKind::Override;
     }
+
     // Fast path: every forwarding header and lookalike begins with one of these letters.
     if !matches!(name.as_bytes().first(), Some(b'c' | b'f' | b't' | b'x')) {
         return HeaderKind::Ordinary;
     }
+
     // BusyBox and lighttpd map all punctuation to `_`.
     let is_punctuation = |char: char| char != '-' && !char.is_ascii_alphanumeric();
     if name.contains(is_punctuation) {
@@ -475,6 +483,7 @@ fn forwarded(prefix: &str, host: &HeaderValue) -> Option<HeaderValue> {
     if host.contains(['"', '\\']) {
         return None;
     }
+
     let mut text = String::with_capacity(prefix.len() + host.len() + 2);
     text.push_str(prefix);
     if host

@@ -118,6 +118,7 @@ impl Pool {
         if let Some(pool) = self.instances.load().get(instance) {
             return Arc::clone(pool);
         }
+
         let fresh = Arc::new(InstancePool {
             capacity: self.capacity,
             shards: (0..workers::count().max(1))
@@ -127,6 +128,7 @@ impl Pool {
             guards: AtomicUsize::new(0),
             is_parallel: AtomicBool::new(false),
         });
+
         self.instances.rcu(|instances| {
             let mut instances = BTreeMap::clone(instances);
             instances
@@ -206,6 +208,7 @@ impl Shard {
         if now.since(found.answered) <= idle_max {
             return Some(found);
         }
+
         // This is the most recently used connection, so all others have expired too.
         let old = std::mem::take(&mut state.idle);
         drop(state);
@@ -219,6 +222,7 @@ impl Shard {
         let idle = std::mem::take(&mut state.idle);
         drop(state);
         drop(idle);
+
         if let Ok(mut shared) = self.shared.try_lock() {
             shared.clear();
         }
@@ -238,6 +242,7 @@ impl Shard {
         let empty = state.idle.is_empty();
         drop(state);
         drop(old);
+
         let Ok(mut shared) = self.shared.try_lock() else {
             return false;
         };
@@ -312,6 +317,7 @@ impl InstancePool {
         if !upstream.settle() {
             return;
         }
+
         let mut state = self.shard().state.lock();
         // Checked under the lock, or a concurrent pause could miss this connection.
         let is_paused = self.guards.load(Ordering::Acquire) > 0;
@@ -340,6 +346,7 @@ impl InstancePool {
         if let Some(connection) = shared.iter().find(|connection| connection.has_room()) {
             return Ok(Arc::clone(connection));
         }
+
         let stream = upstream_tls::connect(to, tls, "h2", limit).await?;
         let address = to.address();
         let (sender, connection) = http2::Builder::new(Http2Executor)
@@ -350,6 +357,7 @@ impl InstancePool {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| ConnectError::Handshake(address, error))?;
+
         let connection = Arc::new(Mutex::new(connection));
         let driver = Arc::downgrade(&connection);
         telemetry::spawn("upstream http2", async move {
@@ -357,6 +365,7 @@ impl InstancePool {
                 tracing::debug!(%address, %error, "HTTP/2 connection to an instance closed");
             }
         });
+
         let connection = Arc::new(SharedConnection { sender, driver });
         shared.push(Arc::clone(&connection));
         Ok(connection)

@@ -45,6 +45,7 @@ impl ResponseTimer {
                 self.left = self.left.max(*timeout);
             }
         }
+
         !self.left.is_zero()
     }
 }

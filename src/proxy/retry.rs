@@ -54,6 +54,7 @@ impl RetryBudget {
             .is_some_and(|value| value == "at-most-once");
         let is_replayable = safe && !once && kind != Kind::Job;
         let head = (is_replayable && request.body().is_end_stream()).then(|| copy(request));
+
         Self {
             left: tries.saturating_sub(1),
             head,
@@ -116,6 +117,7 @@ impl RetryBudget {
                 "the instance's health checks are failing".to_owned(),
             ),
         };
+
         let request = match request {
             Some(request) if self.left > 0 => request,
             _ => {

@@ -65,6 +65,7 @@ impl Tunnels {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             copied = copied => match copied {
                 Ok((sent, received)) => tracing::debug!(sent, received, "upgraded connection closed"),

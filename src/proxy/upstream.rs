@@ -75,6 +75,7 @@ impl UpstreamAddress {
             TcpSocket::new_v6()
         }?;
         let socket = DescriptorClass::Client.admit(socket)?;
+
         if !self.is_main && rustix::process::geteuid().is_root() {
             // Connect as `nobody`: a definition could target the admin API, which trusts
             // root-owned sockets.
@@ -134,6 +135,7 @@ impl Upstream {
         limit: Duration,
     ) -> Result<Box<Self>, ConnectError> {
         let stream = upstream_tls::connect(to, tls, "http/1.1", limit).await?;
+
         // Use the same HTTP/1 settings as for client connections.
         let mut builder = http1::Builder::new();
         builder.max_headers(FIELDS_MAX).preserve_header_case(true);
@@ -143,6 +145,7 @@ impl Upstream {
             .await;
         let (sender, driver) =
             opened.map_err(|error| ConnectError::Handshake(to.address, error))?;
+
         Ok(Box::new(Self {
             sender,
             driver: Some(driver),
@@ -179,6 +182,7 @@ impl Upstream {
         if self.driver.is_none() {
             return response.await;
         }
+
         // Exempt the response future from tokio's cooperative budget. It is polled with a no-op
         // waker right after the driver that completes it, so a forced yield would never be woken.
         let mut response = pin!(tokio::task::unconstrained(response));

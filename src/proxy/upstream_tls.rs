@@ -38,6 +38,7 @@ pub(super) async fn connect(
     let Some(host) = tls else {
         return Ok(Either::Left(stream));
     };
+
     // A route without an exact host sends no SNI.
     let name = ServerName::try_from(host.to_str().unwrap_or_default().to_owned())
         .unwrap_or_else(|_| ServerName::IpAddress(to.address().ip().into()));
@@ -59,6 +60,7 @@ async fn handshake(
         .with_no_client_auth();
     config.alpn_protocols = vec![alpn.into()];
     config.resumption = rustls::client::Resumption::disabled();
+
     let stream = TlsConnector::from(Arc::new(config))
         .connect(name, stream)
         .await?;

@@ -74,6 +74,7 @@ impl<'a> Attempt<'a> {
         if origin == Origin::Client {
             endpoint.meter.begin_pending();
         }
+
         let served = endpoint.served();
         Self {
             admission,
@@ -139,6 +140,7 @@ impl Drop for Attempt<'_> {
         let latency = self.admission.now().since(self.started);
         let counts = |outcome: &Outcome| *outcome != Outcome::Abandoned || latency >= ABANDONED_MIN;
         let outcome = self.outcome.filter(counts);
+
         if let Backend::Instance { permit, origin, .. } = self.backend {
             let endpoint = permit.endpoint();
             match outcome {
@@ -153,6 +155,7 @@ impl Drop for Attempt<'_> {
                 permit.endpoints().losses.record(is_lost);
             }
         }
+
         let Some(outcome) = outcome else {
             return;
         };
@@ -162,6 +165,7 @@ impl Drop for Attempt<'_> {
             concurrency: self.concurrency,
             outcome,
         };
+
         let health = match &self.backend {
             Backend::Instance { permit, served, .. } => {
                 let endpoint = permit.endpoint();

@@ -85,6 +85,7 @@ impl Forwarder {
     ) -> Result<UpstreamConnection<'_>, Failure> {
         let component = &live.0;
         let tracked = RequestOutcome::begin(&*self.admission, &live.1, None);
+
         let dispatch = match instance {
             Some(_) => DispatchState::new(DispatchScope::Instance, instance),
             None => DispatchState::call(component),
@@ -96,10 +97,12 @@ impl Forwarder {
             self.deliver_connection(live, port, dispatch, limit, is_own)
                 .await
         };
+
         match &result {
             Ok(_) => tracked.connected(),
             Err(failure) => tracked.failed(failure),
         }
+
         match result? {
             DeliveryOutcome::Responded(upstream) => Ok(UpstreamConnection {
                 forwarder: self,
@@ -125,6 +128,7 @@ impl Forwarder {
             self.deliver_connection(&live?, head.port, dispatch, head.remaining, false)
                 .await
         };
+
         let (instance, permit) = match connected.await {
             Ok(DeliveryOutcome::Responded(TcpUpstream::Local(instance, permit))) => {
                 (instance, permit)
@@ -135,6 +139,7 @@ impl Forwarder {
             Ok(DeliveryOutcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
             Err(failure) => return self.reject(Err(failure), send).await,
         };
+
         let response = ResponseHead {
             status: StatusCode::SWITCHING_PROTOCOLS,
             headers: HeaderMap::new(),
@@ -147,6 +152,7 @@ impl Forwarder {
                 instance: permit.endpoint().instance.clone(),
             },
         };
+
         let mut buf = BytesMut::with_capacity(hop::HEAD_BUFFER_CAPACITY);
         response.put(&mut buf);
         call::write(send, &mut buf, false).await.ok()?;
@@ -169,6 +175,7 @@ impl Forwarder {
             let reason = "only a service or a running worker container accepts connections";
             return Err(not_accepted(&live.0, reason.to_owned()));
         }
+
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = WAITING_MEMORY;
         delivery.is_connection = true;
@@ -177,6 +184,7 @@ impl Forwarder {
             let describe = || format!("a connection to {}", live.0.name);
             delivery.purpose = Purpose::using(&live.0, describe);
         }
+
         // One that waits for a wake must not block the connections that the wake needs.
         let is_admitted = delivery.purpose.is_admitted(&live.1);
         delivery.queue_lock = is_admitted.then(|| self.tcp.connect_lock(&live.0.name));
@@ -186,6 +194,7 @@ impl Forwarder {
             port,
             replica: dispatch.instance().cloned(),
         };
+
         let takes_any = sender.replica.is_none()
             && live.0.is_reachable_before_ready()
             && delivery.purpose == Purpose::Own;
@@ -264,6 +273,7 @@ impl ProtocolSender for TcpSender<'_> {
                 REPLICA_UNAVAILABLE.to_owned(),
             ));
         }
+
         // Exchange the request permit for a connection slot. If no slot is free, the connection
         // keeps the permit.
         permit.become_connection(delivery.component.connections.get());
@@ -278,6 +288,7 @@ impl ProtocolSender for TcpSender<'_> {
             }
             Err(error) => with_causes(&error),
         };
+
         // A worker need not listen on any port.
         let is_main = to.is_main && delivery.component.kind == Kind::Service;
         if is_main {
@@ -287,6 +298,7 @@ impl ProtocolSender for TcpSender<'_> {
         if delivery.remaining().is_zero() || !(is_main || is_new) {
             return Err(not_accepted(delivery.component, reason));
         }
+
         drop(permit);
         let failures = u32::try_from(delivery.failed.len()).unwrap_or(u32::MAX);
         tokio::time::sleep(RETRY_BACKOFF.pause(failures, admission.random())).await;
@@ -314,6 +326,7 @@ impl ProtocolSender for TcpSender<'_> {
             is_tcp: true,
             is_replayable: true,
         };
+
         let mut request = Request::new(Payload::default());
         let admission = &self.forwarder.admission;
         let id = TunnelId {
@@ -321,6 +334,7 @@ impl ProtocolSender for TcpSender<'_> {
             nonce: admission.random(),
         };
         id.write(request.headers_mut());
+
         let (reason, rejection) = match hop.send(request).await {
             call::HopOutcome::Response(_, ResponsePayload::Switched(peer)) => {
                 return Ok(AttemptOutcome::Responded(TcpUpstream::Remote(
@@ -344,6 +358,7 @@ impl ProtocolSender for TcpSender<'_> {
             } => (reason, rejection),
             call::HopOutcome::Lost(reason) => (reason, PeerRejection::Unreachable),
         };
+
         delivery.not_taken = Some(reason);
         Ok(AttemptOutcome::NotAccepted((), rejection))
     }

@@ -70,6 +70,7 @@ impl Forwarder {
         is_own: bool,
     ) -> Result<(), Failure> {
         let _running = self.tcp.running.token();
+
         // An inherited connection has no permit that would keep its project awake.
         let inherited = if !is_own && connection.route.instance().is_some() {
             live.as_ref()
@@ -78,6 +79,7 @@ impl Forwarder {
         };
         let _project_use =
             inherited.map(|(_, endpoints)| endpoints.usage.begin(&"a TCP connection".into()));
+
         let mut permit = None;
         if let Route::Pending(Destination {
             component,
@@ -100,6 +102,7 @@ impl Forwarder {
                 (connection.route, permit) = upstream.into_route(preamble);
             }
         }
+
         self.drive(connection, permit, live).await;
         Ok(())
     }
@@ -149,6 +152,7 @@ impl Forwarder {
             };
             self.tunnels.long_lived.hold(permit).await
         };
+
         let copied = async {
             match &mut *route {
                 Route::Local {
@@ -166,6 +170,7 @@ impl Forwarder {
                 Route::Pending(_) | Route::Local { server: None, .. } => pending().await,
             }
         };
+
         let result = tokio::select! {
             biased;
             // First, because a busy copy uses up the task's cooperative budget.
@@ -173,6 +178,7 @@ impl Forwarder {
             result = copied => result,
             never = poll_on_wake(hold_permit) => match never {},
         };
+
         if let (Err(_), Route::Remote { tunnel, .. }) = (&result, route)
             && tunnel.abort().await
         {

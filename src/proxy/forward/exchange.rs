@@ -46,6 +46,7 @@ impl HttpSender<'_> {
         if self.is_grpc {
             return Box::pin(self.over_http2(permit, request)).await;
         }
+
         let limit = self.connect_timeout(component, permit);
         let admission = &*self.forwarder.admission;
         let to = self.destination(permit);
@@ -55,6 +56,7 @@ impl HttpSender<'_> {
         if is_to_supervisor && let Some(secret) = permit.supervisor_secret() {
             request.headers_mut().insert(SECRET_HEADER, secret);
         }
+
         let pool = self
             .forwarder
             .pool
@@ -67,6 +69,7 @@ impl HttpSender<'_> {
         } else {
             pool.check_out(started)
         };
+
         let start = self.orphan_start.take();
         loop {
             let reused = waiting.is_some();
@@ -82,6 +85,7 @@ impl HttpSender<'_> {
                 Err(error) => return Err(refused(admission, permit, request, &error)),
             };
             let connected = if reused { started } else { admission.now() };
+
             let mut guard = OrphanGuard {
                 upstream: &mut upstream,
                 permit,
@@ -106,6 +110,7 @@ impl HttpSender<'_> {
             guard.start = None;
             let invocation = guard.invocation.take();
             drop(guard);
+
             let mut error = match response {
                 Ok(response) => {
                     self.connect = connected.since(started);
@@ -132,6 +137,7 @@ impl HttpSender<'_> {
                 }
                 Err(error) => error,
             };
+
             match error.take_message() {
                 // The instance closed this pooled connection while it was idle. Retry on a new
                 // connection, which shows whether the instance is alive.
@@ -182,6 +188,7 @@ impl HttpSender<'_> {
             self.port,
             self.tls.as_deref(),
         );
+
         let started = admission.now();
         let connection = match pool
             .shared(
@@ -194,6 +201,7 @@ impl HttpSender<'_> {
             Ok(connection) => connection,
             Err(error) => return Err(refused(admission, permit, request, &error)),
         };
+
         let connected = admission.now();
         match connection.sender.clone().try_send_request(request).await {
             Ok(response) => {

@@ -41,6 +41,7 @@ impl Invocation {
         let Ok(question) = question.body(Payload::default()) else {
             return;
         };
+
         self.hold(permit, async move {
             if upstream.settle() && upstream.exchange(question).await.is_ok() {
                 pool.check_in(upstream);
@@ -64,6 +65,7 @@ impl Invocation {
         if tokio::runtime::Handle::try_current().is_err() {
             return;
         }
+
         let permit = permit.hand_over();
         let left = self.deadline.since(permit.now());
         telemetry::spawn("invocation", async move {

@@ -45,6 +45,7 @@ async fn watch(mut stream: MaybeTlsStream, permit: Permit, start: AttemptStart) 
     if stream.shutdown().await.is_err() {
         return;
     }
+
     let endpoint = permit.endpoint();
     let since = permit.now();
     let may_be_queued = || {

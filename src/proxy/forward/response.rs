@@ -58,6 +58,7 @@ impl Forwarder {
             request_id,
             matches!(rest, BodySource::Switched(_)),
         );
+
         let body = match (rest, upgrade) {
             (BodySource::Body(peer_body), _) => Body::from_peer(peer_body),
             (BodySource::Switched(stream), Some(client)) => {
@@ -91,6 +92,7 @@ impl Forwarder {
         let instance_end = switched.then(|| hyper::upgrade::on(&mut response));
         let (mut parts, body) = response.into_parts();
         headers::to_client(&mut parts, request_id, switched);
+
         let body = match (instance_end, upgrade) {
             (None, _) => self.body(body, link, permit, is_events),
             (Some(instance), Some(client)) => {

@@ -78,26 +78,31 @@ impl Forwarder {
         let is_function = kind == Kind::Function;
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = REQUEST_MEMORY + request.body().held();
+
         // The event header identifies internal events, because it is stripped from client requests.
         delivery.is_internal = request.headers().contains_key(headers::EVENT);
         delivery.purpose = self.purpose(&live.0, request);
         delivery.is_navigation = live.0.sleeps_with_project() && is_navigation(request);
+
         let start_within = request.headers().get(headers::START_WITHIN);
         if let Some(seconds) = start_within.and_then(|value| value.to_str().ok()?.parse().ok()) {
             let start_by = self.admission.now().after(Duration::from_secs(seconds));
             delivery.start_by = start_by.min(delivery.deadline);
         }
+
         delivery.client = dispatch.instance().map(|_| {
             let proxies = &self.options.trusted_proxies;
             let unknown = [0; 4].into();
             ClientKey::from(proxies.client_behind(unknown, request.headers())).address()
         });
+
         // An SSE request needs a permit until its response identifies it as an event stream.
         delivery.is_connection =
             kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());
         delivery.is_balanced = kind != Kind::Job
             && !(delivery.is_internal || delivery.is_connection)
             && dispatch.instance().is_none();
+
         let sender = HttpSender {
             forwarder: self,
             port,
@@ -134,6 +139,7 @@ impl Forwarder {
             if let Some(event) = text(headers::EVENT) {
                 return format!("an event for {} ({event})", component.name);
             }
+
             let client = self
                 .options
                 .trusted_proxies
@@ -220,6 +226,7 @@ impl ProtocolSender for HttpSender<'_> {
                 .await
                 .map_err(|_| delivery.deadline_passed(Phase::Queue))?;
         }
+
         let component = delivery.component;
         let remaining = delivery.remaining();
         headers::set_remaining(request.headers_mut(), remaining);
@@ -230,6 +237,7 @@ impl ProtocolSender for HttpSender<'_> {
         if is_job {
             permit.endpoint().take();
         }
+
         let limit = remaining.saturating_add(component.kind.end_grace());
         let is_replayable = self.retries.is_replayable();
         let origin = Origin::of(request.headers());
@@ -244,6 +252,7 @@ impl ProtocolSender for HttpSender<'_> {
         } else {
             None
         };
+
         let result = {
             let timer = ResponseTimer::new(limit, self.upload(delivery));
             let exchange = pin!(self.exchange(component, &permit, request));
@@ -251,6 +260,7 @@ impl ProtocolSender for HttpSender<'_> {
         };
         attempt.end(self.outcome(&result));
         let is_good = matches!(&result, Ok(Ok((answer, _))) if answer.status().is_success());
+
         // Decide whether to fail without a retry if an operator terminated the instance. Client
         // requests to a service are exempt: the service keeps running briefly, and they may be
         // retried on another instance.
@@ -263,6 +273,7 @@ impl ProtocolSender for HttpSender<'_> {
         if is_cut_off && permit.endpoint().is_ended() {
             return Err(Failure::Ended(component.name.clone()));
         }
+
         if let Ok(Ok((response, _))) = &result {
             let class = StatusClass::of(response.status().as_u16());
             permit.endpoint().meter.count(class, self.took(delivery));
@@ -286,6 +297,7 @@ impl ProtocolSender for HttpSender<'_> {
             }
             Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),
         };
+
         let timing = self.timing(delivery, &permit);
         let is_events = self.may_stream_events && headers::is_event_stream(response.headers());
         if is_events || response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -324,11 +336,13 @@ impl ProtocolSender for HttpSender<'_> {
             is_upgrade: self.is_upgrade,
             is_replayable: self.retries.is_replayable(),
         };
+
         let admission = &*self.forwarder.admission;
         let outstanding = delivery.begin_hop(node);
         let attempt = outstanding
             .map(|outstanding| Attempt::remote(admission, outstanding, delivery.is_balanced));
         let result = hop.send(request).await;
+
         if let Some(mut attempt) = attempt {
             let outcome = match &result {
                 HopOutcome::Response(head, _) => {
@@ -351,6 +365,7 @@ impl ProtocolSender for HttpSender<'_> {
             };
             attempt.end(outcome);
         }
+
         Ok(match result {
             HopOutcome::Response(head, rest) => {
                 AttemptOutcome::Responded(UpstreamResponse::Remote(head, rest))

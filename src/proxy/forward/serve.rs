@@ -66,11 +66,13 @@ impl Forwarder {
                 return None;
             }
         };
+
         let live = if self.is_leaving.load(Ordering::Relaxed) {
             Err(Failure::Draining)
         } else {
             find(&head.component).ok_or_else(|| Failure::NoComponent(head.component.clone()))
         };
+
         if head.is_tcp {
             // Box the TCP connect future, so that it does not enlarge the future of every forwarded
             // request.
@@ -84,6 +86,7 @@ impl Forwarder {
                 PeerStream { send, receive },
             ));
         }
+
         let (mut body_reader, payload) = BodyReader::new(frames, &head);
         let commitment = body_reader.commitment();
         let switched = tokio::select! {
@@ -93,6 +96,7 @@ impl Forwarder {
             () = body_reader.run() => None,
             () = abandoned => None,
         };
+
         if let Some((instance, permit, link)) = switched {
             let stream = PeerStream {
                 send,
@@ -128,12 +132,14 @@ impl Forwarder {
                     send: &mut *send,
                     commitment,
                 });
+
                 let departure = delivery.departure_guard();
                 let outcome = delivery.run(&mut sender, dispatch, request).await;
                 departure.end(&outcome);
                 outcome
             }
         };
+
         // A failed write needs no handling here: the peer notices that the response is missing.
         let _ = match served {
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
@@ -147,6 +153,7 @@ impl Forwarder {
                 let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
                 let instance = switched.then(|| hyper::upgrade::on(&mut response));
                 let (parts, body) = response.into_parts();
+
                 let status = parts.status;
                 let headers = parts.headers;
                 ResponseHead {
@@ -160,6 +167,7 @@ impl Forwarder {
                     let written = hop::call::write(send, &mut buf, false).await.is_ok();
                     return written.then_some((instance, permit, link));
                 }
+
                 let _stream = is_events.then(|| self.peer_event_streams.token());
                 if is_events {
                     drop(in_flight);
@@ -195,6 +203,7 @@ impl Forwarder {
             }
             Err(failure) => hop::wire::put_failure(&mut buf, &failure),
         }
+
         // Ignore write errors: the peer detects the missing response.
         let _ = hop::call::write(send, &mut buf, true).await;
         None

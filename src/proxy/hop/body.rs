@@ -59,6 +59,7 @@ impl PeerBody {
         if self.is_over {
             return Poll::Ready(None);
         }
+
         let next = std::task::ready!(Pin::new(&mut self.frames).poll_next(cx));
         let frame = match next {
             Some(Ok(wire::Frame::Data(data))) => Frame::data(data),

@@ -86,6 +86,7 @@ impl HopRequest<'_> {
             .upload
             .take()
             .map(|(body, timeout)| (body, timeout + GRACE));
+
         let mut timer = ResponseTimer::new(limit, upload);
         let mut exchange = pin!(self.exchange(request));
         loop {
@@ -108,6 +109,7 @@ impl HopRequest<'_> {
                 };
             }
         };
+
         let is_replayable = self.is_replayable;
         let (head, payload) = self.split(request);
         let PeerStream { mut send, receive } = stream;
@@ -124,6 +126,7 @@ impl HopRequest<'_> {
                 HopOutcome::Lost(reason)
             };
         }
+
         let mut frames = FramedRead::with_capacity(receive, FrameDecoder, HEAD_BUFFER_CAPACITY);
         let mut payload = Some(payload);
         let mut hold = SendHalfGuard::Half(send);
@@ -136,6 +139,7 @@ impl HopRequest<'_> {
                 frame = frames.next() => frame,
                 () = wait_for_stall(&mut stall_watch), if may_fail_over => Some(Err(WireError::Silent)),
             };
+
             let reason = match frame {
                 Some(Ok(Frame::Continue)) => match (payload.take_if(|_| head.has_body), hold) {
                     (Some(payload), SendHalfGuard::Half(send)) => {
@@ -180,6 +184,7 @@ impl HopRequest<'_> {
                 Some(Err(error)) => error.to_string(),
                 None => "the peer closed the stream".to_owned(),
             };
+
             return match payload {
                 // A request with a body reaches no instance until this node echoes `Continue`, so
                 // it is safe to retry.
@@ -205,6 +210,7 @@ impl HopRequest<'_> {
                 .entry(http::header::CONTENT_LENGTH)
                 .or_insert_with(|| length.into());
         }
+
         let head = RequestHead {
             component: self.component.clone(),
             instance: self.instance,
@@ -253,6 +259,7 @@ fn response_outcome(
             ResponsePayload::Body(Box::new(PeerBody::new(frames, hold))),
         );
     }
+
     match hold {
         SendHalfGuard::Half(send) => {
             let receive = super::serve::into_raw(frames);
@@ -315,6 +322,7 @@ where
                 body.frame().await
             }
         };
+
         match next.map(|frame| frame.map(http_body::Frame::into_data)) {
             // The stream copies what it is given, so a large chunk bypasses the buffer.
             Some(Ok(Ok(data))) if data.len() >= WRITE_BATCH_BYTES => {
@@ -339,6 +347,7 @@ where
                 return write(send, buf, true).await;
             }
         }
+
         if buf.len() >= WRITE_BATCH_BYTES {
             write(send, buf, false).await?;
         }

@@ -70,6 +70,7 @@ impl BodyReader {
                 Payload::default(),
             );
         }
+
         let (pieces, receiver) = mpsc::channel(BUFFERED_FRAMES_MAX);
         // Ignore `Content-Length` for gRPC, because over HTTP/2 trailers may still follow the last
         // body byte.
@@ -106,12 +107,14 @@ impl BodyReader {
             let Some(Ok(frame)) = self.frames.next().await else {
                 return;
             };
+
             if let Some(committed) = self.committed.take() {
                 _ = committed.send(());
                 if matches!(frame, Frame::Continue) {
                     continue;
                 }
             }
+
             let chunk = match frame {
                 Frame::Data(data) => BodyChunk::Frame(http_body::Frame::data(data)),
                 Frame::Trailers(trailers) => BodyChunk::Frame(http_body::Frame::trailers(trailers)),
@@ -123,11 +126,13 @@ impl BodyReader {
                 Frame::Broken => break,
                 Frame::Head(_) | Frame::Continue | Frame::Redirect | Frame::RpcRequest(_) => return,
             };
+
             let Some(pieces) = &self.pieces else { return };
             // If the instance has stopped reading, the rest is discarded, but the stream is still
             // read.
             let _ = pieces.send(chunk).await;
         }
+
         self.pieces = None;
         std::future::pending().await
     }

@@ -154,6 +154,7 @@ impl Decoder for FrameDecoder {
         let Some((header, _)) = buf.split_first_chunk::<FRAME_HEADER>() else {
             return Ok(None);
         };
+
         let [kind, a, b, c, d] = *header;
         let found = u32::from_be_bytes([a, b, c, d]) as usize;
         let limit = match kind {
@@ -167,10 +168,12 @@ impl Decoder for FrameDecoder {
         if found > limit {
             return Err(WireError::TooLong { found, limit });
         }
+
         if buf.len() < FRAME_HEADER + found {
             buf.reserve(FRAME_HEADER + found - buf.len());
             return Ok(None);
         }
+
         buf.advance(FRAME_HEADER);
         let bytes = buf.split_to(found).freeze();
         Ok(Some(match kind {
@@ -250,6 +253,7 @@ impl RequestHead {
                     | u8::from(self.port.is_some()) << 4,
             );
             self.port.into_iter().for_each(|port| buf.put_u16(port));
+
             buf.put_u64(u64::try_from(self.remaining.as_micros()).unwrap_or(u64::MAX));
             put_bytes(buf, self.component.as_str().as_bytes());
             let instance = self.instance.as_ref().map_or("", InstanceId::as_str);
@@ -280,6 +284,7 @@ fn get_request_head(buf: &mut Bytes) -> Option<RequestHead> {
     if flags > 31 {
         return None;
     }
+
     Some(RequestHead {
         is_grpc: flags & 1 != 0,
         is_upgrade: flags & 2 != 0,

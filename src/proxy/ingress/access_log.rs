@@ -63,6 +63,7 @@ impl AccessLogEntry {
             .uri()
             .path_and_query()
             .map_or("/", |target| target.as_str());
+
         Some(Box::new(Self {
             started: sink.now(),
             sink,

@@ -96,6 +96,7 @@ impl BodyBuffers {
         if permit.grow(1) {
             return Ok(permit);
         }
+
         if let Some(logs) = &self.disk.logs {
             logs.limited(
                 client,
@@ -120,6 +121,7 @@ impl BodyBuffers {
         if length.is_some_and(|length| length > max) {
             return Err(RequestRejection::BodyTooLarge(max));
         }
+
         let _permit = self.wait(client)?;
         let memory = if self.waiting.used() > BUSY_REQUESTS_THRESHOLD {
             BODY_MEMORY_LIMITS.1
@@ -127,6 +129,7 @@ impl BodyBuffers {
             BODY_MEMORY_LIMITS.0
         };
         let mut spool = Spool::new(&self.disk, client, memory);
+
         let mut rest = Some(std::mem::take(request.body_mut()));
         let mut read = 0;
         while let Some(body) = &mut rest
@@ -148,6 +151,7 @@ impl BodyBuffers {
                 return Err(RequestRejection::BodyTooLarge(max));
             }
         }
+
         let is_complete = rest.is_none();
         if length.is_none() && is_complete && !spool.has_trailers() {
             // Set `Content-Length` as nginx does. WSGI and CGI applications ignore a body without
@@ -157,6 +161,7 @@ impl BodyBuffers {
                 .insert(header::CONTENT_LENGTH, HeaderValue::from(read));
             length = Some(read);
         }
+
         let is_small = is_complete && read <= BODY_MEMORY_LIMITS.0 as u64;
         *request.body_mut() = match is_small.then(|| spool.whole()).flatten() {
             Some(bytes) => bytes.into(),
@@ -177,6 +182,7 @@ impl BodyBuffers {
             waits_for_instance: false,
             lags: 0,
         }));
+
         let mut all = self.responses.lock();
         if all.is_empty() {
             self.has_responses.notify_one();
@@ -197,6 +203,7 @@ impl BodyBuffers {
                 self.has_responses.notified().await;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+
             watched.append(&mut self.responses.lock());
             watched.retain(|weak| {
                 weak.upgrade()
@@ -216,6 +223,7 @@ impl BodyBuffers {
         if sending.lags < 2 {
             return true;
         }
+
         if !sending.body.is_end_stream() {
             let (sender, chunks) = mpsc::channel(1);
             let buffered = Body::pieces(chunks, sending.body.size_hint().exact());
@@ -275,12 +283,14 @@ impl HttpBody for MonitoredBody {
             }
             self.completion = None;
         }
+
         let mut sending = self.sending.lock();
         let frame = Pin::new(&mut sending.body).poll_frame(cx);
         // The body is only replaced while this flag is false, so no waker stays registered with the
         // old body.
         sending.waits_for_instance = frame.is_pending();
         drop(sending);
+
         let lend = |data: Bytes| {
             if data.len() < LARGE_CHUNK_BYTES
                 || Arc::strong_count(&self.in_flight) <= BUSY_RESPONSES_THRESHOLD

@@ -55,6 +55,7 @@ impl Compressor {
         if !is_compressible(response) {
             return;
         }
+
         let head = response.headers_mut();
         headers::vary(head, "accept-encoding");
         if !is_accepted {
@@ -63,6 +64,7 @@ impl Compressor {
         let Ok(permit) = Arc::clone(&self.0).try_acquire_owned() else {
             return;
         };
+
         head.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         for name in [
             "content-length",
@@ -72,6 +74,7 @@ impl Compressor {
         ] {
             head.remove(name);
         }
+
         // A strong validator promises identical bytes.
         if let Some(tag) = head.get_mut(header::ETAG)
             && tag.as_bytes().starts_with(b"\"")
@@ -79,6 +82,7 @@ impl Compressor {
         {
             *tag = weak;
         }
+
         let plain = Mutex::new(std::mem::take(response.body_mut()));
         *response.body_mut() = Body::of(GzipBody {
             plain,
@@ -101,11 +105,13 @@ fn is_compressible(response: &Response<Body>) -> bool {
         .unwrap_or_default()
         .trim()
         .to_ascii_lowercase();
+
     let suffixes = ["json", "xml", "javascript", "yaml", "/wasm", "/ttf", "/otf"];
     let length = text(header::CONTENT_LENGTH)
         .parse::<u64>()
         .ok()
         .or_else(|| response.body().size_hint().exact());
+
     (media_type.starts_with("text/") || suffixes.iter().any(|end| media_type.ends_with(end)))
         // An idle event stream would hold an encoder for hours.
         && !headers::is_event_stream(head)
@@ -136,6 +142,7 @@ impl HttpBody for GzipBody {
         let Some((encoder, _)) = &mut this.encoder else {
             return Poll::Ready(this.trailers.take().map(Ok));
         };
+
         let plain = this.plain.get_mut();
         let frame = ready!(Pin::new(&mut *plain).poll_frame(cx)).transpose()?;
         let (data, is_last) = match frame.map(Frame::into_data) {
@@ -145,6 +152,7 @@ impl HttpBody for GzipBody {
                 (Bytes::new(), true)
             }
         };
+
         let encoded = encode(encoder, &data, is_last);
         if is_last {
             this.encoder = None;

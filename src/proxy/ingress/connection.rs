@@ -101,10 +101,12 @@ pub(super) async fn serve<S: Stream>(
         .unless_closed(pin!(first_bytes(server, &mut stream, &mut info)))
         .await;
     let Some(Some(mut read)) = first else { return };
+
     if info.client != peer {
         drop(admitted);
         admitted = server.admit(info.client.ip(), &usage);
     }
+
     let options = &server.options;
     let is_trusted = server.is_proxy(info.client.ip());
     let begin = async {
@@ -119,6 +121,7 @@ pub(super) async fn serve<S: Stream>(
             }
             _ => Either::Left(stream),
         };
+
         if read.is_empty() && port == ListenerRole::Https {
             // Wait for the first request bytes, since a browser that preconnects may go idle after
             // the TLS handshake.
@@ -126,6 +129,7 @@ pub(super) async fn serve<S: Stream>(
                 .await
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
         }
+
         let is_http2 = timeout(
             options.head_timeout,
             stream::is_http2(&mut stream, &mut read),
@@ -133,6 +137,7 @@ pub(super) async fn serve<S: Stream>(
         .await??;
         Ok::<_, io::Error>((is_http2, stream))
     };
+
     let established = usage.unless_closed(pin!(begin)).await;
     let (is_http2, stream) = match established {
         Some(Ok(established)) => established,
@@ -141,6 +146,7 @@ pub(super) async fn serve<S: Stream>(
         }
         None => return,
     };
+
     let activity = ClientStreamState::new(Arc::clone(&usage), options.head_max);
     let head = (!is_http2).then(|| Arc::clone(&activity));
     let meter = Meter::new(admitted, !is_trusted, options.head_max);
@@ -158,6 +164,7 @@ pub(super) async fn serve<S: Stream>(
         meter: Arc::clone(&meter),
         closing: server.connections.closing().child_token(),
     });
+
     let service = service_fn(|request| {
         let active = usage.begin();
         let connection = Arc::clone(&connection);
@@ -169,6 +176,7 @@ pub(super) async fn serve<S: Stream>(
             Ok::<_, Infallible>(response.map(|body| body.keep(active, slots)))
         }
     });
+
     let result = if is_http2 {
         usage
             .unless_closed(pin!(serve_http2(server, &activity, &meter, io, service)))
@@ -204,6 +212,7 @@ async fn first_bytes(
     let peer = info.client;
     let mut read = Vec::new();
     first_read(server, stream, &mut read).await?;
+
     if options.proxy_protocol && options.trusted_proxies.contains(peer.ip()) {
         let header = timeout(options.head_timeout, stream::proxied(stream, &mut read))
             .await
@@ -233,6 +242,7 @@ async fn serve_http2(
         .initial_connection_window_size(FLOW_CONTROL_WINDOWS.1)
         .serve_connection(io, service);
     let mut connection = pin!(connection);
+
     let end = async {
         // Give a connection accepted during shutdown time to send its first request.
         if server.connections.closing().is_cancelled() {
@@ -240,6 +250,7 @@ async fn serve_http2(
         }
         wait_for_shutdown_or_timeout(server, activity).await;
     };
+
     let served = async {
         tokio::select! {
             biased;
@@ -294,6 +305,7 @@ async fn serve_http1(
         .preserve_header_case(true)
         .serve_connection(io, service)
         .with_upgrades();
+
     let mut connection = pin!(connection);
     tokio::select! {
         biased;
@@ -322,6 +334,7 @@ async fn wait_for_shutdown_or_timeout(server: &Server, activity: &ClientStreamSt
     let mut tick = tokio::time::interval(step);
     let mut before = activity.state();
     let mut idle = Duration::ZERO;
+
     while server
         .connections
         .closing()
@@ -336,6 +349,7 @@ async fn wait_for_shutdown_or_timeout(server: &Server, activity: &ClientStreamSt
             Duration::ZERO
         };
         before = now;
+
         let limit = if activity.in_head() {
             options.head_timeout
         } else {

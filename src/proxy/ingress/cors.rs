@@ -28,6 +28,7 @@ pub(super) fn preflight(
         return None;
     }
     let method = requested_method(request)?;
+
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let granted = response.headers_mut();
@@ -58,9 +59,11 @@ pub(super) fn apply(options: &RouteOptions, origin: Option<HeaderValue>, respons
     if options.cors.is_empty() {
         return;
     }
+
     response.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
     response.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
     headers::vary(response, "origin");
+
     let Some(mut origin) = origin else { return };
     if options.cors.iter().any(|allowed| allowed == "*") {
         origin = HeaderValue::from_static("*");
@@ -71,6 +74,7 @@ pub(super) fn apply(options: &RouteOptions, origin: Option<HeaderValue>, respons
     {
         return;
     }
+
     // Browsers ignore a wildcard here if the request has credentials.
     let names = response
         .keys()
@@ -82,6 +86,7 @@ pub(super) fn apply(options: &RouteOptions, origin: Option<HeaderValue>, respons
             .entry(header::ACCESS_CONTROL_EXPOSE_HEADERS)
             .or_insert(names);
     }
+
     response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     if options.cors_credentials {
         response.insert(

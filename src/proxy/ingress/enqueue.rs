@@ -28,6 +28,7 @@ pub(super) async fn enqueue(
     else {
         return Err(EnqueueError::Unavailable.into());
     };
+
     // Buffering applies the per-client quotas to slow uploads.
     let max = component
         .max_body
@@ -41,6 +42,7 @@ pub(super) async fn enqueue(
         return Err(EnqueueError::TooLarge.into());
     }
     buffered?;
+
     let (mut parts, body) = request.into_parts();
     let body = tokio::time::timeout(
         options.body_timeout,
@@ -61,6 +63,7 @@ pub(super) async fn enqueue(
     headers::to_instance(&mut parts, &info);
     headers::set_route(&mut parts, target);
     forward::address(&mut parts, target.strip.as_deref(), false);
+
     let (reserved, ordinary): (Vec<_>, Vec<_>) = parts
         .headers
         .iter()
@@ -80,6 +83,7 @@ pub(super) async fn enqueue(
             .and_then(|route| route.async_retries),
         extensions: Extensions::new(),
     };
+
     let id = queue.enqueue(&component.name, request).await?;
     let mut response = Response::new(Body::from(Bytes::from(format!("{{\"id\":\"{id}\"}}\n"))));
     *response.status_mut() = StatusCode::ACCEPTED;

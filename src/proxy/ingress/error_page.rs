@@ -11,6 +11,7 @@ pub(super) fn render(status: StatusCode, message: &str, id: Option<&str>) -> Str
             "<footer>If you report this problem, include the error ID <code>{id}</code>.</footer>"
         );
     }
+
     let code = status.as_str();
     let reason = status.canonical_reason().unwrap_or_default();
     page(

@@ -224,6 +224,7 @@ pub(crate) fn failed(
             Some(component),
         ),
     };
+
     let retry_after = match failure {
         F::QueueFull { retry_after, .. } | F::NotStarted { retry_after, .. } => Some(*retry_after),
         // Another node can serve the retry immediately, so use the minimum `Retry-After` of one
@@ -242,6 +243,7 @@ pub(crate) fn failed(
         | F::Stopped(_)
         | F::Ended(_) => None,
     };
+
     let (error, id) = client_message(failure, component, show);
     let problem = ErrorResponseBody {
         error,
@@ -293,6 +295,7 @@ fn client_message(
             "the service failed while handling the request"
         }
     };
+
     // Omit the instance's output from the error, because it may contain passwords that only
     // operators may read.
     let mut reason = failure.to_string();
@@ -301,6 +304,7 @@ fn client_message(
     {
         reason.push_str(&format!("; check the logs with `maelctl logs {component}`"));
     }
+
     match component.map(|component| show(component, reason)) {
         Some(ErrorDisclosure::Reason(reason)) => (reason, None),
         Some(ErrorDisclosure::Id(Some(id))) => (format!("{general} (error ID {id})"), Some(id)),
@@ -333,6 +337,7 @@ pub(crate) fn rejected(
         id: None,
     };
     let mut response = build(status, &problem, format);
+
     if let RequestRejection::Unauthorized(scheme) = rejection {
         response
             .headers_mut()
@@ -342,6 +347,7 @@ pub(crate) fn rejected(
     } else if status == StatusCode::TOO_MANY_REQUESTS {
         set_retry_after(&mut response, Duration::from_secs(1));
     }
+
     if close {
         response
             .headers_mut()
@@ -416,6 +422,7 @@ fn grpc(status: StatusCode, message: &str) -> Response<Body> {
         StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED => 13,
         _ => 14,
     };
+
     let text = utf8_percent_encode(message, ESCAPED).to_string();
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();

@@ -56,6 +56,7 @@ pub(super) async fn check(
         let Some(auth) = &policy.forward_auth else {
             continue;
         };
+
         let subrequest = subrequest(connection, auth, client, request);
         let response = match ask(connection, route, auth, subrequest, is_probe).await {
             Ok(response) if response.status().is_success() => response,
@@ -65,6 +66,7 @@ pub(super) async fn check(
                 return Some(connection.server.failed(&failure, &format));
             }
         };
+
         // A route that matches only ambiguously may have another owner.
         if route.component != target.component
             && !pattern::covers(&route.prefix, request.uri().path())
@@ -80,6 +82,7 @@ pub(super) async fn check(
             identity.push((name, values));
         }
     }
+
     if !identity.is_empty() {
         request.extensions_mut().insert(IdentityHeaders(identity));
     }
@@ -97,6 +100,7 @@ fn subrequest(
     head.clone_from(request.headers());
     headers::strip_request(head, Some(&connection.origin));
     headers::join_cookies(head);
+
     // Another spelling of the host must not select another rule of the auth server.
     let host = host(request)
         .unwrap_or_default()
@@ -106,6 +110,7 @@ fn subrequest(
     let value = http::HeaderValue::from_str(&host)?;
     connection.origin.mark(head, Some(&value));
     head.insert(header::HOST, value);
+
     for name in OMITTED {
         head.remove(name);
     }
@@ -143,23 +148,27 @@ async fn ask(
     let live = components
         .and_then(|all| all.live(component))
         .ok_or_else(|| Failure::NoComponent(component.clone()))?;
+
     let wake = live.0.sleeps_with().map(|_| live.0.start_timeout);
     let limit = live
         .0
         .request_timeout
         .min(TIMEOUT + wake.unwrap_or_default());
+
     // A probe must not wake the project of its auth service either.
     let probe = is_probe.then(|| (headers::PROBE, http::HeaderValue::from_static("1")));
     let target = RouteTarget {
         port: auth.port.map(u16::from),
         ..RouteTarget::direct(component.clone(), Some(live))
     };
+
     let failed = |reason: String| Failure::Upstream {
         component: component.clone(),
         sent: true,
         reason: format!("forward auth: {reason}"),
     };
     let subrequest = subrequest.map_err(|error| failed(error.to_string()))?;
+
     // Boxed, so that routes without forward auth do not allocate for it.
     let exchange = Box::pin(async {
         let response = server
@@ -178,6 +187,7 @@ async fn ask(
             .map_err(|error| failed(error.to_string()))?;
         Ok::<_, Failure>(Response::from_parts(head, body.to_bytes()))
     });
+
     tokio::time::timeout(limit, exchange)
         .await
         .map_err(|_| Failure::Deadline {

@@ -65,12 +65,14 @@ pub fn path(data: &[u8]) {
     if !path.starts_with('/') || pattern::has_traversal(path) {
         return;
     }
+
     let steps = (0..8).filter(|bit| steps & (1 << bit) != 0);
     let resolved = steps.fold(path.to_owned(), |path, bit| PATH_STEPS[bit](&path));
     let reached = ROUTES.lookup("GET", "a", &resolved);
     let Some(protected) = reached.filter(|route| route.guards.is_some()) else {
         return;
     };
+
     let route = ROUTES.lookup("GET", "a", path).expect("a route");
     let others = ROUTES.other_policies(route, Some("GET"), "a", path);
     let mut applied = others.iter().chain([route]);
@@ -97,6 +99,7 @@ pub fn preamble(data: &[u8]) {
         };
         detected.now_or_never()?.ok()
     };
+
     let at = data.last().copied().unwrap_or_default();
     assert_eq!(detect(data.len()), detect(at.into()), "split at {at}");
 }
@@ -108,6 +111,7 @@ pub fn head(data: &[u8]) {
     if !parsed.parse(data).is_ok_and(|status| status.is_complete()) {
         return;
     }
+
     let mut request = Request::get(parsed.path.unwrap_or_default());
     for field in &*parsed.headers {
         request = request.header(field.name, field.value);
@@ -115,6 +119,7 @@ pub fn head(data: &[u8]) {
     let Ok((parts, ())) = request.body(()).map(Request::into_parts) else {
         return;
     };
+
     let has = |name: &str| parts.headers.contains_key(name);
     assert_eq!(
         stream::has_two_lengths(data),
@@ -129,6 +134,7 @@ fn rewrite(mut parts: request::Parts, is_trusted: bool) {
         let definition = json!({"image": "web", "affinity": "cookie"});
         Component::parse(&"web".parse().expect("a name"), &definition).expect("a component")
     });
+
     let peer = if is_trusted {
         [127, 0, 0, 1]
     } else {
@@ -145,12 +151,14 @@ fn rewrite(mut parts: request::Parts, is_trusted: bool) {
         request_id: HeaderValue::from_static("1"),
         upgrade: headers::upgrade(&parts),
     };
+
     headers::to_instance(&mut parts, &info);
     headers::trace(&mut parts.headers, headers::ids(1).1);
     headers::set_client_ip(&mut parts.headers, &TrustedProxies::default());
     let instance = StickySession::of(&mut parts, &COMPONENT).instance;
     assert!(instance.is_none_or(|id| id.as_str().starts_with("web-")));
     assert_eq!(StickySession::of(&mut parts, &COMPONENT).instance, None);
+
     for (name, value) in &parts.headers {
         // CGI servers do not distinguish punctuation in header names.
         let variable = name

@@ -81,6 +81,7 @@ impl Verifier {
             .filter_map(split)
             .filter(|(name, _)| *name == user)
             .collect();
+
         let mut result = Err(LoginError::Invalid);
         for (_, stored) in entries {
             if is_hash(stored) {
@@ -118,6 +119,7 @@ impl Verifier {
         if is_cached() {
             return Ok(());
         }
+
         let cpu = tokio::time::timeout(WAIT_MAX, Arc::clone(&self.cpu).lock_owned())
             .await
             .map_err(|_| LoginError::Busy)?;
@@ -132,9 +134,11 @@ impl Verifier {
             let _ = sender.send(bcrypt::verify(password, &hash).unwrap_or(false));
         });
         spawned.map_err(|_| LoginError::Busy)?;
+
         if result.await != Ok(true) {
             return Err(LoginError::Invalid);
         }
+
         let mut verified = self.verified.lock();
         if verified.len() >= CACHE_MAX {
             verified.pop_first();
@@ -148,6 +152,7 @@ impl Verifier {
         if let Some(queue) = clients.get(&client).and_then(Weak::upgrade) {
             return Ok(queue);
         }
+
         clients.retain(|_, queue| queue.strong_count() > 0);
         if clients.len() >= CLIENTS_MAX {
             return Err(LoginError::Busy);

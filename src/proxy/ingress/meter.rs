@@ -92,6 +92,7 @@ impl Meter {
             frames.backlog = 0;
         }
         frames.backlog += bytes.len();
+
         let bodies = frames.backlog.min((before + new) * BUFFER_BYTES);
         let decoded = usize::from(frames.is_split) * DECODED_FACTOR * self.head_max;
         self.hold(slots, bodies + decoded);
@@ -173,6 +174,7 @@ impl Frames {
                     self.heads += u64::from(self.kind() == HEADERS);
                 }
             }
+
             let is_frame_over = self.left == 0 && self.filled == 0;
             if is_frame_over && matches!(self.kind(), HEADERS | CONTINUATION) {
                 self.is_split = self.header[4] & END_HEADERS == 0;

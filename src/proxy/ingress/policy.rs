@@ -52,6 +52,7 @@ impl RateLimiter {
             }
             all.sweep_at = (all.full_at.len() * 2).max(1024);
         }
+
         let full_at = all.full_at.entry(key).or_default();
         let next = now.max(*full_at).after(rate.period / rate.requests.get());
         if next.since(now) > rate.period {
@@ -73,6 +74,7 @@ pub(super) fn check_client(
     let Some(policy) = &target.guards else {
         return Ok(());
     };
+
     let is_allowed = policy
         .allow
         .iter()
@@ -80,6 +82,7 @@ pub(super) fn check_client(
     if !is_allowed && !policy.allow.is_empty() {
         return Err(RequestRejection::Forbidden);
     }
+
     if let Some((rate, rates)) = policy.rate.zip(rates) {
         let client = address.into();
         let now = server.forwarder.admission().now();
@@ -110,6 +113,7 @@ pub(super) async fn check_credentials(
     if basic.is_none() && bearer.is_none() {
         return Ok(());
     }
+
     let settings = server.options.settings.as_ref();
     let setting = |name: Option<_>| settings?.setting(&target.component, name?);
     if let Some(token) = credentials(headers, "bearer")
@@ -118,6 +122,7 @@ pub(super) async fn check_credentials(
     {
         return Ok(());
     }
+
     if let Some(encoded) = credentials(headers, "basic")
         && let Ok(login) = BASE64_STANDARD.decode(encoded)
         && let Some(users) = setting(basic)
@@ -128,6 +133,7 @@ pub(super) async fn check_credentials(
             Err(LoginError::Busy) => return Err(RequestRejection::RateLimited(htpasswd::WAIT_MAX)),
         }
     }
+
     Err(RequestRejection::Unauthorized(match basic {
         Some(_) => "Basic realm=\"Login\", charset=\"UTF-8\"",
         None => "Bearer",

@@ -13,6 +13,7 @@ pub(super) fn response(to: &str, host: &str, uri: &Uri) -> Option<Response<Body>
     if from.host().trim_end_matches('.').eq_ignore_ascii_case(to) {
         return None;
     }
+
     let port = from
         .port_u16()
         .map(|port| format!(":{port}"))

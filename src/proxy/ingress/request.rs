@@ -100,6 +100,7 @@ pub(super) async fn handle_request(
                 .apply(negotiated.accepts_gzip, &mut response);
         }
     }
+
     if let Some(edge) = &server.edge
         && is_buffered
         && may_wait_for_client(&response, head)
@@ -107,6 +108,7 @@ pub(super) async fn handle_request(
         edge.buffers
             .watch_response(response.body_mut(), client.into());
     }
+
     if connection.info.scheme == Scheme::Https {
         set_hsts(&target, response.headers_mut());
     }
@@ -269,6 +271,7 @@ fn other_policies(
     let Routes::Table(table) = &server.routes else {
         return Vec::new();
     };
+
     // Frameworks take `delete`, or a `POST` with an override header, for `DELETE`.
     let is_overridden = request.headers().keys().any(|name| {
         // CGI servers do not distinguish punctuation in header names.
@@ -278,6 +281,7 @@ fn other_policies(
                 .iter()
                 .any(|known| letters().eq(known.bytes()))
     });
+
     let method = request.method().as_str();
     let is_certain = !is_overridden && !method.bytes().any(|byte| byte.is_ascii_lowercase());
     let method = is_certain.then_some(method);
@@ -311,17 +315,20 @@ fn builtin_response(
     if path == HEALTH && is_read {
         return Some(health(server, request.uri().query()));
     }
+
     let tls = server.options.tls.as_ref()?;
     if let Some(proof) = tls.challenge(host, path)
         && is_read
     {
         return Some(error_response::text(proof));
     }
+
     // Whoever answers a challenge can obtain a certificate for the host, so it must not fall through
     // to a wildcard or hostless route, which may belong to another project.
     if path.starts_with(CHALLENGE) && !server.routes.has_exact_route(host, path) {
         return Some(server.failed(&Failure::NoRoute, format));
     }
+
     if !connection.redirects {
         return None;
     }
@@ -333,6 +340,7 @@ fn builtin_response(
                     clients; if the client is your proxy, add its address to `--trusted-proxies`";
         server.limited(connection.info.client.ip().into(), what);
     }
+
     let target = request
         .uri()
         .path_and_query()
@@ -345,6 +353,7 @@ fn health(server: &Server, query: Option<&str>) -> Response<Body> {
     if let (Some("tag"), Some(node)) = (query, server.options.node) {
         return error_response::text(super::node_tag(node));
     }
+
     let is_draining = server.connections.closing().is_cancelled();
     let admission = server.forwarder.admission();
     let mut parameters = query.unwrap_or_default().split('&');
@@ -383,11 +392,13 @@ async fn admit(
     {
         return Ok(Some(Box::new(response)));
     }
+
     let Some((component, _)) = &target.live else {
         return Ok(None);
     };
     let max_body = component.max_body.unwrap_or(u64::MAX);
     let hold_timeout = component.request_timeout;
+
     if has_body {
         let taken = edge
             .buffers
@@ -398,12 +409,14 @@ async fn admit(
         }
         taken?;
     }
+
     let is_held = |target: &RouteTarget| target.guards.as_ref().is_some_and(|guards| guards.hold);
     if is_held(target) {
         let _permit = edge.buffers.wait(client.into())?;
         let host = host(request).unwrap_or_default().to_owned();
         let method = request.method().clone();
         let uri = request.uri().clone();
+
         let released = async {
             while is_held(target) {
                 tokio::time::sleep(HOLD_CHECK).await;
@@ -416,6 +429,7 @@ async fn admit(
         };
         let released = tokio::time::timeout(hold_timeout, released).await;
         released.ok().flatten().ok_or(RequestRejection::Held)?;
+
         // Check the access policy again, since it may have changed while the request was on hold.
         let others = other_policies(server, target, request, &host);
         let response = intercept(
@@ -448,13 +462,16 @@ async fn intercept(
         .map(|other| &**other)
         .chain([target])
         .collect();
+
     for route in &routes {
         policy::check_client(server, rates, route, client)?;
     }
+
     // Browsers send preflights without credentials.
     if let Some(response) = options.and_then(|options| cors::preflight(options, request)) {
         return Ok(Some(response));
     }
+
     for route in &routes {
         policy::check_credentials(server, &edge.passwords, route, client, request.headers())
             .await?;
@@ -488,6 +505,7 @@ fn reject(
         };
         endpoints.meter("").count(class, Duration::ZERO);
     }
+
     let is_unfinished = matches!(
         rejection,
         RequestRejection::BodyTimeout | RequestRejection::BrokenBody
@@ -517,6 +535,7 @@ fn may_wait_for_client(response: &Response<Body>, head: Option<&ClientStreamStat
         Some(_) => UNBUFFERED_RESPONSE_MAX.0,
         None => UNBUFFERED_RESPONSE_MAX.1,
     };
+
     // Responses from peers have no size hint, only `Content-Length`.
     let declared_length = || {
         response
@@ -556,6 +575,7 @@ fn check<'a>(
     if headers.len() > headers::FIELDS_MAX {
         return Err(RequestRejection::TooManyFields);
     }
+
     // Reject transfer codings other than `chunked`, the only one that hyper decodes. The instance
     // would otherwise receive an encoded body without the header that declares the coding.
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
@@ -564,6 +584,7 @@ fn check<'a>(
     if (coding.is_some() && !is_chunked) || codings.next().is_some() {
         return Err(RequestRejection::Coding);
     }
+
     if headers.get_all(header::CONTENT_LENGTH).iter().count() > 1 {
         return Err(RequestRejection::AmbiguousLength);
     }
@@ -572,6 +593,7 @@ fn check<'a>(
     {
         return Err(RequestRejection::AmbiguousLength);
     }
+
     if *request.method() == Method::CONNECT {
         return Err(RequestRejection::Connect);
     }
@@ -593,6 +615,7 @@ fn valid_host(host: &[u8]) -> bool {
         .position(|&byte| byte == b':')
         .map_or(host.len(), |colon| end + colon);
     let (address, port) = host.split_at(colon);
+
     let is_valid = if let [b'[', literal @ .., b']'] = address {
         str::from_utf8(literal).is_ok_and(|literal| literal.parse::<Ipv6Addr>().is_ok())
     } else {

@@ -110,11 +110,13 @@ impl Spool {
         if self.excess.is_empty() {
             return true;
         }
+
         let length = self.excess.len() as u64;
         let at = self.stored.as_ref().map_or(0, |spill| spill.written);
         if self.lacks_disk || at + length > FILE_MAX {
             return false;
         }
+
         let mut first = self.disk.quota.open(self.client);
         let quota = self
             .stored
@@ -129,6 +131,7 @@ impl Spool {
             }
             return false;
         }
+
         let file = self.stored.as_ref().map(|spill| Arc::clone(&spill.file));
         let dir = Arc::clone(&self.disk.dir);
         let data = self.excess.clone();
@@ -141,6 +144,7 @@ impl Spool {
             self.lacks_disk = true;
             return false;
         };
+
         self.excess = Bytes::new();
         let stored = self.stored.get_or_insert(SpillFile {
             file,
@@ -160,6 +164,7 @@ impl Spool {
         let Some(stored) = &mut self.stored else {
             return Ok(self.take_memory());
         };
+
         let file = Arc::clone(&stored.file);
         let at = stored.read;
         // Keep the first chunk small: it stays in memory while the request waits for an instance.
@@ -167,6 +172,7 @@ impl Spool {
         let mut chunk = vec![0; limit.min(stored.written - at) as usize];
         let read = on_disk(move || file.read_exact_at(&mut chunk, at).map(|()| chunk)).await;
         let chunk = read.ok_or(io::ErrorKind::Other)??;
+
         stored.read += chunk.len() as u64;
         if stored.read == stored.written {
             self.stored = None;
@@ -193,6 +199,7 @@ impl Spool {
             let is_taken_now =
                 has_sent && self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
             let has_capacity = !is_taken_now && self.spill_if_needed().await;
+
             let next = async {
                 match rest.as_mut() {
                     Some(rest) if has_capacity => rest.frame().await,
@@ -217,6 +224,7 @@ impl Spool {
                 () = tokio::time::sleep(write_timeout), if !self.is_empty() => return,
             }
         }
+
         if !is_broken {
             let trailers = self
                 .trailers

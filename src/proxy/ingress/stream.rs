@@ -41,6 +41,7 @@ pub(super) async fn is_http2(stream: &mut impl Stream, read: &mut Vec<u8>) -> io
         if length == PREFACE.len() {
             return Ok(true);
         }
+
         if stream
             .read_buf(&mut read.limit(PREFACE.len() - length))
             .await?
@@ -79,6 +80,7 @@ pub(super) async fn proxied(
         if !PROXY_SIGNATURES.into_iter().any(begins) {
             return Ok(None);
         }
+
         let header = HeaderResult::parse(read);
         // `ppp` reports some incomplete version 1 headers as invalid.
         let is_cut_off = read.starts_with(b"PROXY ") && !read.contains(&b'\n');
@@ -87,6 +89,7 @@ pub(super) async fn proxied(
             read.drain(..length);
             return Ok(ends);
         }
+
         let remaining = PROXY_MAX.saturating_sub(read.len());
         if remaining == 0 || stream.read_buf(&mut read.limit(remaining)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -106,6 +109,7 @@ fn proxy_header_addresses(
         Some((client, (ip.destination_address, ip.destination_port).into()))
     };
     let invalid = |text| io::Error::new(io::ErrorKind::InvalidData, text);
+
     match header {
         HeaderResult::V1(Ok(header)) => {
             let addresses = match &header.addresses {
@@ -242,6 +246,7 @@ impl ClientStreamState {
         if bytes.len() > self.head_max {
             return;
         }
+
         bytes.extend_from_slice(b"HTTP/1.1 103 Early Hints\r\n");
         for (name, value) in headers {
             for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
@@ -250,6 +255,7 @@ impl ClientStreamState {
         }
         bytes.extend_from_slice(b"\r\n");
         drop(bytes);
+
         self.hints.is_pending.store(true, Ordering::Release);
         self.hints.waker.wake();
     }
@@ -259,6 +265,7 @@ impl ClientStreamState {
         if self.usage.active.load(Ordering::Acquire) > 0 {
             return 0;
         }
+
         let mut head = self.head.lock();
         if head.is_empty() {
             self.usage.changes.fetch_add(1, Ordering::AcqRel);
@@ -330,6 +337,7 @@ impl<S: Stream> ClientStream<S> {
             }
             return;
         };
+
         let head = activity.record(bytes);
         // A head is in two buffers. Of a body, the last chunk is held while the next one is read.
         let size = 2 * head.max(bytes.len()) + GROWTH_FACTOR * head.saturating_sub(INITIAL_BUFFER);
@@ -366,11 +374,13 @@ impl<S: Stream> ClientStream<S> {
         if may_begin {
             activity.hints.waker.register(cx.waker());
         }
+
         if self.hints.is_empty() {
             let new = activity.hints.take();
             // Discard Early Hints once the final response has begun.
             self.hints = if may_begin { new } else { Vec::new() };
         }
+
         while !self.hints.is_empty() {
             let count = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.hints))?;
             self.hints.drain(..count);
@@ -398,6 +408,7 @@ impl<S: Stream> AsyncRead for ClientStream<S> {
         } else {
             ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         }
+
         let new = &buf.filled()[before..];
         if !new.is_empty() {
             self.record(new);
@@ -441,6 +452,7 @@ impl<S: Stream> AsyncWrite for ClientStream<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_shutdown(cx))?;
+
         let has_unread = self
             .activity
             .as_ref()

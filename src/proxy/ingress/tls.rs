@@ -70,6 +70,7 @@ impl Tls {
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_cert_resolver(Arc::clone(&keys) as _);
+
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         config.ticketer = Arc::clone(&keys) as _;
         let config = Arc::new(config);
@@ -104,18 +105,21 @@ impl Tls {
                     return Err(io::Error::other(error));
                 }
             }
+
             read.clear();
             read.reserve(2048);
             if stream.read_buf(&mut read).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         };
+
         let mut handshake_guard = None;
         if let Some(handshake_lock) = handshake_lock {
             handshake_guard = Some(handshake_lock.lock().await);
             // Yield so that other ready connections run first.
             tokio::task::yield_now().await;
         }
+
         // This step performs the key exchange and signature.
         let handshake =
             StartHandshake::from_parts(hello, stream).into_stream(Arc::clone(&self.config));
@@ -134,6 +138,7 @@ impl Tls {
         if !is_ours {
             return None;
         }
+
         let thumbprint = keys.thumbprint.as_ref()?;
         Some(format!("{token}.{thumbprint}"))
     }
@@ -187,6 +192,7 @@ impl ProducesTickets for SharedTlsKeys {
         let mut nonce = [0; NONCE_LEN];
         let mut ticket = session.to_vec();
         SystemRandom::new().fill(&mut nonce).ok()?;
+
         let cipher = cipher(self.0.load().tickets.first()?)?;
         let once = Nonce::assume_unique_for_key(nonce);
         cipher

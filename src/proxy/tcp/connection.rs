@@ -98,6 +98,7 @@ impl Connection {
         {
             sockets.push(server.as_fd());
         }
+
         Ok((
             wire::encode(&self.route).map_err(io::Error::other)?,
             sockets,

@@ -72,6 +72,7 @@ impl TcpConnections {
     pub async fn close(&self, grace: Duration) {
         self.running.close();
         _ = tokio::time::timeout(grace, self.running.wait()).await;
+
         let aborts = self
             .suspend()
             .await

@@ -152,12 +152,14 @@ impl Session {
         if ended?.is_ready() && !self.is_complete() {
             return Poll::Ready(Ok(SessionEvent::Disconnected));
         }
+
         if self.poll_socket(cx, socket, window)?.is_ready() && self.has_write_failed {
             return Poll::Ready(Err(ErrorKind::BrokenPipe.into()));
         }
         if let Some(link) = link {
             ready!(self.poll_send(cx, link));
         }
+
         if self.is_complete() {
             return Poll::Ready(Ok(SessionEvent::Closed));
         }
@@ -199,6 +201,7 @@ impl Session {
             } else if link.reading.len() < HEADER_LEN + length {
                 break;
             }
+
             let frame = link.reading.split_to(HEADER_LEN + length).freeze();
             let has_room = self.received - self.delivered <= WINDOW as u64;
             link.is_confirmed = true;
@@ -221,6 +224,7 @@ impl Session {
                 _ => return Err(ErrorKind::InvalidData.into()),
             }
         }
+
         if link.reading.is_empty() {
             // An idle connection holds no buffer.
             link.reading = BytesMut::new();
@@ -246,11 +250,13 @@ impl Session {
                 }
                 continue;
             }
+
             if kind == FIN {
                 // Reading reports a failed socket.
                 _ = ready!(Pin::new(&mut *socket).poll_shutdown(cx));
                 self.has_delivered_fin = true;
             }
+
             self.delivered += frame.len() as u64;
             self.written = 0;
             self.inbox.pop_front();
@@ -263,6 +269,7 @@ impl Session {
                 None => {}
             }
         }
+
         self.inbox.shrink_to(4);
         Poll::Ready(())
     }
@@ -299,6 +306,7 @@ impl Session {
             .ack_timer
             .take_if(|timer| timer.as_mut().poll(cx).is_ready());
         link.is_ack_due |= expired.is_some();
+
         loop {
             if !link.writing.is_empty() {
                 match ready!(Pin::new(&mut link.stream.send).poll_write(cx, &link.writing)) {

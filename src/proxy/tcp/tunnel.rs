@@ -141,6 +141,7 @@ impl Tunnel {
         let id = self.id;
         let peer = self.peer;
         let mailbox = Arc::clone(&self.mailbox);
+
         // The deadline and the number of attempts since the last confirmed link.
         let mut outage = None;
         loop {
@@ -153,6 +154,7 @@ impl Tunnel {
                     () = deadline => Err(ErrorKind::TimedOut.into()),
                 }
             };
+
             let stream = tokio::select! {
                 biased;
                 event = self.transfer(socket) => match event? {
@@ -165,6 +167,7 @@ impl Tunnel {
                 },
                 stream = reconnect, if is_disconnected => Some(stream?),
             };
+
             if self.link.as_ref().is_some_and(|link| link.is_confirmed) {
                 outage = None;
             }
@@ -187,6 +190,7 @@ impl Tunnel {
             } else {
                 WINDOW
             };
+
             let event = self.session.poll(cx, socket, self.link.as_mut(), window);
             // Rounded, so that small messages do not contend for the counter.
             self.charge(self.session.unacked() / WINDOW_MIN * WINDOW_MIN);
@@ -250,6 +254,7 @@ async fn reconnect(
             }
             io::Result::Ok(stream)
         };
+
         // The server waits longer, because the client usually resumes first.
         let failures = if peer == id.client {
             u32::MAX
@@ -258,6 +263,7 @@ async fn reconnect(
         };
         sleep(RESUME_BACKOFF.pause(failures, rng.next_u64())).await;
         *attempts += 1;
+
         match opened.await {
             Err(error) if error.kind() != ErrorKind::ConnectionRefused => {}
             result => return result,
