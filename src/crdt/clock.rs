@@ -84,6 +84,7 @@ impl Clock {
             self.last = Hlc(self.last.0 + 1).max(Hlc::from_wall(now));
             return Some(self.last);
         }
+
         let next = Hlc(self.last.max(seen).0.saturating_add(1)).max(Hlc::from_wall(now));
         if next > Hlc::LAST {
             return None;

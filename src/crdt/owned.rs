@@ -42,6 +42,7 @@ impl OwnedRows {
             .0
             .entry(owner)
             .or_insert_with(|| (row.version.epoch, BTreeMap::new()));
+
         if row.version.epoch < *epoch {
             return false;
         }
@@ -49,6 +50,7 @@ impl OwnedRows {
             *epoch = row.version.epoch;
             rows.clear();
         }
+
         match rows.get(&key) {
             Some(known) if *known >= row => false,
             _ => {

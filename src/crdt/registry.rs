@@ -184,6 +184,7 @@ impl Registry {
             .inspect(|(_, register)| clock.restore(register.latest_of(node)));
         let mut all: Vec<(TreeKey, Register)> =
             rows.map(|(key, register)| (key.into(), register)).collect();
+
         all.sort_by(|a, b| a.0.cmp(&b.0));
         all.dedup_by(|again, first| {
             let is_same = again.0 == first.0;
@@ -192,6 +193,7 @@ impl Registry {
             }
             is_same
         });
+
         let mut tree = HashTree::default();
         let rows = all
             .into_iter()
@@ -201,6 +203,7 @@ impl Registry {
                 (tree_key, entry)
             })
             .collect();
+
         if mutants::is(Mutant::ClockForgotten) {
             clock = Clock::default();
         }
@@ -274,11 +277,14 @@ impl Registry {
             }
             self.check(write)?;
         }
+
         let last = batch.last().map(|write| write.key.clone());
         let batch: Vec<Write> = batch
             .into_iter()
             .filter(|write| !self.is_noop(write))
             .collect();
+
+        // Encode every register before changing any, so that an error leaves the registry as it was.
         let mut changed = Vec::with_capacity(batch.len());
         let mut after = Vec::with_capacity(batch.len());
         if !batch.is_empty() {
@@ -305,12 +311,14 @@ impl Registry {
                 after.push((key, register));
             }
         }
+
         let mut undo = Vec::with_capacity(after.len());
         for (key, register) in after {
             let version = register.version();
             let before = self.set(key.clone().into(), Some(register));
             undo.push((key, before, version));
         }
+
         let version = last.and_then(|key| self.register(&key).map(Register::version));
         Ok(WriteReceipt {
             changed,
@@ -341,6 +349,7 @@ impl Registry {
                 found: row.bytes.len(),
             });
         }
+
         let live = self
             .register(&write.key)
             .filter(|register| !register.is_tombstone())
@@ -372,6 +381,7 @@ impl Registry {
         if known == Some(&remote) {
             return MergeOutcome::Unchanged;
         }
+
         let is_old = |dot| {
             if mutants::is(Mutant::OldValueAccepted) {
                 return false;
@@ -381,10 +391,12 @@ impl Registry {
         let Some(remote) = remote.without(is_old) else {
             return MergeOutcome::Unchanged;
         };
+
         let merged = known.map_or_else(|| remote.clone(), |known| known.merge(&remote));
         if known == Some(&merged) {
             return MergeOutcome::Unchanged;
         }
+
         let encoded = match merged.encode() {
             Ok(bytes) => bytes.into(),
             Err(error) => return MergeOutcome::Rejected(error),
@@ -505,6 +517,7 @@ impl Registry {
         if !gone.iter().any(|dot| register.has(*dot)) {
             return None;
         }
+
         let Some(remaining) = register.clone().without(|dot| gone.contains(&dot)) else {
             self.set(key.clone().into(), None);
             return Some(None);

@@ -140,6 +140,7 @@ impl Replica {
             .unwrap_or_default();
         registry.adopt(&saved.context);
         let next_anti_entropy = now.mono.after(options.anti_entropy_interval(&mut rng));
+
         Self {
             registry,
             node,
@@ -199,6 +200,7 @@ impl Replica {
     /// Broadcasts local writes, which must already be durable.
     pub(super) fn publish(&mut self, changes: &[Change], now: Now) {
         self.now = now;
+
         let own = changes
             .iter()
             .filter_map(|change| self.registry.register(&change.key))
@@ -209,6 +211,7 @@ impl Replica {
         if self.covers_own_writes {
             self.registry.raise_own(self.own);
         }
+
         let mut rows = Vec::new();
         for change in changes {
             if !rows.is_empty() && rows.len() + change.encoded.len() > self.options.push_frame {
@@ -231,6 +234,7 @@ impl Replica {
         let flat = self.options.flat;
         let fan_out = self.options.fan_out;
         let children = push::children(origin, self.node, &self.members(origin), flat, fan_out);
+
         // Retain the rows, so that if a child in the broadcast tree fails, this node can resend
         // them to that child's children.
         let keep_rows = self.alive.len() >= flat && !children.is_empty();
@@ -270,6 +274,7 @@ impl Replica {
             self.check_soon(to, Duration::from_secs(1));
             return;
         }
+
         self.out_bytes += frame.len();
         self.out.push_back((to, frame));
     }
@@ -286,6 +291,7 @@ impl Replica {
         alive.remove(&self.node);
         known.remove(&self.node);
         let fresh: Vec<NodeId> = alive.difference(&self.alive).copied().collect();
+
         self.peers
             .retain(|peer, _| known.contains(peer) || alive.contains(peer));
         if self
@@ -298,8 +304,10 @@ impl Replica {
         for (_, peer) in self.peers.iter_mut().filter(|(id, _)| !alive.contains(id)) {
             peer.stop();
         }
+
         self.alive = alive;
         self.known = known;
+
         // When a large cluster starts, all peers are new; anti-entropy with a few of them suffices.
         for peer in fresh.into_iter().take(self.options.flat) {
             let spread = self.rng.below(100);
@@ -323,6 +331,7 @@ impl Replica {
         if self.pull.as_ref().is_some_and(|pull| pull.peer == peer) {
             self.end_pull();
         }
+
         let flat = self.options.flat;
         let fan_out = self.options.fan_out;
         let mut resend = Vec::new();
@@ -339,6 +348,7 @@ impl Replica {
                 ));
             }
         }
+
         for (children, origin, id, depth, rows) in resend {
             self.send_push(&children, origin, id, depth, rows);
         }
@@ -370,11 +380,13 @@ impl Replica {
         {
             self.end_pull();
         }
+
         if self.next_gc <= now.mono {
             self.next_gc = now.mono.after(self.options.collect_every);
             self.cover_own_writes();
             self.collect();
         }
+
         if self.next_anti_entropy <= now.mono {
             self.next_anti_entropy = now
                 .mono
@@ -389,6 +401,7 @@ impl Replica {
                 self.send_root(peer, false);
             }
         }
+
         self.handle_peers();
     }
 
@@ -419,6 +432,7 @@ impl Replica {
                 saved,
             });
         }
+
         let (to, frame) = self.poll_frame()?;
         Some(Output::Send { to, frame })
     }

@@ -322,6 +322,7 @@ impl Register {
         // Sort so that the merge is deterministic: among equal clocks, the last one applied wins.
         all.sort_unstable();
         all.dedup();
+
         let mut register: MVReg<usize, NodeId> = MVReg::new();
         for (index, sibling) in all.iter().enumerate() {
             register.apply(Op::Put {
@@ -329,6 +330,7 @@ impl Register {
                 val: index,
             });
         }
+
         let mut remaining = register.read().val;
         remaining.sort_unstable_by(|a, b| b.cmp(a));
         let mut remaining: Vec<Sibling> = remaining
@@ -415,6 +417,7 @@ impl Register {
         if !self.0.iter().any(|sibling| is_gone(sibling.dot)) {
             return Some(self);
         }
+
         let remaining: Arc<[Sibling]> = self
             .0
             .iter()

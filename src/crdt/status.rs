@@ -140,10 +140,12 @@ impl StatusReplica {
         if old.and_then(|old| old.row.as_ref()) == row.as_ref() {
             return false;
         }
+
         if let Some(old) = old {
             self.order.remove(&old.version.seq);
             self.tombstones -= usize::from(old.row.is_none());
         }
+
         self.seq += 1;
         self.tombstones += usize::from(row.is_none());
         self.order.insert(self.seq, (key.clone(), reader));
@@ -157,6 +159,7 @@ impl StatusReplica {
                 row,
             },
         );
+
         while self.tombstones > TOMBSTONES_MAX {
             self.drop_oldest_tombstone();
         }
@@ -174,6 +177,7 @@ impl StatusReplica {
         let Some((seq, key)) = self.order.iter().find_map(gone) else {
             return;
         };
+
         self.order.remove(&seq);
         self.own.remove(&key);
         self.tombstones -= 1;
@@ -208,6 +212,7 @@ impl StatusReplica {
         } else {
             (0, self.seq)
         };
+
         let mut delta = StatusDelta {
             epoch: self.epoch,
             from,
@@ -225,6 +230,7 @@ impl StatusReplica {
             if from == 0 && row.is_none() {
                 continue;
             }
+
             bytes += key.name().len() + row.as_ref().map_or(0, |row| row.bytes.len()) + 32;
             if bytes > DELTA_MAX && !delta.rows.is_empty() {
                 // The delta is full. End its range just before this row, which also covers the
@@ -238,6 +244,7 @@ impl StatusReplica {
                 row: row.clone(),
             });
         }
+
         let cursor = Cursor {
             upto: delta.upto,
             removals_upto: removals_upto.max(delta.upto),
@@ -255,6 +262,7 @@ impl StatusReplica {
         delta: StatusDelta,
     ) -> Result<(DeltaAck, Vec<Key>), DeltaError> {
         let rows = validate(&delta)?;
+
         let head = self.applied.get(&owner).copied();
         match head {
             // Ignore a delta that is from an earlier epoch or already applied, including an
@@ -266,6 +274,7 @@ impl StatusReplica {
             _ if delta.from == 0 => {}
             Some(_) | None => return Ok((DeltaAck::NeedFullSync, Vec::new())),
         }
+
         let mut changed = Vec::new();
         if delta.from == 0 {
             changed.extend(self.keys_of(owner));
@@ -276,6 +285,7 @@ impl StatusReplica {
                 changed.push(key);
             }
         }
+
         self.applied.insert(owner, (delta.epoch, delta.upto));
         changed.sort_unstable();
         changed.dedup();
@@ -316,6 +326,7 @@ fn validate(delta: &StatusDelta) -> Result<Vec<(Key, OwnedRow)>, DeltaError> {
         if entry.seq <= last || entry.seq > delta.upto {
             return Err(DeltaError::Order);
         }
+
         last = entry.seq;
         let version = OwnedVersion {
             epoch: delta.epoch,

@@ -181,6 +181,7 @@ impl<R> Writer<R> {
         if self.is_blocked() {
             return Err(WriteError::Blocked);
         }
+
         let written = self.replica.write(writes, now.wall)?;
         let keys = written
             .changed
@@ -205,6 +206,7 @@ impl<R> Writer<R> {
     pub fn handle_commit(&mut self, commit: Commit<R>, is_durable: bool, now: Now) {
         self.is_committing = false;
         self.handle_test(is_durable, now.mono);
+
         let keys = commit.keys().cloned().collect();
         match (commit.edits.is_empty(), is_durable) {
             (true, true) => self.result = Some(Output::Merged(keys)),
@@ -255,17 +257,22 @@ impl<R> Writer<R> {
         if self.is_committing {
             return None;
         }
+
         if !self.edits.is_empty() {
             return Some(self.commit_edits());
         }
+
+        // Inputs may merge remote rows, so they wait until no local edit is uncommitted.
         for input in std::mem::take(&mut self.inputs) {
             self.apply(input, now);
         }
+
         let is_retry_due = self.retry_at.is_some_and(|at| at <= now.mono);
         if self.failed_commit.is_some() {
             let commit = self.failed_commit.take_if(|_| is_retry_due)?;
             return Some(self.commit(commit));
         }
+
         let output = self.replica.poll_output().or_else(|| {
             self.replica.poll_timeout().filter(|at| *at <= now.mono)?;
             self.replica.handle_timeout(now);
@@ -311,6 +318,7 @@ impl<R> Writer<R> {
             .flat_map(|(_, receipt)| &receipt.changed)
             .cloned()
             .collect();
+
         if changes.is_empty() {
             let edits = edits.into_iter().map(|(edit, _)| edit).collect();
             let keys = Vec::new();

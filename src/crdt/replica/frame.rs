@@ -130,6 +130,7 @@ impl Frame {
             }
             Self::Rows { absent, .. } => absent.len() % 8 == 0 && absent.len() / 8 <= ITEMS_MAX,
         };
+
         if is_valid {
             Ok(())
         } else {

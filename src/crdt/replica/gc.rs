@@ -26,6 +26,7 @@ impl Replica {
         let before = self.now.wall.0.saturating_sub(age);
         let is_proven = self.options.collect == TombstoneGc::Proven;
         let context = self.registry.context();
+
         let expired: Vec<Key> = self
             .registry
             .registers()
@@ -42,6 +43,7 @@ impl Replica {
             .take(BATCH_MAX)
             .map(|(key, _)| key.clone())
             .collect();
+
         for key in expired {
             if self.registry.forget(&key) {
                 self.stats.collected += 1;

@@ -129,6 +129,7 @@ impl Replica {
         if let Some(peer) = self.peers.get_mut(&to) {
             peer.check = None;
         }
+
         let root = self.registry.root();
         let context = self.registry.context().digest();
         self.send(
@@ -159,12 +160,14 @@ impl Replica {
         let Some(peer) = self.peers.get(&from) else {
             return;
         };
+
         let wait = if peer.step == 0 {
             Duration::ZERO
         } else {
             self.options
                 .retry(peer.step, peer.was_useful, &mut self.rng)
         };
+
         let Some(peer) = self.peer(from) else { return };
         peer.differs = !is_equal;
         if is_equal {
@@ -172,12 +175,14 @@ impl Replica {
             peer.equal_wall = now.wall;
             peer.is_heard = true;
         }
+
         if is_same {
             peer.pull = None;
             peer.step = 0;
         } else if !busy && !is_fetching && peer.pull.is_none_or(|(_, seen)| seen != generation) {
             peer.pull = Some((now.mono.after(wait), generation));
         }
+
         self.cover_own_writes();
         self.handle_peers();
         if !is_response {
@@ -197,6 +202,7 @@ impl Replica {
         for peer in checks {
             self.send_root(peer, false);
         }
+
         while self.pull.is_none() {
             let due = self
                 .peers
@@ -208,6 +214,7 @@ impl Replica {
             if let Some(peer) = self.peers.get_mut(&id) {
                 peer.pull = None;
             }
+
             if seen == self.generation {
                 self.start_pull(id);
             } else {
@@ -224,6 +231,7 @@ impl Replica {
             session,
             self.now.mono.after(self.options.stall),
         ));
+
         let groups = if self.registry.is_empty() {
             Vec::new()
         } else {
@@ -237,6 +245,7 @@ impl Replica {
         let Some(pull) = self.pull.take() else { return };
         self.stats.stalled += 1;
         self.after_pull(pull.peer, pull.has_changed);
+
         let generation = self.generation;
         let Some(step) = self.peers.get(&pull.peer).map(|peer| peer.step) else {
             return;

@@ -77,6 +77,7 @@ impl PullSession {
         if std::mem::replace(&mut self.has_digests, true) {
             return false;
         }
+
         let is_new = context.is_empty();
         self.context = Some(context);
         self.rows = rows.into();
@@ -90,6 +91,7 @@ impl PullSession {
             }
             return true;
         }
+
         let mut theirs = unpack(sums);
         let has_sums = !sums.is_empty();
         for group in (0..FAN_OUT).filter(|group| mask & (1 << group) != 0) {
@@ -116,6 +118,7 @@ impl PullSession {
         if self.in_flight.len() >= window || self.remaining.is_empty() {
             return None;
         }
+
         let mut ranges = Vec::new();
         let mut items = Vec::new();
         let mut covered = 0_u128;
@@ -134,6 +137,8 @@ impl PullSession {
                     last = end;
                 }
             }
+
+            // List the local rows of the range, and defer its rest if they are too many for one request.
             let before = items.len();
             let mut cut = None;
             for (hash, _, _, digest) in registry.range(first, last) {
@@ -154,12 +159,14 @@ impl PullSession {
                 }
                 break;
             }
+
             covered += estimate(last);
             ranges.push((first, last));
             if covered >= ROWS_PER_WANT || ranges.len() >= RANGES_MAX {
                 break;
             }
         }
+
         items.sort_unstable();
         items.truncate(ITEMS_MAX);
         self.seq = self.seq.wrapping_add(1);
@@ -181,12 +188,14 @@ impl PullSession {
             return false;
         };
         let Some(next) = next else { return true };
+
         if ranges.first().is_none_or(|(first, _)| next <= *first) {
             // The response made no progress. Mark the fetch incomplete instead of requesting the
             // same ranges forever.
             self.is_clean = false;
             return true;
         }
+
         for (first, last) in ranges.into_iter().rev().filter(|(_, last)| *last >= next) {
             self.remaining.push_front((first.max(next), last));
         }
@@ -204,6 +213,7 @@ impl PullSession {
         let (Some(ours), Some(context)) = (ours, &self.context) else {
             return;
         };
+
         let dots = ours.siblings().iter().map(|sibling| sibling.dot);
         let overwritten: Vec<Dot> = dots
             .filter(|dot| context.covers(*dot) && !theirs.is_some_and(|theirs| theirs.has(*dot)))

@@ -38,6 +38,7 @@ pub(super) fn children(
             Vec::new()
         };
     }
+
     // Positions on the ID ring are relative to the origin, so that each origin uses different
     // relays.
     let (Ok(start), Ok(own)) = (members.binary_search(&origin), members.binary_search(&node))
@@ -87,6 +88,7 @@ impl RecentPushes {
         } else {
             Bytes::new()
         };
+
         self.bytes += rows.len();
         self.pushes.push_back(RecentPush {
             id,
@@ -95,6 +97,7 @@ impl RecentPushes {
             depth,
             rows,
         });
+
         while self.pushes.len() > RECENT_MAX || self.bytes > RECENT_BYTES {
             let Some(old) = self.pushes.pop_front() else {
                 break;

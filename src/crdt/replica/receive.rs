@@ -82,12 +82,14 @@ impl Replica {
                 if !items.is_sorted() {
                     return Err(FrameError::Invalid("the requested entries are not sorted"));
                 }
+
                 let chunk = self.options.chunk;
                 if self.out_bytes + chunk > self.options.queue {
                     // The send queue is full. Drop the request; the peer will retry.
                     self.stats.dropped += 1;
                     return Ok(());
                 }
+
                 let frame = responder::rows(
                     &self.registry,
                     session,
@@ -122,6 +124,7 @@ impl Replica {
         if self.recent.contains(id) || origin == self.node {
             return Ok(());
         }
+
         let mut valid = Vec::with_capacity(rows.len());
         for row in RowIter(rows) {
             let (key, register) = row?;
@@ -131,6 +134,7 @@ impl Replica {
             add_row(&mut valid, &key, register);
             self.merge_row(from, key, decoded, false);
         }
+
         if depth < DEPTH_MAX {
             self.forward(origin, id, depth + 1, valid.into());
         }
@@ -148,6 +152,7 @@ impl Replica {
         let deadline = self.now.mono.after(self.options.stall);
         let context = version_vector_from_wire(context);
         let own = context.seen(self.node);
+
         let Some(pull) = self
             .pull
             .as_mut()
@@ -158,8 +163,10 @@ impl Replica {
         if !pull.compare(&self.registry, rows, context, mask, sums) {
             return;
         }
+
         pull.process = Some(process);
         pull.deadline = deadline;
+
         if own > self.registry.context().seen(self.node) {
             self.registry.recall(own);
         }
@@ -183,6 +190,7 @@ impl Replica {
         else {
             return Ok(());
         };
+
         if pull.process != Some(process) {
             // The peer restarted, possibly from an older backup, so its version vector from the
             // start of the fetch is no longer valid.
@@ -192,8 +200,10 @@ impl Replica {
         if !pull.on_response(seq, next) {
             return Ok(());
         }
+
         pull.deadline = deadline;
         pull.miss(&self.registry, unpack(absent));
+
         let mut is_clean = true;
         let mut failed = None;
         for row in RowIter(rows) {
@@ -213,6 +223,7 @@ impl Replica {
             }
             is_clean &= self.merge_row(from, key, theirs, true);
         }
+
         if let Some(pull) = &mut self.pull {
             pull.is_clean &= is_clean && failed.is_none();
         }
@@ -224,11 +235,13 @@ impl Replica {
     fn continue_pull(&mut self) {
         let Some(pull) = &mut self.pull else { return };
         let peer = pull.peer;
+
         let mut wants = Vec::new();
         while let Some(frame) = pull.want(&self.registry, self.options.window) {
             wants.push(frame);
         }
         let is_done = pull.is_done();
+
         for frame in wants {
             self.send(peer, frame);
         }
@@ -245,6 +258,7 @@ impl Replica {
             return;
         };
         self.stats.repairs += 1;
+
         let context = match pull.context.take() {
             Some(context) if pull.is_clean => Some(context),
             _ => None,
@@ -267,12 +281,14 @@ impl Replica {
                 has_changed = true;
                 self.is_save_due = true;
             }
+
             has_changed |= self.registry.adopt(&context);
             if let Some(peer) = self.peers.get_mut(&peer) {
                 peer.is_heard = true;
             }
             self.cover_own_writes();
         }
+
         self.after_pull(peer, has_changed);
         self.send_root(peer, false);
         self.handle_peers();
@@ -296,12 +312,14 @@ impl Replica {
         if self.is_expired(&key, &theirs) && self.registry.register(&key).is_none() {
             return true;
         }
+
         let name = key.clone();
         if let Some(pull) = &mut self.pull
             && !by_pull
         {
             pull.on_concurrent_push(&theirs, self.registry.context());
         }
+
         match self.registry.merge(key, theirs) {
             MergeOutcome::Changed(change) => {
                 self.stats.rows_taken += 1;

@@ -13,10 +13,12 @@ pub(super) fn digests(registry: &Registry, session: u64, groups: &[u64], process
         let theirs = groups.get(group).copied().unwrap_or(0);
         mask |= u64::from(*ours != theirs) << group;
     }
+
     // One side is empty, so there are no buckets to compare.
     let is_whole = groups.is_empty() || registry.is_empty();
     let differing = (0..FAN_OUT).filter(|group| !is_whole && mask & (1 << group) != 0);
     let buckets = pack(differing.flat_map(|group| tree.buckets(group).iter().copied()));
+
     let rows = registry.len() as u64;
     Frame::Digests {
         session,
@@ -49,6 +51,7 @@ pub(super) fn rows(
                 break 'ranges;
             }
             present.push(hash);
+
             if items.binary_search(&(hash, digest)).is_ok() {
                 continue;
             }
@@ -59,6 +62,8 @@ pub(super) fn rows(
             }
         }
     }
+
+    // The requester needs to know which of its keys are missing here, to find those that were deleted.
     let answered = |hash: u64| next.is_none_or(|next| hash < next);
     let in_range = |hash: u64| {
         let range = ranges.partition_point(|(_, last)| *last < hash);
@@ -69,6 +74,7 @@ pub(super) fn rows(
         .filter(|hash| answered(*hash) && in_range(*hash) && present.binary_search(hash).is_err())
         .collect();
     absent.dedup();
+
     Frame::Rows {
         session,
         seq,

@@ -86,10 +86,12 @@ impl Register {
         if siblings.is_empty() || siblings.len() > SIBLINGS_MAX {
             return Err(RowError::Invalid("expected 1 to 8 concurrent values"));
         }
+
         let siblings = siblings
             .into_iter()
             .map(from_wire)
             .collect::<Result<Arc<[_]>, _>>()?;
+
         if !siblings.is_sorted_by(|a, b| a.dot > b.dot) {
             return Err(RowError::Invalid("concurrent values are not sorted"));
         }
@@ -111,6 +113,7 @@ fn to_wire(sibling: &Sibling) -> WireSibling {
 fn from_wire(wire: WireSibling) -> Result<Sibling, RowError> {
     let dot = Dot::from(wire.dot);
     let seen: Box<[Dot]> = wire.seen.into_iter().map(Dot::from).collect();
+
     if !seen.is_sorted_by(|a, b| a.by < b.by) || seen.iter().any(|seen| seen.by == dot.by) {
         return Err(RowError::Invalid("a vector clock is not sorted"));
     }
@@ -124,6 +127,7 @@ fn from_wire(wire: WireSibling) -> Result<Sibling, RowError> {
             "a timestamp is not newer than its vector clock",
         ));
     }
+
     let row = wire.row;
     if row.as_ref().is_some_and(|row| row.bytes.len() > ROW_MAX) {
         return Err(RowError::Invalid("a value exceeds 256 KiB"));
