@@ -183,6 +183,7 @@ impl Assignments {
                 self.dirty.insert(name.clone());
             }
         }
+
         for name in wanted {
             if !self.sources.contains_key(name) {
                 self.sources.insert(
@@ -215,6 +216,7 @@ impl Assignments {
                 self.dirty.insert(name.clone());
             }
         }
+
         for (name, of) in claims {
             if !self.sources.contains_key(name) && of.keys().any(|node| *node != self.me) {
                 let claims = of
@@ -246,6 +248,7 @@ impl Assignments {
         let Some(source) = self.sources.get_mut(name) else {
             return;
         };
+
         match source.local.get(&partition) {
             Some(LocalPartitionState::Held) => drop(source.local.insert(
                 partition,
@@ -304,6 +307,7 @@ impl Assignments {
         if std::mem::take(&mut self.became_eligible) && self.listens_until.is_none() {
             self.listens_until = Some(now.after(REJOIN_OBSERVATION_PERIOD));
         }
+
         if self.listens_until.take_if(|until| *until <= now).is_some() {
             for (name, source) in &mut self.sources {
                 let left = source.release_contested().into_iter();
@@ -312,10 +316,12 @@ impl Assignments {
             }
             self.dirty.extend(self.sources.keys().cloned());
         }
+
         while let Some((due, name)) = self.timers.first().cloned().filter(|(due, _)| *due <= now) {
             self.timers.remove(&(due, name.clone()));
             self.dirty.insert(name);
         }
+
         for name in std::mem::take(&mut self.dirty) {
             let Some(mut source) = self.sources.remove(&name) else {
                 continue;
@@ -333,6 +339,8 @@ impl Assignments {
         if !holds_first {
             source.measured = None;
         }
+
+        // The holder of partition 0 decides the partition count, and the other nodes follow its claim.
         let claimed_count = source
             .claims
             .values()
@@ -348,11 +356,13 @@ impl Assignments {
         } else {
             0
         };
+
         if partition_count != source.partition_count {
             source.partition_count = partition_count;
             self.outputs
                 .push_back(Output::PartitionCount(name.clone(), partition_count));
         }
+
         let known: BTreeSet<u32> = source
             .local
             .keys()
@@ -364,6 +374,7 @@ impl Assignments {
                 && elect::poller(name, partition, &self.nodes) == Some(self.me);
             self.settle_partition(name, source, partition, is_assigned, now);
         }
+
         let of = |wanted: LocalPartitionState| {
             source
                 .local
@@ -380,6 +391,7 @@ impl Assignments {
             partitions: partition_count,
         })
         .filter(|claim| !claim.is_empty());
+
         if claim != source.announced {
             source.announced.clone_from(&claim);
             self.outputs
@@ -410,6 +422,7 @@ impl Assignments {
             }
             Some(LocalPartitionState::Paused(_)) | None => drop(source.local.remove(&partition)),
         }
+
         if !is_assigned || self.is_listening() || source.is_taken(partition) {
             return;
         }

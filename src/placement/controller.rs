@@ -143,6 +143,7 @@ impl<K: Ord + Clone, S: Default> WorkQueue<K, S> {
     ) -> Option<&mut S> {
         let entry = self.entries.entry(key.clone()).or_default();
         entry.retry_at.take_if(|at| *at <= now);
+
         if view.is_stale && !matches!(scope, Scope::Local) {
             return None;
         }

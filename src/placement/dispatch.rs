@@ -210,6 +210,7 @@ impl DispatchState {
         let Some(call) = &mut self.call else {
             return false;
         };
+
         call.rounds += 1;
         self.restart();
         // Allow redirects again, since the unreachable peer may have recovered by the next round.
@@ -258,6 +259,7 @@ impl DispatchState {
         if !is_first || self.scope != DispatchScope::Cluster || self.instance.is_some() {
             return None;
         }
+
         let node = choose()?;
         self.peers_left -= 1;
         self.tried.push(node);
@@ -278,6 +280,7 @@ impl DispatchState {
         if std::mem::take(&mut self.must_back_off) {
             return DispatchAction::Backoff;
         }
+
         // If the local instance never became ready, try only peers that already run the component.
         // A cold start elsewhere would probably fail too.
         let needs_running = self.failure.as_ref().is_some_and(is_never_ready);
@@ -286,6 +289,7 @@ impl DispatchState {
             Destination::First(node) if !needs_running => Some(node),
             Destination::First(_) | Destination::Local => None,
         };
+
         // Fall back to the callee's bound node. Normal routing skips that node while it drains for
         // an upgrade, but its in-flight requests may depend on this call.
         let bound_node = self
@@ -299,6 +303,7 @@ impl DispatchState {
             self.tried.push(node);
             return DispatchAction::Forward(node);
         }
+
         match self.failure.take() {
             Some(Failure::NoRoom { .. }) => {
                 *self = Self {
@@ -324,6 +329,7 @@ impl DispatchState {
             Some(failure) => return DispatchAction::Fail(failure),
             None => {}
         }
+
         // A request whose peers were merely busy stays forwardable, or it could wait here while an
         // instance elsewhere is idle.
         let has_failed = self.has_failed || self.peer_unreachable;
@@ -342,6 +348,7 @@ impl DispatchState {
         if self.instance.take().is_some() {
             return;
         }
+
         self.is_redirected = false;
         self.peer_unreachable |= rejection == PeerRejection::Unreachable;
         self.has_failed |= rejection != PeerRejection::Redirected;
@@ -355,6 +362,7 @@ impl DispatchState {
         if self.instance.take().is_some() && self.scope != DispatchScope::Node {
             return;
         }
+
         // Back off before retrying nodes that were just out of memory.
         if (self.is_round_over() || self.waits_for_memory) && self.scope != DispatchScope::Node {
             self.restart();
@@ -393,6 +401,7 @@ impl DispatchState {
                     ..
                 }
         );
+
         // Give up on a request that has already waited for memory: it has run out of time, or needs
         // more memory than any node has.
         let has_waited_unsuccessfully = self.waits_for_memory
@@ -401,6 +410,7 @@ impl DispatchState {
         if !may_fit_elsewhere || has_waited_unsuccessfully || is_bound {
             return self.retry_mesh_call(&failure).then_some(()).ok_or(failure);
         }
+
         let were_peers_tried = self.peers_left < PEERS_MAX;
         let is_nowhere = were_peers_tried && matches!(failure, Failure::Nowhere { .. });
         // Start another round: peers that were full may have capacity by now.
@@ -409,6 +419,7 @@ impl DispatchState {
             self.restart();
             return Ok(());
         }
+
         self.tried.extend(me);
         self.failure = Some(failure);
         Ok(())

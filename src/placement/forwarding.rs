@@ -54,6 +54,7 @@ pub fn balance(local: LocalLoad, peers: &[PeerLoad], random: u64) -> Option<Node
     let peer = power_of_two_choices(&free, random)?;
     let here = cost(local.in_flight, local.latency, peer.latency);
     let there = cost(peer.load / peer.ready, peer.latency, local.latency);
+
     // Ties ignore latency, because the estimate of a failing instance is stale.
     let explores = local.is_suspect
         && peer.load / peer.ready <= local.in_flight
@@ -123,11 +124,13 @@ pub fn choose(
     if let Some(best) = power_of_two_choices(&free, random) {
         return Destination::Node(best.node);
     }
+
     // Queue locally even behind other events: queued events raise the desired count, and are
     // redirected once a peer has capacity.
     if local > 0 {
         return Destination::Local;
     }
+
     // A peer whose instances are all ejected or retiring is the last resort.
     let has_permits = peers.iter().any(|peer| peer.permits > 0);
     let busy: Vec<&PeerLoad> = peers
@@ -138,6 +141,7 @@ pub fn choose(
     if let Some(best) = power_of_two_choices(&busy, random) {
         return Destination::Node(best.node);
     }
+
     match first() {
         Some(node) if node != me => Destination::First(node),
         Some(_) | None => Destination::Local,
@@ -152,6 +156,7 @@ fn power_of_two_choices<'a>(of: &[&'a PeerLoad], random: u64) -> Option<&'a Peer
     if count == 1 {
         return Some(first);
     }
+
     let step = 1 + (random >> 32) as usize % (count - 1);
     let second = of.get(((random & 0xffff_ffff) as usize + step) % count)?;
     Some(if second.is_cheaper_than(first) {

@@ -220,6 +220,7 @@ impl SingletonLeases {
     /// The request to send to all other nodes now, if one is due.
     pub fn poll_request(&mut self, now: Mono) -> Option<LeaseRequest> {
         self.next_request.filter(|next| *next <= now)?;
+
         self.last_number += 1;
         self.request_times.push_back(now);
         if self.request_times.len() > REQUESTS_KEPT {
@@ -230,8 +231,11 @@ impl SingletonLeases {
             claims: self.claims.keys().cloned().collect(),
             is_newcomer: self.is_joining(),
         };
+
+        // This node is a voter like any other.
         let own = self.handle_request(self.me, &request, now);
         self.handle_response(self.me, self.last_number, &own, now);
+
         let is_missing = |claim: &LeaseClaim| self.term(claim).is_none_or(|end| end <= now);
         let interval = if self.is_joining() || self.claims.values().any(is_missing) {
             ACQUIRE_EVERY
@@ -258,6 +262,7 @@ impl SingletonLeases {
         if mutants::is(Mutant::VotesForgotten) {
             self.no_votes_before = now;
         }
+
         let mut response = LeaseResponse {
             known: u32::try_from(self.known.len()).unwrap_or(u32::MAX),
             is_newcomer: self.is_joining(),
@@ -265,14 +270,18 @@ impl SingletonLeases {
             only_renews: now < self.no_votes_before,
             ..LeaseResponse::default()
         };
+
         let last = self.last_requests.entry(from).or_insert(request.number);
         if request.number < *last {
             return response;
         }
         *last = request.number;
+
+        // A request lists all claims of its sender, so it releases the votes for any that it omits.
         self.votes.retain(|component, vote| {
             vote.until > now && (vote.to != from || request.claims.contains(component))
         });
+
         if request.is_newcomer {
             let votes = self.votes.iter();
             response.votes = votes.map(|(name, vote)| (name.clone(), vote.to)).collect();
@@ -280,6 +289,7 @@ impl SingletonLeases {
         if self.is_joining() {
             return response;
         }
+
         for component in &request.claims {
             let is_free = match self.votes.get(component) {
                 Some(vote) if vote.to != from => {
@@ -312,6 +322,7 @@ impl SingletonLeases {
         now: Mono,
     ) {
         self.meet(from, response, now);
+
         let back = usize::try_from(self.last_number.saturating_sub(number)).unwrap_or(usize::MAX);
         let requested_at = self
             .request_times
@@ -325,6 +336,7 @@ impl SingletonLeases {
         if number > self.last_number || !self.known.contains(&from) {
             return;
         }
+
         self.known_by_voter.insert(from, response.known);
         for (component, claim) in self
             .claims
@@ -358,6 +370,7 @@ impl SingletonLeases {
             is_counted: response.is_counted,
         };
         join_acks.insert(from, join_ack);
+
         // Inheriting its own votes would extend them forever.
         if from != self.me {
             for (component, holder) in &response.votes {
@@ -368,6 +381,7 @@ impl SingletonLeases {
                 self.votes.insert(component.clone(), vote);
             }
         }
+
         // Nodes that have not responded must be assumed to be established voters.
         let others = self
             .known
@@ -387,6 +401,7 @@ impl SingletonLeases {
         };
         let voters = established.len() + unknown.saturating_sub(self.known.len());
         let counted = established.iter().flatten().filter(|ack| ack.is_counted);
+
         if mutants::is(Mutant::NewcomersWait) {
             self.is_only_one_away &= self.has_left;
         }
@@ -401,6 +416,7 @@ impl SingletonLeases {
         } else {
             voters / 2 + 1
         };
+
         if counted.count() >= needed {
             self.join_acks = None;
         }
@@ -417,6 +433,7 @@ impl SingletonLeases {
             let Some(claim) = self.claims.get_mut(&name) else {
                 continue;
             };
+
             // A new node may enlarge the quorum, but a term already granted stays valid.
             let until = if std::mem::take(&mut claim.is_lost) {
                 until
@@ -442,12 +459,14 @@ impl SingletonLeases {
             .map(|(node, requested_at)| (*requested_at, *node))
             .collect();
         votes.sort_unstable_by(|a, b| b.cmp(a));
+
         if mutants::is(Mutant::MajorityOfVoters) {
             return Some(votes.get(votes.len() / 2)?.0.after(RENEW_DEADLINE));
         }
         if mutants::is(Mutant::TermTooLong) {
             return Some(votes.get(self.known.len() / 2)?.0.after(VOTE_DURATION));
         }
+
         let mut known = self.known.len();
         loop {
             let majority = votes.get(..=known / 2)?;

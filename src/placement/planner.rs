@@ -203,6 +203,7 @@ impl Planner {
                     this.key = want.key(name);
                     this.rank = NodeRanking::default();
                 }
+
                 self.total -= demand(&self.entries[entry as usize].want);
                 self.total += demand(&want);
                 self.entries[entry as usize].want = want;
@@ -314,6 +315,7 @@ impl Planner {
         } else {
             0
         };
+
         let host = store(&mut self.hosts, &mut self.free_hosts, new);
         self.host_of.insert(id, host);
         self.weights += open;
@@ -325,6 +327,7 @@ impl Planner {
         gone.presence = NodeLiveness::Left;
         self.change_host(host, gone);
         self.run();
+
         self.host_of.remove(&self.hosts[host as usize].id);
         self.entries
             .iter_mut()
@@ -345,6 +348,7 @@ impl Planner {
                 self.weights - weight
             };
         }
+
         let was = &was;
         let is = &this.node;
         let same =
@@ -352,6 +356,7 @@ impl Planner {
         if was_open == is_open && same {
             return;
         }
+
         let id = this.id;
         let held: Vec<_> = this
             .allocations
@@ -369,6 +374,7 @@ impl Planner {
             .collect();
         held.into_iter()
             .for_each(|(entry, at)| self.trigger(entry, at, host));
+
         if is_open {
             self.offer(host, false);
         }
@@ -469,6 +475,7 @@ impl Planner {
             host.allocations.clear();
             host.may_have_rejected = false;
         }
+
         for entry in self.entry_of.values().copied().collect::<Vec<_>>() {
             if !self.entries[entry as usize].placements.is_empty() {
                 self.save_targets(entry);

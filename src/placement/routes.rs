@@ -62,6 +62,7 @@ impl PeerRoutes {
             let by_node = table.entry(component.clone()).or_default();
             Arc::clone(by_node.entry(node).or_default())
         });
+
         route.health.selected();
         route
             .kept_until
@@ -79,6 +80,7 @@ impl PeerRoutes {
         let Some(route) = self.get(component, peer.node) else {
             return peer;
         };
+
         let mut load = route.outstanding.load(Relaxed);
         if now.0 < route.valid_until.load(Relaxed) {
             load = load.saturating_add(route.others.load(Relaxed));
@@ -86,6 +88,7 @@ impl PeerRoutes {
         if now.0 < route.fresh_until.load(Relaxed) || load > peer.load {
             peer.load = load;
         }
+
         if !route.health.is_available() {
             peer.permits = 0;
         }
@@ -131,6 +134,7 @@ impl OutstandingRequest {
         let others = load.saturating_sub(route.outstanding.load(Relaxed).saturating_sub(1));
         // The time in which the peer would finish those events one after another.
         let lifetime = now.since(self.started).saturating_mul(others);
+
         route.others.store(others, Relaxed);
         route
             .valid_until

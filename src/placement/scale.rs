@@ -261,6 +261,7 @@ impl Autoscaler {
             self.average = 0;
             self.peaks = [0; WINDOW_STEPS + 1];
         }
+
         let capacity = self.count.saturating_mul(policy.limit.get());
         let steady = self.steady(demand, capacity, now);
         // The first event needs an instance at once.
@@ -273,10 +274,12 @@ impl Autoscaler {
         if burst {
             self.average = self.average.max(u64::from(steady) * MILLI);
         }
+
         // Even the shortest event needs one instance.
         let level = self.average.max(if demand > 0 { 1 } else { 0 });
         self.peaks[0] = self.peaks[0].max(level);
         let peak = self.peaks.iter().copied().max().unwrap_or(0);
+
         // The moving average may lag, but there must be enough permits for current events.
         let now_needed = instances(level, policy).max(steady.div_ceil(policy.limit.get()));
         // Cap the scale-down margin, so that rounding up to whole instances does not enlarge it.
@@ -284,6 +287,7 @@ impl Autoscaler {
         let upper_bound = recent + (recent * SCALE_DOWN_MARGIN_PERCENT as u32 / 100).max(1);
         let kept =
             instances(peak * (100 + SCALE_DOWN_MARGIN_PERCENT) / 100, policy).min(upper_bound);
+
         let raw = if now_needed > self.count {
             now_needed
         } else {
@@ -313,10 +317,12 @@ impl Autoscaler {
                     .unwrap_or_else(|| self.updated.after(UPDATE_EVERY)),
             );
         }
+
         let soft = u64::from(self.count) * u64::from(policy.target.get());
         if u64::from(self.demand) > soft && self.count < policy.max {
             return Some(self.updated.after(UPDATE_EVERY));
         }
+
         let settled = self.count == policy.min && self.peaks.iter().all(|peak| *peak == 0);
         let part = self.bucket_start.after(policy.window / WINDOW_STEPS as u32);
         let unused = Some(self.last_event.after(policy.window))
@@ -336,6 +342,7 @@ impl Autoscaler {
             let whole = (TIME_CONSTANT + step).as_nanos() as i128;
             self.average = u64::try_from(i128::from(self.average) + part / whole).unwrap_or(0);
         }
+
         self.demand = demand;
         self.updated = self.updated.max(now);
     }
@@ -352,11 +359,13 @@ impl Autoscaler {
         {
             self.recent.pop_front();
         }
+
         let demands = self.recent.iter().map(|(_, demand)| *demand);
         let lowest = demands.min().unwrap_or(0);
         if lowest <= capacity {
             return lowest;
         }
+
         // Each sample is valid until the next one.
         let ends = self.recent.iter().skip(1).map(|(until, _)| *until);
         let held = self.recent.iter().zip(ends.chain([now]));

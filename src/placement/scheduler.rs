@@ -110,6 +110,7 @@ impl SchedulingSpec {
                 .max();
             return measured.map_or(self.rule, |limit| self.rule.with_limit(limit));
         }
+
         let has_one = |(id, node): &(&NodeId, &Node)| {
             let may_run = match node.mode {
                 NodeMode::Active => self.needs().unmet_requirement(node).is_none(),
@@ -321,6 +322,7 @@ impl Scheduler {
             self.touched.extend(self.entries.keys().cloned());
         }
         self.planner.handle_majority(majority);
+
         let gone: Vec<_> = self
             .nodes
             .keys()
@@ -334,6 +336,7 @@ impl Scheduler {
         if gone.is_empty() && changed.is_empty() {
             return;
         }
+
         self.is_changed = true;
         for id in &gone {
             self.planner.handle_node(*id, None);
@@ -341,6 +344,7 @@ impl Scheduler {
         for (id, node) in &changed {
             self.planner.handle_node(**id, Some((*node).clone()));
         }
+
         let acts = |node: &Node| {
             let presence = node.presence.can_act();
             (
@@ -358,6 +362,7 @@ impl Scheduler {
             .collect();
         let elections: Vec<NodeId> = moved.into_iter().filter(|id| !same(id)).collect();
         self.nodes = nodes;
+
         let is_global = |entry: &ScheduledComponent| {
             entry
                 .observed
@@ -367,6 +372,7 @@ impl Scheduler {
         };
         let global = self.entries.iter().filter(|(_, entry)| is_global(entry));
         self.touched.extend(global.map(|(name, _)| name.clone()));
+
         if !elections.is_empty() {
             self.elect(&elections);
             // Re-evaluate all components, because the set of nodes that can serve them may have
@@ -395,6 +401,7 @@ impl Scheduler {
                 let sum = self.reserved.entry(node).or_default();
                 *sum = sum.saturating_add(bytes);
             }
+
             entry.observed = observed;
             self.touched.insert(name.clone());
         }
@@ -412,10 +419,12 @@ impl Scheduler {
             self.timers.remove(&(due, name.clone()));
             self.touched.insert(name);
         }
+
         let mut touched = std::mem::take(&mut self.touched);
         for name in &touched {
             self.count(name, now);
         }
+
         touched.extend(self.planner.settle().into_keys());
         for name in touched {
             self.target(&name);
@@ -450,6 +459,7 @@ impl Scheduler {
             self.planner
                 .handle_want(name, Some(definition.want(0, ScaleReason::Unused)));
         }
+
         let mut explanation = self.planner.explain(name);
         if let (Some(explanation), Some(entry)) = (&mut explanation, self.entries.get(name)) {
             let targets = self.keep_in_place(name, &entry.observed);
@@ -457,6 +467,7 @@ impl Scheduler {
                 verdict.instances = targets.get(&verdict.node).copied().unwrap_or(0);
             }
         }
+
         if let (Some(explanation), Some((node, count))) =
             (&mut explanation, self.last_resort_node(name))
         {
@@ -466,6 +477,7 @@ impl Scheduler {
             }
             explanation.unplaced = explanation.wanted.saturating_sub(count);
         }
+
         if is_new {
             self.planner.handle_want(name, None);
         }
@@ -506,6 +518,7 @@ impl Scheduler {
         };
         let before = entry.due.take();
         before.map(|due| self.timers.remove(&(due, name.clone())));
+
         let Some(definition) = &entry.observed.definition else {
             if entry.published.take().is_some() {
                 self.outputs
@@ -515,6 +528,7 @@ impl Scheduler {
             self.planner.handle_want(name, None);
             return;
         };
+
         let published_counts = &entry.observed.wanted;
         let rule = definition.rule(&self.nodes, &entry.observed.running);
         if entry.owner == Some(self.me) {
@@ -565,6 +579,7 @@ impl Scheduler {
             }
             entry.wanted.count = entry.wanted.count.min(rule.max);
         }
+
         let has_published = entry.owner == Some(self.me)
             || entry
                 .owner
@@ -586,9 +601,11 @@ impl Scheduler {
             self.outputs
                 .push_back(Output::AnnounceDesired(name.clone(), publication));
         }
+
         if let Some(due) = entry.due {
             self.timers.insert((due, name.clone()));
         }
+
         // Instances that serve on a cordoned node continue to do so, so they need no replacement.
         // Pinned ones have no other node, and stay by `last_resort_node`.
         let cordoned = entry.observed.running.iter().filter(|(id, _)| {
@@ -603,6 +620,7 @@ impl Scheduler {
         };
         let planned = entry.wanted.count.saturating_sub(covered);
         let mut want = definition.want(planned, entry.wanted.because);
+
         // The only instance of a woken component has found its memory already, wherever it is.
         // Reserving that again in the plan would displace the instances of other components.
         let mut hosts = entry.observed.running.keys();
@@ -613,6 +631,7 @@ impl Scheduler {
         {
             want.reserve = 0;
         }
+
         self.is_changed |= self
             .planner
             .want(name)
@@ -629,12 +648,14 @@ impl Scheduler {
         let Some(definition) = &observed.definition else {
             return targets;
         };
+
         let running = &observed.running;
         let min = definition.rule.min;
         if running.is_empty() && min == 0 && definition.may_stay() {
             // The owner's desired count has overtaken the report of the node that has the event.
             return Targets::new();
         }
+
         let connected = |id: &NodeId, there: &InstanceCounts| {
             let is_staying = |node: &Node| node.mode != NodeMode::Draining;
             there.connected * u32::from(self.nodes.get(id).is_some_and(is_staying))
@@ -672,6 +693,7 @@ impl Scheduler {
         let elsewhere = others().fold(0_u32, |sum, (_, running)| {
             sum.saturating_add(running.ready + running.starting)
         });
+
         let count = targets.get(&self.me).copied().unwrap_or(0);
         let mode = self
             .nodes
@@ -679,6 +701,7 @@ impl Scheduler {
             .map(|node| node.mode)
             .unwrap_or_default();
         let is_cordoned = mode == NodeMode::Cordoned && entry.wanted.count > 0;
+
         // A cordoned node keeps its ready instances as if they were placed there. Together,
         // cordoned nodes keep at most the desired count.
         let is_before = |id: &NodeId| {
@@ -696,6 +719,7 @@ impl Scheduler {
         } else {
             0
         };
+
         let placed = targets
             .values()
             .fold(0_u32, |sum, count| sum.saturating_add(*count));
@@ -704,6 +728,7 @@ impl Scheduler {
             .then(|| self.last_resort_node(name))
             .flatten();
         let last = kept_last.map_or(0, |(id, count)| if id == self.me { count } else { 0 });
+
         let definition = entry.observed.definition.as_ref();
         let (min, max) = definition.map_or((0, 0), |definition| {
             let rule = definition.rule(&self.nodes, &entry.observed.running);
@@ -777,9 +802,11 @@ impl Scheduler {
         let Some(definition) = observed.definition.as_ref().filter(applies) else {
             return planned;
         };
+
         if observed.running.is_empty() && definition.rule.min == 0 {
             return Targets::new();
         }
+
         let is_eligible = |node: &Node| definition.needs().unschedulable_reason(node).is_none();
         let hosts = observed
             .running
@@ -802,6 +829,7 @@ impl Scheduler {
         };
         let targets = self.keep_in_place(name, &entry.observed);
         let target = self.own_target(name, entry, &targets);
+
         let Some(entry) = self.entries.get_mut(name) else {
             return;
         };
@@ -816,11 +844,13 @@ impl Scheduler {
             self.outputs
                 .push_back(Output::SpreadJob(name.clone(), spread));
         }
+
         if target != entry.target {
             entry.target = target;
             self.outputs
                 .push_back(Output::SetTarget(name.clone(), target));
         }
+
         let gone = entry.observed.definition.is_none();
         // Keep the entry while `lacks_majority` is set, or the node would not be notified when it
         // clears.
@@ -847,6 +877,7 @@ impl Scheduler {
         if wanted == 0 || lacks_majority || !self.planner.targets(name).is_empty() {
             return None;
         }
+
         let needs = definition.needs();
         let has_some = |id: &NodeId| {
             let here = entry.observed.running.get(id).copied().unwrap_or_default();
@@ -902,12 +933,14 @@ fn substitute(
             .iter()
             .filter(|(id, there)| kept(id, there) > planned(id));
         let to = surplus.map(|(id, _)| *id).min_by_key(planned);
+
         let mut all = targets.iter_mut();
         let from =
             to.and_then(|_| all.find(|(id, count)| **count > present(**id).max(fixed(**id))));
         let (Some(to), Some((_, count))) = (to, from) else {
             return targets.retain(|_, count| *count > 0);
         };
+
         *count -= 1;
         *targets.entry(to).or_default() += 1;
     }
@@ -929,6 +962,7 @@ fn autoscale(
             .fold(0, u32::saturating_add)
     };
     let events = total(|node| node.events);
+
     // A job needs one instance per event, so its whole backlog is demand.
     let demand = if observed
         .definition
@@ -943,12 +977,14 @@ fn autoscale(
     if cold_start.is_catching_up() {
         scale.cap_average(demand);
     }
+
     let count = scale.handle(rule, demand, now);
     let because = if demand < events && count < rule.max {
         ScaleReason::ColdStart
     } else {
         scale.wanted().1
     };
+
     let deadlines = [scale.poll_timeout(rule), cold_start.poll_timeout(now)];
     (
         DesiredCount { count, because },

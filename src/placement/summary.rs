@@ -92,6 +92,7 @@ impl PlacementSummary {
                 *id,
             )
         };
+
         let eligible = self
             .nodes
             .iter()
@@ -201,6 +202,7 @@ impl PlacementSummary {
         dead.retain(|planned| {
             needs.is_pinned() && needs.unmet_requirement(&planned.node).is_none()
         });
+
         let name = |node: NodeId| self.nodes.get(&node).map(|planned| &planned.node.name);
         let mut reasons: Vec<String> = dead
             .into_iter()
@@ -210,6 +212,7 @@ impl PlacementSummary {
                 Some(format!("node {} {rejection}", node.name))
             })
             .collect();
+
         let more = reasons.len().saturating_sub(LISTED_NODES_MAX);
         reasons.truncate(LISTED_NODES_MAX);
         if more > 0 {

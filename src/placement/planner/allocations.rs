@@ -113,6 +113,7 @@ impl Allocations {
         if self.load <= bounds.capacity && self.load < bounds.limit {
             return None;
         }
+
         let from = after.map_or(0, |after| {
             self.items
                 .partition_point(|allocation| allocation.priority() <= after)

@@ -213,12 +213,14 @@ impl fmt::Display for NodeVerdict {
             "{} (rank {}, weight {}): ",
             self.name, self.rank, self.weight
         )?;
+
         match (self.instances, &self.refusal) {
             (0, None) => return f.write_str("not needed"),
             (0, Some(rejection)) => return write!(f, "no instances, because the node {rejection}"),
             (1, _) => f.write_str("1 instance")?,
             (some, _) => write!(f, "{some} instances")?,
         }
+
         if self.beyond_bound {
             f.write_str(", above the node's load limit because no other node has capacity")?;
         }
@@ -272,6 +274,7 @@ impl Planner {
             .map_while(|position| rank.get(position))
             .enumerate()
             .map(|(position, ranked)| self.verdict(entry, position + 1, ranked));
+
         let placed = u32::try_from(entry.placements.len()).unwrap_or(u32::MAX);
         Some(Explanation {
             component: name.clone(),
@@ -295,6 +298,7 @@ impl Planner {
             .unschedulable_reason(entry, host)
             .or_else(|| self.full(entry, host, instances));
         let name = |node: NodeId| self.node(node).map(|node| &node.name);
+
         NodeVerdict {
             node: host.id,
             name: host.node.name.clone(),
@@ -350,6 +354,7 @@ impl Planner {
         if satisfied && entry.placements.last().is_none_or(|last| last.at < at) {
             return None;
         }
+
         if has >= want.max_per_node.get() {
             return Some(UnschedulableReason::PerNode(want.max_per_node));
         }

@@ -45,6 +45,7 @@ impl NodeRanking {
         });
         let mut entries: Vec<_> = all.by_ref().take(keep.unwrap_or(usize::MAX)).collect();
         entries.sort_unstable();
+
         let mut complete = true;
         // Insertion is cheap overall, because few of the remaining nodes rank high enough to be
         // kept.

@@ -59,6 +59,7 @@ impl Planner {
             return;
         }
         this.pending = None;
+
         let count = this.want.count() as usize;
         let mut held = this
             .placements
@@ -75,12 +76,15 @@ impl Planner {
             // evaluation finishes.
             self.spilled.insert(entry);
         }
+
         match (is_placed, is_accepted) {
             (false, true) => self.place(entry, held, Placement { at, host }),
             (true, false) => self.remove_placement(entry, held),
             (true, true) | (false, false) => {}
         }
         held += usize::from(is_accepted);
+
+        // Continue with the earlier of the next existing placement and the next candidate.
         let own = self.entries[entry as usize]
             .placements
             .get(held)
@@ -105,6 +109,7 @@ impl Planner {
         if round >= this.want.max_per_node.get() || !self.fits(this, node) {
             return false;
         }
+
         let has = |flag: u32, round| {
             let level = flag | this.level(round);
             this.has_placement(PlacementPriority { level, ..at })
@@ -166,6 +171,7 @@ impl Planner {
             let keep = NodeRanking::kept(self.entries[entry as usize].want.count());
             self.build_rank(entry, Some(keep));
         }
+
         let mut position = from.map_or(0, |(cost, node)| {
             self.entries[entry as usize].rank.after(cost, node)
         });
@@ -179,6 +185,7 @@ impl Planner {
                 }
                 position += 1;
             }
+
             let rank = &self.entries[entry as usize].rank;
             if rank.is_complete() {
                 return CandidateSearchResult::End;
@@ -216,6 +223,7 @@ impl Planner {
             host.allocations
                 .admits((level, cost, &this.name), this.want.reserve, host.bounds())
         };
+
         if self
             .hosts
             .iter()
@@ -223,6 +231,7 @@ impl Planner {
         {
             return true;
         }
+
         for host in &mut self.hosts {
             host.may_have_rejected = true;
         }
@@ -234,6 +243,7 @@ impl Planner {
         let this = &mut self.entries[entry as usize];
         this.placements.insert(position, placement);
         this.last = this.placements.last().map(|last| last.at);
+
         let PlacementPriority { level, cost, .. } = placement.at;
         let allocation = Allocation {
             level,
@@ -253,6 +263,7 @@ impl Planner {
         let this = &mut self.entries[entry as usize];
         let placement = this.placements.remove(position);
         this.last = this.placements.last().map(|last| last.at);
+
         let host = &mut self.hosts[placement.host as usize];
         host.allocations
             .remove((placement.at.level, placement.at.cost, &this.name));
@@ -305,6 +316,7 @@ impl Planner {
         if !self.hosts[host as usize].may_have_rejected {
             return;
         }
+
         let mut rejected_any = false;
         let spilled: Vec<u32> = self.spilled.iter().copied().collect();
         for entry in spilled {
@@ -313,6 +325,7 @@ impl Planner {
             if !self.fits(this, node) {
                 continue;
             }
+
             for at in this.rejected_edges(node) {
                 rejected_any = true;
                 let is_behind = behind.is_none_or(|(freed, by)| {
@@ -326,6 +339,7 @@ impl Planner {
                 }
             }
         }
+
         self.hosts[host as usize].may_have_rejected = rejected_any;
     }
 
@@ -339,11 +353,13 @@ impl Planner {
             if count == 0 && !this.rank.is_built() {
                 continue;
             }
+
             let cost = this.key.cost(node.id, node.inverse_weight);
             let node = node.id;
             if is_new {
                 this.rank.insert(RankedNode { cost, node, host });
             }
+
             let at = PlacementPriority {
                 level: 0,
                 cost,
@@ -378,6 +394,7 @@ impl Planner {
         let Some(last) = this.placements.last() else {
             return false;
         };
+
         let end = this.rank.after(last.at.cost, last.at.node);
         if last.at.level > 0 || end == 0 {
             return true;
@@ -449,6 +466,7 @@ impl ComponentPlan {
         let hard = (soft..limit)
             .find(|round| !self.has_placement(edge(HARD, *round)))
             .unwrap_or(limit);
+
         let end = if self.placements.len() < self.want.count() as usize {
             None
         } else {

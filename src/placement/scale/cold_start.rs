@@ -70,6 +70,7 @@ impl ColdStart {
             }
             Self::Inactive | Self::Starting { .. } | Self::CatchingUp { .. } => {}
         }
+
         // The concurrency target can fall during a cold start, once it has been measured.
         let demand_of = |instances: u32| instances.saturating_mul(policy.target.get());
         match self {
@@ -86,6 +87,7 @@ impl ColdStart {
                 if now < *grace_end {
                     *backlog = demand.max(*backlog);
                 }
+
                 let excess = demand.saturating_sub(cap);
                 let initial = backlog.saturating_sub(cap);
                 // The allowed backlog falls linearly to zero over one startup time.
