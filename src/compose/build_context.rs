@@ -19,6 +19,7 @@ pub(super) fn check(service: &Service<'_>, files: &ComposeFiles, filter: &Filter
     if service.extension("code").is_some() && build.get("dockerfile_inline").is_some() {
         return;
     }
+
     let context = build.text().or_else(|| build.get_text("context"));
     let context = context.unwrap_or(".");
     let contexts = build.pairs_at("additional_contexts");
@@ -27,12 +28,14 @@ pub(super) fn check(service: &Service<'_>, files: &ComposeFiles, filter: &Filter
         .chain([context])
         .map(|context| (context, ".dockerignore"))
         .collect();
+
     // BuildKit reads this file instead, and the legacy builder does not, so both must list a secret.
     let dockerfile = build.get_text("dockerfile").unwrap_or("Dockerfile");
     let own = format!("{dockerfile}.dockerignore");
     if files.local_path(context).join(&own).exists() {
         ignore_files.push((context, &own));
     }
+
     for (context, ignore_file) in ignore_files {
         let Ok(dir) = files.local_path(context).canonicalize() else {
             continue;
@@ -40,6 +43,7 @@ pub(super) fn check(service: &Service<'_>, files: &ComposeFiles, filter: &Filter
         let ignore_file = dir.join(ignore_file);
         let rules = DockerIgnore::parse(&read_text(&ignore_file).unwrap_or_default());
         let ignore_file = ignore_file.strip_prefix(&files.dir).unwrap_or(&ignore_file);
+
         for path in rules.secrets(&dir, filter) {
             let text = format!(
                 "the build could copy {} and any secrets in it into the image; add that path to {}",

@@ -30,16 +30,19 @@ impl Service<'_> {
                 }
             }
         }
+
         for (name, limit) in build.pairs_at("ulimits") {
             let [soft, hard] = ["soft", "hard"].map(|key| limit.key_or_text(key));
             add("ulimit", &format!("{name}={soft}:{hard}"));
         }
+
         let mut is_allowed = true;
         let entitlements = build.list("entitlements").iter().filter_map(Node::text);
         for name in entitlements.chain(build.is_on("privileged").then_some("security.insecure")) {
             is_allowed &= self.request(PermissionKind::Build, format!("entitlement:{name}"));
             add("allow", name);
         }
+
         for (id, key) in build.pairs_at("ssh") {
             let path = key
                 .text()
@@ -52,6 +55,7 @@ impl Service<'_> {
             is_allowed &= self.request(PermissionKind::Build, format!("ssh:{value}"));
             add("ssh", &value);
         }
+
         for (name, node) in build.pairs_at("additional_contexts") {
             let mut context = node.text().unwrap_or_default().to_owned();
             if name.contains('=') {
@@ -70,6 +74,7 @@ impl Service<'_> {
             }
             add("build-context", &format!("{name}={context}"));
         }
+
         for item in build.list("secrets") {
             is_allowed &= self.read_build_secret(item, top, files, spec);
         }
@@ -107,6 +112,7 @@ impl Service<'_> {
             self.diagnostics.error(item, text);
             return false;
         };
+
         // The option is a CSV record, in which an unquoted comma could add another source.
         let id = format!("id={}", item.get_text("target").unwrap_or(name));
         let [id, source] = [id, source].map(|field| field.replace('"', "\"\""));

@@ -164,6 +164,7 @@ impl Diagnostics {
                 self.note_global(format!("{text}: {}", names.join(", ")));
             }
         }
+
         self.all.take().into_iter().collect()
     }
 }

@@ -74,6 +74,7 @@ impl BuildSpec {
         if !is_credential && !is_inherited {
             return false;
         }
+
         self.arguments.push(format!("--build-arg={name}"));
         self.variables.insert(name.to_owned(), value.to_owned());
         true
@@ -117,6 +118,7 @@ fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>,
     command.args(arguments).stdin(Stdio::null());
     command.env_remove("MAEL_TOKEN");
     change(&mut command);
+
     let output = command.output().map_err(DockerError::Spawn)?;
     if output.status.success() {
         Ok(output.stdout)
@@ -156,6 +158,7 @@ impl Docker {
             .platform
             .clone()
             .or_else(|| other.map(|other| format!("linux/{other}")));
+
         let dockerfile = build
             .dockerfile
             .as_ref()
@@ -165,6 +168,7 @@ impl Docker {
             })
             .transpose()
             .map_err(DockerError::Spawn)?;
+
         let built = run(&["build"], |command| {
             command.args(names.iter().flat_map(|name| ["--tag", *name]));
             if let Some(dockerfile) = dockerfile {
@@ -209,6 +213,7 @@ impl Docker {
         let output = file.try_clone().map_err(DockerError::Archive)?;
         run(&["save", &image.id], |command| _ = command.stdout(output))?;
         let (manifest, blobs) = split(&Arc::new(file)).map_err(DockerError::Archive)?;
+
         if let Some((dir, path)) = self.cache.as_ref().zip(self.cache_file(image)) {
             let sizes = blobs.iter().map(|blob| (blob.digest, blob.size)).collect();
             let saved = serde_json::to_vec(&CachedImage { manifest, sizes }).unwrap_or_default();
@@ -241,6 +246,7 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
             parts.insert(name, (entry.raw_file_position(), entry.size()));
         }
     }
+
     let blob = |name: &String| {
         let name = PathBuf::from(name);
         let part = parts.get(links.get(&name).unwrap_or(&name));
@@ -258,6 +264,7 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
         .iter()
         .map(blob)
         .collect::<io::Result<Vec<_>>>()?;
+
     let manifest = Manifest {
         config: config.digest,
         layers: blobs.iter().map(|layer| layer.digest).collect(),

@@ -17,10 +17,12 @@ impl ComposeFiles {
             (Some(flag), _) => flag,
             (None, node) => node?.text().unwrap_or("a map or list"),
         };
+
         let lease = parse_duration(text).ok();
         if lease.is_some_and(|lease| LEASE_RANGE.contains(&lease)) {
             return lease;
         }
+
         // An empty variable leaves the default.
         if !["off", ""].contains(&text) {
             let problem = format!(

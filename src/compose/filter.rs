@@ -66,6 +66,7 @@ impl Filter {
             // No line of `.maelignore` gives a preview the secrets of production.
             return self.is_preview && self.is_secret(path);
         }
+
         // Git ignores installed modules, but the code needs them.
         let is_module = path.iter().any(|part| part == "node_modules");
         // These work only with this machine's Python, and not every project tells Git to ignore them.

@@ -19,6 +19,7 @@ pub fn project(data: &[u8]) -> io::Result<()> {
     fs::create_dir(&dir)?;
     fs::write(root.path().join("outside"), &outside)?;
     std::os::unix::fs::symlink("../outside", dir.join("link"))?;
+
     let names = ["compose.yaml", ".env", "compose.override.yaml"];
     for (name, content) in names.iter().zip(data.split(|byte| *byte == 0)) {
         fs::write(dir.join(name), content)?;
@@ -28,10 +29,12 @@ pub fn project(data: &[u8]) -> io::Result<()> {
         working_dir: dir,
         ..Options::default()
     };
+
     let diagnostics = Diagnostics::default();
     let project = ComposeFiles::open(&options, &diagnostics)
         .and_then(|mut files| files.translate(true, &diagnostics));
     assert_eq!(project.is_none(), diagnostics.has_errors());
+
     let mut output = format!("{:?}", diagnostics.take()).into_bytes();
     if let Some(project) = project {
         serde_json::to_writer(&mut output, &project.spec)?;
@@ -40,6 +43,7 @@ pub fn project(data: &[u8]) -> io::Result<()> {
             io::copy(&mut blob.open()?, &mut output)?;
         }
     }
+
     let output = String::from_utf8_lossy(&output);
     for leak in [
         BASE64_STANDARD.encode(outside),
@@ -75,6 +79,7 @@ pub fn image(data: &[u8]) -> io::Result<()> {
         let (Some([kind, name @ ..]), Some(content)) = (words.next(), words.next()) else {
             continue;
         };
+
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(tar::EntryType::new(*kind));
         // Truncates what does not fit, and allows `..` unlike `set_path`.
@@ -82,6 +87,7 @@ pub fn image(data: &[u8]) -> io::Result<()> {
         if matches!(kind, b'1' | b'2') {
             _ = header.set_link_name_literal(content);
         }
+
         header.set_size(content.len() as u64);
         header.set_cksum();
         archive.append(&header, content)?;
@@ -89,6 +95,7 @@ pub fn image(data: &[u8]) -> io::Result<()> {
         contents
             .push((*kind != b'x').then(|| ring::digest::digest(&ring::digest::SHA256, content)));
     }
+
     if let Ok((manifest, blobs)) = docker::split(&Arc::new(archive.into_inner()?)) {
         for blob in blobs.iter().filter(|blob| blob.digest != manifest) {
             assert!(

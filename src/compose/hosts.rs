@@ -335,6 +335,7 @@ impl Resolver<'_, '_> {
             Some(port) => vec![port],
             None => service.routable_ports(),
         };
+
         let declared = service.declared_ports();
         if let Some(port) = named.port
             && !declared.is_empty()
@@ -354,6 +355,7 @@ impl Resolver<'_, '_> {
                 self.diagnostics.warn(&service.node, text);
             }
         }
+
         if ports.len() > 1 || (ports.is_empty() && !declared.is_empty()) {
             let remedy = remedy(host, std::slice::from_ref(service));
             let text = format!(
@@ -385,6 +387,7 @@ impl Resolver<'_, '_> {
         if roots.iter().any(covers) {
             return None;
         }
+
         roots.retain(|(_, http)| http.get("redirect").is_none());
         if site.is_some() && roots.is_empty() {
             return site;

@@ -99,12 +99,14 @@ pub fn check_inputs(
     for selection in diagnostics.selections.take() {
         selection.check(&mut required, diagnostics);
     }
+
     let secrets: Vec<_> = spec
         .components
         .values()
         .flat_map(|component| component.secrets.values().flatten())
         .filter_map(|encoded| String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok())
         .collect();
+
     for (name, Input { value, location }) in diagnostics.inputs.take() {
         if value.is_empty() {
             if required.contains(&name) {
@@ -112,6 +114,7 @@ pub fn check_inputs(
             }
             continue;
         }
+
         // `TAG=2 maelctl deploy` is a one-off override, unlike a password.
         if !shell.contains_key(&name)
             || is_secret(&name, &value)
@@ -120,5 +123,6 @@ pub fn check_inputs(
             required.insert(name);
         }
     }
+
     (!diagnostics.has_errors()).then_some(required)
 }

@@ -334,6 +334,7 @@ fn find(from: &Path, listed: Option<&str>, diagnostics: &Diagnostics) -> Option<
     if let Some(listed) = listed.filter(|listed| !listed.is_empty()) {
         return Some(listed.split(':').map(|file| from.join(file)).collect());
     }
+
     let mut candidates = from
         .ancestors()
         .flat_map(|dir| FILE_NAMES.map(|name| dir.join(name)));
@@ -344,6 +345,7 @@ fn find(from: &Path, listed: Option<&str>, diagnostics: &Diagnostics) -> Option<
         ));
         return None;
     };
+
     let mut overrides = FILE_NAMES
         .iter()
         .map(|name| name.replace('.', ".override."));

@@ -59,6 +59,7 @@ impl Loader<'_> {
             }
             self.extend_services(document)?;
         }
+
         let mut root = merge_all(documents)?;
         root.remove_resets();
         for path in ["environment", "labels", "build.args"] {
@@ -79,6 +80,7 @@ impl Loader<'_> {
             self.diagnostics.error(&entry, text);
             return None;
         }
+
         let paths = entry.get("path").unwrap_or(&entry).items();
         let first = self.path(paths.first().unwrap_or(&entry))?;
         let dir = match entry.get("project_directory") {
@@ -87,11 +89,13 @@ impl Loader<'_> {
         };
         let variables = Rc::new(self.included_variables(&entry, &dir)?);
         let scope = Rc::new(Scope { dir, variables });
+
         let documents = paths
             .iter()
             .map(|path| self.read(path, &scope))
             .collect::<Option<_>>()?;
         let mut root = self.project(documents, depth + 1)?;
+
         root.visit("services.*.build", &mut |build| {
             if build.is_map() && build.get("context").is_none() {
                 let mut context = build.with(Value::Text(".".to_owned()));
@@ -99,6 +103,7 @@ impl Loader<'_> {
                 build.insert("context", context);
             }
         });
+
         let resources = RESOURCE_KEYS.map(|key| Some((key.to_owned(), root.take(key)?)));
         Some(entry.with(Value::Map(resources.into_iter().flatten().collect())))
     }
@@ -108,6 +113,7 @@ impl Loader<'_> {
         if self.files.preview.is_some() {
             return Some(BTreeMap::new());
         }
+
         let mut paths: Vec<_> = entry
             .list("env_file")
             .iter()
@@ -116,12 +122,14 @@ impl Loader<'_> {
         if paths.is_empty() && dir.join(".env").is_file() {
             paths.push(dir.join(".env"));
         }
+
         let mut all = BTreeMap::new();
         for path in paths.iter().filter(|path| path.as_os_str() != "/dev/null") {
             let (name, text) = self.read_text(entry, path)?;
             let lookup = |name: &str| self.files.variables.get_at(entry, name);
             parse_env_file(&text, &name, &lookup, &mut all, self.diagnostics);
         }
+
         for (name, value) in entry.scope.iter().flat_map(|scope| scope.variables.iter()) {
             let size = size_of::<(String, String)>() + name.len() + value.len();
             self.diagnostics.charge(size).then_some(())?;
@@ -143,6 +151,7 @@ impl Loader<'_> {
                 let Some(extends) = service.take("extends") else {
                     break;
                 };
+
                 let extends = self
                     .files
                     .variables
@@ -158,6 +167,7 @@ impl Loader<'_> {
                     };
                     from = Some(self.read(file, &Rc::new(scope))?);
                 }
+
                 let name = extends.key_or_text("service");
                 let base = from
                     .as_ref()
@@ -174,6 +184,7 @@ impl Loader<'_> {
                         return None;
                     }
                 };
+
                 self.diagnostics.charge(base.size()).then_some(())?;
                 check_structure(&KeyPath::service(), &base, self.diagnostics);
                 base.location = service.location.clone();
@@ -215,6 +226,7 @@ impl Loader<'_> {
         let name = relative(path, &files.dir).display().to_string();
         let report =
             |error: std::io::Error| diagnostics.error(at, format!("cannot read {name}: {error}"));
+
         if escapes(path, &files.dir) {
             let permission = Permission {
                 component: files.name.clone(),
@@ -237,6 +249,7 @@ impl Loader<'_> {
             }
             self.permissions.insert(permission);
         }
+
         let text = read_text(path).map_err(report).ok()?;
         diagnostics
             .charge(FILE_COST + text.len())
@@ -262,6 +275,7 @@ pub(super) fn rebase(tree: &mut Node, dir: &Path, diagnostics: &Diagnostics) {
             node.value = Value::Text(path);
         }
     };
+
     for key in ["build.additional_contexts", "build.ssh"] {
         tree.visit(key, &mut |node| node.value = Value::Map(node.pairs()));
     }
@@ -280,6 +294,7 @@ pub(super) fn rebase(tree: &mut Node, dir: &Path, diagnostics: &Diagnostics) {
     ] {
         tree.visit(key, &mut rebase_value);
     }
+
     tree.visit("volumes.*.driver_opts", &mut |options| {
         if options.get_text("o") == Some("bind") {
             options.visit("device", &mut rebase_value);

@@ -75,6 +75,7 @@ impl<'a> Mount<'a> {
                 node.is_on("read_only"),
             ),
         };
+
         let is_path = node.get_text("type") == Some("bind")
             || source.is_some_and(|source| source.starts_with(['.', '/', '~']));
         let target = normal(Path::new(target)).to_string_lossy().into_owned();
@@ -161,6 +162,7 @@ fn mounts_of<'a>(
     if !seen.insert(name) {
         return Vec::new();
     }
+
     let mut mounts = Vec::new();
     for text in node.list("volumes_from").iter().filter_map(Node::text) {
         let (other, mode) = text.split_once(':').unwrap_or((text, ""));
@@ -171,6 +173,7 @@ fn mounts_of<'a>(
     }
     let own = node.list("volumes").iter().filter_map(Mount::parse);
     mounts.extend(own.map(|mount| (name, mount)));
+
     // The last mount for a target wins, so override files can replace mounts.
     let mut targets = BTreeSet::new();
     mounts.reverse();
@@ -197,6 +200,7 @@ pub(super) fn translate(
     for (_, mount) in mounts.iter_mut().flatten() {
         mount.resolve_device(top);
     }
+
     let local: Vec<_> = mounts
         .iter()
         .flatten()
@@ -207,6 +211,8 @@ pub(super) fn translate(
         .filter(|(_, mount)| !mount.read_only)
         .map(|(path, _)| path.as_path())
         .collect();
+
+    // A path at or below one that any service can write to becomes a volume.
     let mut volumes = BTreeMap::new();
     for (path, mount) in &local {
         if path.ancestors().any(|ancestor| writable.contains(ancestor)) {
@@ -215,6 +221,7 @@ pub(super) fn translate(
                 .or_insert_with(|| local_volume_name(path, mount, files, top));
         }
     }
+
     let mut translator = MountTranslator {
         files,
         top,
@@ -260,6 +267,7 @@ fn local_volume_name(path: &Path, mount: &Mount<'_>, files: &ComposeFiles, top: 
         Ok(below) => format!("_root{}", "_up".repeat(below.iter().count())),
         Err(_) => plain(&relative.to_string_lossy()),
     };
+
     let name = format!("{}_{key}", files.name);
     let declared = top.entries_at("volumes");
     if declared
@@ -343,6 +351,7 @@ impl MountTranslator<'_> {
                 );
             }
         }
+
         for (owner, mount) in mounts {
             let unknown =
                 short_options(mount.node).find(|option| !option.is_empty() && !is_mode(option));
@@ -367,6 +376,7 @@ impl MountTranslator<'_> {
                 (Some(source), None) => self.named(service, mount, source),
             }
         }
+
         for item in node.list("tmpfs") {
             let text = item.text().unwrap_or_default();
             let (target, options) = text.split_once(':').unwrap_or((text, ""));
@@ -377,6 +387,7 @@ impl MountTranslator<'_> {
                 .iter()
                 .for_each(|item| self.file(service, item, kind));
         }
+
         self.share_nested(service, mounts);
     }
 
@@ -390,6 +401,7 @@ impl MountTranslator<'_> {
         if let Some(device) = bind_device(declared) {
             return node_path(service, mount, device);
         }
+
         let name = volume_name(&self.files.name, source, declared);
         volume(service, mount, &name);
         if is_external(declared) {
@@ -413,6 +425,7 @@ impl MountTranslator<'_> {
             let items = service.doc[field].as_array().into_iter().flatten();
             targets.extend(items.filter_map(|item| item[key].as_str().map(PathBuf::from)));
         }
+
         for (_, outer) in mounts {
             let Some(dir) = outer.local_path(self.files) else {
                 continue;
@@ -420,18 +433,22 @@ impl MountTranslator<'_> {
             let root = Path::new(&outer.target);
             for (path, name) in self.nested(&dir) {
                 let target = root.join(path.strip_prefix(&dir).unwrap_or(path));
+
                 if !service
                     .diagnostics
                     .charge(target.as_os_str().len() + name.len())
                 {
                     return;
                 }
+
+                // Another mount of the service already covers this place.
                 if targets
                     .iter()
                     .any(|other| target.starts_with(other) && !root.starts_with(other))
                 {
                     continue;
                 }
+
                 let target = target.to_string_lossy().into_owned();
                 if !outer.read_only {
                     let text = format!(
@@ -472,6 +489,7 @@ impl MountTranslator<'_> {
                 ),
             );
         }
+
         let tree = LocalTree {
             filter,
             project_dir: self.files.dir.clone(),
@@ -480,6 +498,7 @@ impl MountTranslator<'_> {
                 .map(|(path, _)| (path.clone(), path.is_file()))
                 .collect(),
         };
+
         let name = self.volumes.get(path).cloned();
         if tree.is_excluded() {
             diagnostics.warn(
@@ -492,6 +511,7 @@ impl MountTranslator<'_> {
                 format!("bind mount source {source} does not exist; mounting an empty directory, as Docker does"),
             );
         }
+
         let may_read =
             !(path.is_file() || has_entries(path)) || service.may_read(path, &self.files.dir);
         let Some(name) = name else {
@@ -500,6 +520,7 @@ impl MountTranslator<'_> {
             }
             return;
         };
+
         if self
             .project
             .folders
@@ -512,6 +533,7 @@ impl MountTranslator<'_> {
                 format!("volume name conflict: {source} maps to volume {name}, {text}"),
             );
         }
+
         let advice = if !mount.read_only && (path.is_file() || has_entries(path)) {
             "; if the service does not write to it, add `:ro`"
         } else {
@@ -522,6 +544,7 @@ impl MountTranslator<'_> {
             format!("bind mount {source} is converted to volume {name}{advice}"),
         );
         local_volume(service, mount, &name, path);
+
         if may_read {
             // The upload reports unreadable files.
             if let Ok(listing) = tree.list() {
@@ -580,6 +603,7 @@ impl MountTranslator<'_> {
                 format!("{source} is not defined in the top-level `{kind}`"),
             );
         };
+
         let target = merge::target(kind, item).to_string_lossy().into_owned();
         let file = declared
             .get_text("file")
@@ -594,6 +618,7 @@ impl MountTranslator<'_> {
             );
             service.diagnostics.warn(at, text);
         }
+
         let variable = declared.get_text("environment");
         let value = match (file, variable, declared.get("content").and_then(Node::text)) {
             (Some(path), ..) if !service.may_read(&path, &self.files.dir) => return,
@@ -642,6 +667,7 @@ impl MountTranslator<'_> {
                 "the top-level definition of {source} must set `file` or `environment`"
             )),
         };
+
         match value {
             Ok(value) if value.len() > VALUE_MAX => {
                 service.diagnostics.error(

@@ -28,12 +28,14 @@ impl Service<'_> {
             }
             return;
         }
+
         self.isolate(top);
         let replicas = self.replicas().and_then(Node::text);
         let generated = replicas
             .is_none_or(|count| count == "1")
             .then(|| format!("{project}-{}-1", self.name));
         let container = node.get_text("container_name").or(generated.as_deref());
+
         for (key, entry) in self.networks() {
             let entry = entry.as_ref().unwrap_or(&node);
             let network = top.get("networks").and_then(|all| all.child(&key));
@@ -51,6 +53,7 @@ impl Service<'_> {
                     format!("network {key} is not defined in the top-level `networks`"),
                 );
             }
+
             if self.doc.get("image").is_none() {
                 continue;
             }
@@ -61,6 +64,7 @@ impl Service<'_> {
                 name.or_else(|| network.is_on("external").then_some(key.as_str()))
             });
             let name = explicit_name.map_or_else(|| format!("{project}_{key}"), str::to_owned);
+
             let mut options = network.map_or_else(Map::new, |it| self.network_options(it));
             for key in ["ipv4_address", "ipv6_address"] {
                 match entry.get(key) {
@@ -84,6 +88,7 @@ impl Service<'_> {
                     !["subnets", "ipv4_address", "ipv6_address"].contains(&&**key)
                 });
             }
+
             if is_direct && !options.is_empty() {
                 options.insert("name".to_owned(), name.as_str().into());
                 self.push("network_options", entry, options);
@@ -94,6 +99,7 @@ impl Service<'_> {
                 );
                 self.diagnostics.warn(entry, text);
             }
+
             let aliases = entry
                 .list("aliases")
                 .iter()
@@ -110,6 +116,7 @@ impl Service<'_> {
                 }
             }
         }
+
         // A link without an alias adds nothing to the names of the shared network.
         for link in node.list("external_links") {
             if let Some(text) = link.text().filter(|text| text.contains(':')) {
@@ -131,6 +138,7 @@ impl Service<'_> {
             }
             options.insert("options".to_owned(), given.json());
         }
+
         if let Some(config) = network.get("ipam.config") {
             let subnets = config.items().iter().map(|entry| {
                 json!({"subnet": entry.get_text("subnet"), "gateway": entry.get_text("gateway")})
@@ -161,6 +169,7 @@ impl Service<'_> {
             name.starts_with("traefik.http.routers.")
                 || ["caddy", "caddy_0", "VIRTUAL_HOST"].contains(&name)
         };
+
         if !self.has_own_source("http") {
             if let Some((name, at)) = find(is_router) {
                 let text = format!(

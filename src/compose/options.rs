@@ -40,6 +40,7 @@ impl Service<'_> {
         for (key, value) in given(SCALAR_KEYS) {
             self.set(key, value, value.json());
         }
+
         for (key, value) in given(NAMESPACE_KEYS).chain(given("network_mode")) {
             match value.text().unwrap_or_default() {
                 mode if mode.contains(':') => self.reject_shared_namespace(key, value, mode),
@@ -47,6 +48,7 @@ impl Service<'_> {
                 _ => self.set(key, value, value.json()),
             }
         }
+
         self.read_limits(node);
         self.read_gpus(node);
     }
@@ -72,6 +74,7 @@ impl Service<'_> {
         if self.extension("network").is_some() || ["bridge", "default"].contains(&mode) {
             return;
         }
+
         self.set("network", at, mode);
         if mode == "host" {
             let text = format!(
@@ -82,6 +85,7 @@ impl Service<'_> {
             );
             self.diagnostics.note(at, text);
         }
+
         if self.is_detached() {
             self.node.take("expose");
             if let Some(ports) = self.node.take("ports") {
@@ -103,6 +107,7 @@ impl Service<'_> {
             let cpus = quota / number("cpu_period").unwrap_or(CPU_PERIOD);
             self.set("cpu", at, format!("{cpus:.3}"));
         }
+
         for key in ["pids_limit", "deploy.resources.limits.pids"] {
             if let Some(at) = node
                 .get(key)
@@ -111,6 +116,7 @@ impl Service<'_> {
                 self.set("pids_limit", at, PID_MAX);
             }
         }
+
         let at = node.get("memswap_limit").unwrap_or(node);
         match node
             .get_text("memswap_limit")
@@ -151,6 +157,7 @@ impl Service<'_> {
         if driver == "local" && options.is_none() {
             return;
         }
+
         let text = format!(
             "volume {name} cannot be snapshotted or moved to another node because it sets `driver` or `driver_opts`"
         );
@@ -163,6 +170,7 @@ impl Service<'_> {
                 self.diagnostics.warn(value, text);
             }
         }
+
         let entry = json!({"volume": name, "driver": driver, "options": options.map(Node::json)});
         self.push("volume_drivers", declared, entry);
     }
@@ -182,6 +190,7 @@ impl Service<'_> {
                         that are stopped";
             self.diagnostics.warn(mount, text);
         }
+
         let is_system = ["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"]
             .iter()
             .any(|path| source.starts_with(path));

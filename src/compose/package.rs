@@ -42,6 +42,7 @@ impl Service<'_> {
                 .map(|path| files.local_path(path))
                 .collect();
             paths.retain(|path| self.may_read(path, &files.dir));
+
             let mut filter = filter.clone();
             filter.only_sources = true;
             if key == "code" && self.node.get("build").is_some() {
@@ -52,6 +53,7 @@ impl Service<'_> {
                     .secrets
                     .extend(modules.filter_map(|path| path.canonicalize().ok()));
             }
+
             let mut package = Package::default();
             let added = paths
                 .iter()
@@ -66,6 +68,7 @@ impl Service<'_> {
                     continue;
                 }
             };
+
             let omitted = &package.listing.omitted;
             if !omitted.is_empty() {
                 let shown = omitted.iter().take(OMITTED_SHOWN);
@@ -80,6 +83,7 @@ impl Service<'_> {
                 }
                 self.diagnostics.note_global(note);
             }
+
             if is_container {
                 self.push(
                     "volumes",
@@ -136,6 +140,7 @@ impl Package {
             mount_points: BTreeMap::new(),
             filter: filter.clone(),
         };
+
         let listing = tree.list()?;
         self.listing.omitted.extend(listing.omitted);
         for (name, item) in listing.items {
@@ -164,11 +169,13 @@ impl Package {
                 );
                 return Err(io::Error::other(text));
             }
+
             let is_omitted = |path: &&Path| has_secret_name(path) || path.ends_with(".git");
             if let Some(omitted) = name.ancestors().find(is_omitted) {
                 self.listing.omitted.insert(omitted.to_owned());
                 continue;
             }
+
             let size = file.size();
             let mut content = Vec::new();
             self.reserve(&name, size)?;
@@ -182,12 +189,14 @@ impl Package {
                     "zip entry {name:?} does not match its declared size; recreate the zip file"
                 )));
             }
+
             for dir in name.ancestors().skip(1) {
                 if !self.listing.items.contains_key(dir) {
                     self.reserve(dir, dir.as_os_str().len() as u64)?;
                     self.listing.items.insert(dir.to_owned(), Item::Directory);
                 }
             }
+
             let item = if file.is_dir() {
                 Item::Directory
             } else if file.is_symlink() {
@@ -215,6 +224,7 @@ impl Package {
                 )));
             }
         }
+
         // The image chooses the user, who must be able to run a checkout of any owner and umask.
         let blob = self.listing.files_archive(Keep::Executable)?;
         match self.listing.modified() {

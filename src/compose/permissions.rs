@@ -73,6 +73,7 @@ impl fmt::Display for Permission {
         if self.value.is_empty() {
             return Ok(());
         }
+
         // Escaped, so that a value cannot forge or hide a line of the plan.
         write!(f, "={}", self.value.escape_debug())?;
         if self.kind == PermissionKind::HostPaths {
@@ -132,6 +133,7 @@ impl Permission {
             };
             new(kind, value)
         };
+
         let mut all: Vec<_> = component.privileges().into_iter().map(convert).collect();
         for port in public_database_ports(component, sources) {
             all.push(new(PermissionKind::DatabasePorts, port));

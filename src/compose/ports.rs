@@ -106,6 +106,7 @@ pub(super) fn public_database_ports(component: &Component, sources: &[Source]) -
         .filter(|mapping| is_public(mapping))
         .map(ToString::to_string)
         .collect();
+
     for source in sources {
         if source.component == component.name
             && let Trigger::Tcp(tcp) = &source.trigger
@@ -154,6 +155,7 @@ fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
             node.get_text("protocol"),
         ),
     };
+
     let published = match published.filter(|text| !["", "0"].contains(text)) {
         Some(text) => range(text)?,
         None => Vec::new(),
@@ -163,6 +165,7 @@ fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
         Some("localhost") => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         Some(text) => Some(text.trim_matches(['[', ']']).parse().ok()?),
     };
+
     let port = |(index, target)| PublishedPort {
         node: node.clone(),
         target,
@@ -193,6 +196,7 @@ impl Service<'_> {
                 Vec::new()
             }));
         }
+
         for node in self.node.list("expose") {
             if node
                 .text()
@@ -243,6 +247,7 @@ impl Service<'_> {
             };
             may_be_http && !port.is_udp && seen.insert(port.target)
         });
+
         if ports
             .iter()
             .any(|port| port.has_number(80) && port.bound_address().is_none())
@@ -264,11 +269,13 @@ impl Service<'_> {
             if source.get("http.redirect").is_some() {
                 continue;
             }
+
             let given = number(section.and_then(|section| section.get("port")));
             let port = given.or(main).or_else(|| self.only_port(&source));
             if section.is_some() {
                 routed.extend(port);
             }
+
             let Some(port) = port else { continue };
             if declared.contains(&port) {
                 // Docker's published ports have no limit on the size of a request body.
@@ -296,6 +303,7 @@ impl Service<'_> {
         if ports.is_empty() {
             ports.extend(self.declared_ports());
         }
+
         if ports.len() > 1 {
             let ports = ports
                 .iter()
@@ -328,6 +336,7 @@ impl Service<'_> {
         if self.extension("network").and_then(Node::text) == Some("host") {
             return None;
         }
+
         let mut tls_port = None;
         let explicit: Vec<_> = self
             .node
@@ -342,6 +351,7 @@ impl Service<'_> {
             if explicit.iter().any(is_same) || (!port.is_udp && routed.contains(&port.target)) {
                 continue;
             }
+
             if self.has_own_source("http")
                 && port.bound_address().is_none()
                 && port.has_number(443)
@@ -441,6 +451,7 @@ impl Service<'_> {
         let listen = port.published.unwrap_or(target);
         // A route or a TCP source would serve clients that the file's address keeps out.
         let is_public = port.bound_address().is_none();
+
         let mut text = format!("port {target}{protocol} is not published, because {reason}");
         if is_public
             && !port.is_udp
@@ -453,6 +464,7 @@ impl Service<'_> {
         } else if !port.is_udp {
             text += &format!("; to connect, run `maelctl port-forward {component} {target}`");
         }
+
         if is_convertible {
             text += &format!(
                 "; to open the port, deploy with `--allow tcp-ports`, or add `x-maelstrom: {{tcp: {{listen: {listen}, port: {target}}}}}`"
@@ -491,6 +503,7 @@ pub(super) fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort)
         let address = port(entry).bound_address();
         address.is_none_or(|address| address.is_loopback() && !has_public)
     });
+
     // The ingress needs that port for itself, and so takes over its clients.
     if all.iter().any(|entry| port(entry).published == Some(80)) {
         all.retain(|entry| port(entry).published == Some(80));

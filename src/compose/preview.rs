@@ -45,6 +45,7 @@ impl Preview {
                 }
             });
         }
+
         for (name, secret) in top
             .get_mut("secrets")
             .into_iter()
@@ -69,6 +70,7 @@ impl Preview {
         if builds {
             rename_images(&files.name, project);
         }
+
         for (name, member) in &mut project.spec.components {
             let Ok(Ok(component)) = name
                 .parse()
@@ -76,6 +78,7 @@ impl Preview {
             else {
                 continue;
             };
+
             let routes = project
                 .spec
                 .sources
@@ -87,6 +90,7 @@ impl Preview {
             for setting in named.chain(logins.filter_map(Json::as_str)) {
                 member.secrets.entry(setting.to_owned()).or_default();
             }
+
             for (setting, value) in member
                 .secrets
                 .iter_mut()
@@ -118,6 +122,7 @@ impl Preview {
             .values()
             .filter_map(|doc| host_of(&doc["http"]))
             .collect();
+
         let shortest = hosts
             .iter()
             .map(|name| name.trim_start_matches("*."))
@@ -133,6 +138,7 @@ impl Preview {
             }
             None => format!("{}.{old}", self.name),
         };
+
         let renamed: BTreeMap<_, _> = hosts
             .iter()
             .map(|name| {
@@ -147,6 +153,7 @@ impl Preview {
                 *value = format!("{scheme}{host}").into();
             }
         };
+
         for http in project
             .spec
             .sources

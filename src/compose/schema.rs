@@ -150,6 +150,7 @@ pub(super) fn check_structure(path: &KeyPath, node: &Node, diagnostics: &Diagnos
     if shape == Shape::ANY {
         return;
     }
+
     let is_empty_item = path.0.ends_with(']') && matches!(node.value, Value::Null);
     if is_empty_item || !shape.allows_structure(node) {
         return diagnostics.error(node, path.mismatch());

@@ -137,6 +137,7 @@ impl Service<'_> {
                 None => {}
             }
         }
+
         for (field, value) in BYTE_SIZE_KEYS
             .iter()
             .filter_map(|(key, field)| Some((field, node.get(key)?)))
@@ -150,6 +151,7 @@ impl Service<'_> {
                 ),
             }
         }
+
         if let Some(labels) = node.get("labels") {
             let pairs = labels
                 .pairs()
@@ -157,6 +159,7 @@ impl Service<'_> {
                 .map(|(name, value)| (name, Json::from(value.text().unwrap_or_default())));
             self.set("labels", labels, pairs.collect::<Json>());
         }
+
         self.read_lists(&node);
         self.read_health(&node);
         self.read_environment(&node, files);
@@ -190,6 +193,7 @@ impl Service<'_> {
                 all.entries().iter().map(limit).collect::<Json>(),
             );
         }
+
         for entry in node.list("extra_hosts") {
             let addresses = entry
                 .entries()
@@ -206,6 +210,7 @@ impl Service<'_> {
                 self.push("extra_hosts", entry, entry.json());
             }
         }
+
         for device in node.list("devices") {
             // A Container Device Interface name, such as `nvidia.com/gpu=all`.
             if let Some(name) = device
@@ -227,6 +232,7 @@ impl Service<'_> {
                     .map_or_else(|| parts.collect::<Vec<_>>().join(":"), str::to_owned),
             );
         }
+
         for constraint in node.list("deploy.placement.constraints") {
             let text = constraint.text().unwrap_or_default().replace(' ', "");
             match (text.strip_prefix("node.labels."), text.strip_prefix("node.hostname")) {
@@ -241,6 +247,7 @@ impl Service<'_> {
         let Some(check) = node.get("healthcheck") else {
             return;
         };
+
         let words: Vec<_> = check.list("test").iter().filter_map(Node::text).collect();
         let command = match (check.get_text("test"), &words[..]) {
             (_, ["NONE"]) => None,
@@ -256,6 +263,7 @@ impl Service<'_> {
                 );
             }
         };
+
         if let Some(command) = command {
             self.set("health.command", check, command);
             // The health check interval and timeout default to 30 s, as in Docker.
@@ -268,6 +276,7 @@ impl Service<'_> {
         } else if check.is_on("disable") || words == ["NONE"] {
             self.set("health.command", check, json!([""]));
         }
+
         let time = |key| {
             check
                 .get_text(key)
@@ -319,6 +328,7 @@ impl Service<'_> {
             if !self.may_read(&file, &files.dir) {
                 continue;
             }
+
             let has_content = file.metadata().is_ok_and(|found| found.len() > 0);
             self.diagnostics
                 .input(path, has_content.then_some(path), Some(&entry.location));
@@ -361,6 +371,7 @@ impl Service<'_> {
             } else {
                 environment = self.read_env_files(list.items(), &lookup, files);
             }
+
             // A copy of `.env.example` has the names of the secrets, but no values.
             for (name, value) in &environment {
                 if !own.contains_key(name) && (value.is_empty() || is_secret(name, value)) {
@@ -370,6 +381,7 @@ impl Service<'_> {
             }
             self.origins.insert("env".to_owned(), list.clone());
         }
+
         for (name, value) in own {
             self.origins.insert(format!("env.{name}"), value.clone());
             if matches!(value.value, Value::Null) {
@@ -394,6 +406,7 @@ impl Service<'_> {
                 (Value::List(_) | Value::Map(_), _) => {}
             }
         }
+
         let made_of_secrets = self.find_secrets(files);
         for (name, value) in &environment {
             if is_secret(name, value) || made_of_secrets.contains(name) && fits_setting(name, value)
@@ -404,6 +417,7 @@ impl Service<'_> {
                 self.doc["env"][name] = value.as_str().into();
             }
         }
+
         let kept = node.list("x-maelstrom.secrets").iter();
         for name in kept.filter_map(Node::text) {
             self.secrets.insert(name.to_owned(), None);
@@ -436,6 +450,7 @@ impl Service<'_> {
                 self.diagnostics.warn(node, text);
             }
         }
+
         let pairs = written
             .and_then(|service| service.get("environment"))
             .map(Node::pairs)
@@ -457,6 +472,7 @@ impl Service<'_> {
         image
             .iter()
             .for_each(|image| self.set("image", image, image.json()));
+
         let Some(build) = node.get("build") else {
             if image.is_none()
                 && self
@@ -475,6 +491,7 @@ impl Service<'_> {
             }
             return None;
         };
+
         let context = build
             .text()
             .or_else(|| build.get_text("context"))
@@ -498,12 +515,14 @@ impl Service<'_> {
             }
             return None;
         }
+
         if image.is_none() {
             self.set("image", build, self.component.clone());
         }
         let inline = build.get_text("dockerfile_inline");
         let dockerfile = inline.map_or_else(|| file.display().to_string(), str::to_owned);
         self.dockerfile = Some((dockerfile, build.get_text("target").map(str::to_owned)));
+
         let mut is_allowed = if is_remote {
             self.request_remote_context(context)
         } else {
@@ -517,6 +536,7 @@ impl Service<'_> {
         {
             is_allowed &= self.request(PermissionKind::Build, format!("network:{network}"));
         }
+
         let mut new = BuildSpec::default();
         if builds {
             is_allowed &= self.read_build_options(build, top, files, &mut new);
@@ -524,6 +544,7 @@ impl Service<'_> {
         if !is_allowed {
             return None;
         }
+
         new.dockerfile = inline.map(str::to_owned);
         new.platform = node.get_text("platform").map(str::to_owned);
         // Services share a build only if its arguments are equal, so omit the default file.
@@ -534,6 +555,7 @@ impl Service<'_> {
             let path = if is_remote { name } else { &local };
             new.arguments.push(format!("--file={path}"));
         }
+
         let values = ["target", "network", "shm_size", "isolation"]
             .iter()
             .filter_map(|key| {
@@ -547,6 +569,7 @@ impl Service<'_> {
         let flags = ["pull", "no_cache"].iter().filter(|key| build.is_on(key));
         new.arguments
             .extend(flags.map(|key| format!("--{}", key.replace('_', "-"))));
+
         for (name, value) in build.pairs_at("args") {
             if value.text().is_none() {
                 self.diagnostics
@@ -569,6 +592,7 @@ impl Service<'_> {
             }
             new.arguments.push(format!("--build-arg={name}={value}"));
         }
+
         new.arguments.push(if is_remote {
             context.to_owned()
         } else {

@@ -27,6 +27,7 @@ impl ComposeFiles {
             .filter(|text| !text.is_empty());
         let default = self.preview.as_ref().map(|_| PREVIEW_IDLE);
         let text = self.idle.as_deref().or(given).or(default)?;
+
         let idle = parse_duration(text)
             .ok()
             .filter(|idle| SLEEP_AFTER_RANGE.contains(idle));
@@ -65,6 +66,7 @@ impl ComposeFiles {
                 service.diagnostics.warn(&service.node, text);
             }
         }
+
         for service in services {
             let node = service.node.clone();
             service.set("project", &node, self.name.as_str());

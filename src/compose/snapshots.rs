@@ -27,6 +27,7 @@ pub(super) fn policies(
                 format!("{path} must be a map, such as `{{every: 1h}}`"),
             );
         }
+
         for (field, value) in settings.entries() {
             let slot = match field.as_str() {
                 "every" => &mut update.every,
@@ -46,6 +47,7 @@ pub(super) fn policies(
                 diagnostics.error(value, format!("{path}.{field} must be a string"));
             }
         }
+
         if let Err((field, error)) = SnapshotPolicy::default().updated(&update) {
             diagnostics.error(
                 settings.get(field).unwrap_or(settings),

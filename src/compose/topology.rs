@@ -52,6 +52,7 @@ impl Service<'_> {
         if shared.is_empty() {
             return BTreeSet::new();
         }
+
         let aliases = shared
             .values()
             .flatten()
@@ -66,6 +67,7 @@ impl Service<'_> {
         let own = ["container_name", "hostname"]
             .iter()
             .filter_map(|key| self.node.get_text(key));
+
         aliases
             .chain(links)
             .chain(own)
@@ -154,11 +156,13 @@ impl Service<'_> {
             .node
             .get("restart")
             .or_else(|| self.node.get("deploy.restart_policy.condition"));
+
         let limit = given.filter(|at| at.text().is_some_and(|text| text.contains(':')));
         if let Some(at) = limit.or_else(|| self.node.get("deploy.restart_policy.max_attempts")) {
             let text = "restarts cannot be limited: a failed service is restarted with backoff, unless it has `restart: \"no\"`";
             self.diagnostics.warn(at, text);
         }
+
         match given.and_then(Node::text) {
             Some("always" | "unless-stopped" | "any") => "always",
             Some("no" | "false" | "none") => "no",
@@ -214,11 +218,13 @@ impl<'n> Topology<'_, 'n> {
             Some(_) => return Kind::Service,
             None => {}
         }
+
         if self.must_complete(service)
             || service.node.get_text("deploy.mode") == Some("replicated-job")
         {
             return Kind::Job;
         }
+
         let has_port = !service.declared_ports().is_empty()
             || !service.host_routes.is_empty()
             || SERVER_KEYS
@@ -246,6 +252,7 @@ impl<'n> Topology<'_, 'n> {
         let constraints: Vec<_> = all
             .map(|(service, kind)| (!service.needs_mesh(*kind)).then(|| service.constraints()))
             .collect();
+
         let is_shared = |own: &BTreeSet<String>| {
             constraints
                 .iter()

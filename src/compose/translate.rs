@@ -31,11 +31,13 @@ impl ComposeFiles {
     pub fn translate(&mut self, builds: bool, diagnostics: &Diagnostics) -> Option<Project> {
         let (root, permissions) = loader::load(self, diagnostics)?;
         self.root = root;
+
         let mut project = self.translate_root(builds, diagnostics)?;
         project.permissions.extend(permissions);
         if let Some(preview) = &self.preview {
             preview.finish(self, &mut project, builds, diagnostics);
         }
+
         self.hosts.keep_route_names(&mut project);
         (!diagnostics.has_errors()).then_some(project)
     }
@@ -67,6 +69,7 @@ impl ComposeFiles {
             &self.root.with(Value::Map(top.cloned().collect())),
             diagnostics,
         );
+
         loader::rebase(&mut top, &self.dir, diagnostics);
         check_values(&KeyPath::default(), &top, diagnostics);
         for (key, node) in top.entries_at("x-maelstrom") {
@@ -77,6 +80,7 @@ impl ComposeFiles {
                 );
             }
         }
+
         let mut project = Project::default();
         let mut hosts = self.hosts.flags(&top, diagnostics);
         project.spec.host = hosts.first().map(|flag| flag.name.clone());
@@ -85,11 +89,13 @@ impl ComposeFiles {
         project.spec.failover_seconds = self
             .failover_lease(&top, diagnostics)
             .map(|it| it.as_secs());
+
         let mut services = self.services(diagnostics)?;
         project.filter = Filter::new(self, &top, &services);
         if self.preview.is_some() {
             Preview::isolate(&mut top);
         }
+
         for service in &mut services {
             let build = service.read_image(self, &top, builds);
             if builds && build.is_some() {
@@ -102,6 +108,7 @@ impl ComposeFiles {
                 .blobs
                 .extend(service.read_packages(self, &project.filter));
         }
+
         mounts::translate(&mut services, self, &top, &mut project);
         project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);
         let sleep_after = self.sleep_after(&top, diagnostics);
@@ -135,6 +142,7 @@ impl ComposeFiles {
             .iter()
             .map(|service| topology.kind(service))
             .collect();
+
         let runs = |(service, kind): (&Service<'_>, &Kind)| match service.extension("run") {
             Some(run) => run.is_true(),
             None => {
@@ -143,6 +151,7 @@ impl ComposeFiles {
             }
         };
         let runs: Vec<_> = services.iter().zip(&kinds).map(runs).collect();
+
         if infers {
             let direct = topology.direct(&kinds);
             let peers: Vec<_> = services
@@ -170,6 +179,7 @@ impl ComposeFiles {
                 }
             }
         }
+
         self.add_services(&mut project, services, &runs, diagnostics);
         (!diagnostics.has_errors()).then_some(project)
     }
@@ -187,11 +197,13 @@ impl ComposeFiles {
         let topology = Topology {
             services: &services,
         };
+
         let mut is_application = Vec::new();
         for service in &services {
             service.add_sources(project, &self.name, &host, &services);
             is_application.push(topology.is_application(service));
         }
+
         // The TCP sources of a preview are disabled, and so need no permission.
         let mut sources = Vec::new();
         if self.preview.is_none() {
@@ -200,6 +212,7 @@ impl ComposeFiles {
                 docs.filter_map(|(name, doc)| Source::parse(&name.parse().ok()?, doc).ok()),
             );
         }
+
         for (index, mut service) in services.into_iter().enumerate() {
             service.read_failure_action(is_application[index]);
             let (name, mut spec) = service.finish(&sources, &mut project.permissions);
@@ -242,6 +255,7 @@ impl ComposeFiles {
                 );
                 continue;
             }
+
             let mut node = self.variables.interpolated_service(node, diagnostics);
             loader::rebase(&mut node, &self.dir, diagnostics);
             keep_last_for_each_target(&mut node);
@@ -262,6 +276,7 @@ impl ComposeFiles {
                 );
                 continue;
             }
+
             check_values(&KeyPath::service(), &node, diagnostics);
             if let Err(error) = maelstrom_base::id::check_name(&component) {
                 diagnostics.error(&node, format!("component name {component} {error}"));
@@ -288,6 +303,7 @@ impl ComposeFiles {
                 });
             }
         }
+
         if services.is_empty() && !diagnostics.has_errors() {
             diagnostics.error(
                 &self.root,
@@ -327,6 +343,7 @@ impl ComposeFiles {
             }
             after.insert(service.component.clone(), before);
         }
+
         let edges = after
             .iter()
             .map(|(name, before)| (name.clone(), before.keys().cloned().collect()));
@@ -360,6 +377,7 @@ impl Service<'_> {
             let node = self.node.clone();
             return self.set("peers", &node, peers.iter().map(entry).collect::<Json>());
         }
+
         let dependencies: BTreeMap<_, _> = self.dependencies().into_iter().collect();
         for (name, node) in dependencies {
             // A request would run such a job again.
@@ -384,6 +402,7 @@ impl Service<'_> {
         if let Some(doc) = self.doc.as_object_mut() {
             doc.retain(|field, _| !unsupported.contains(&field.as_str()));
         }
+
         match kind {
             Kind::Function => return,
             Kind::Service => {
@@ -400,6 +419,7 @@ impl Service<'_> {
             }
             Kind::Worker | Kind::Job => {}
         }
+
         self.set("kind", &node, json!(kind));
         if is_container {
             self.set("port_variable", &node, false);
@@ -407,12 +427,14 @@ impl Service<'_> {
                 self.set("health.policy", &node, "report");
             }
         }
+
         let replicas = self.read_scale(kind);
         // A service that scales on demand must start again for the next event.
         let is_static = replicas.is_some() && self.doc["instances"].get("min").is_some();
         if is_container && is_static {
             self.set("restart_policy", &node, self.restart_policy());
         }
+
         // Use the service name as host name, which Docker resolves to the container's own address.
         if is_container
             && replicas == Some(1)
@@ -441,6 +463,7 @@ impl Service<'_> {
         if global.is_some_and(|global| global.is_true()) {
             return None;
         }
+
         let given = self.replicas().cloned();
         let (replicas, at) = given
             .as_ref()
@@ -449,6 +472,7 @@ impl Service<'_> {
         if kind != Kind::Job && min.is_none() {
             self.set("instances.min", at, replicas.clone());
         }
+
         let is_fixed =
             max.is_none() && min.is_none_or(|min| count(&min.json()) <= count(&replicas));
         if is_fixed {
@@ -479,6 +503,7 @@ impl Service<'_> {
                 section.with(Value::Map(vec![((*kind).to_owned(), section.clone())])),
             ))
         });
+
         let listed = self
             .extension("sources")
             .filter(|all| !all.is_map())
@@ -487,6 +512,7 @@ impl Service<'_> {
             .iter()
             .zip(1..)
             .map(|(source, number)| (format!("{number}"), source.clone()));
+
         direct
             .chain(routes.unwrap_or_default().iter().map(listed_route))
             .chain(listed)
@@ -520,6 +546,7 @@ impl Service<'_> {
                 );
             }
         }
+
         for (name, node) in self.own_sources() {
             // A route with only a path is for all hosts, unless it is in a list.
             let has_host = listed.contains(&name)
@@ -540,7 +567,10 @@ impl Service<'_> {
                 name if name.starts_with(&format!("{project_name}-")) => name.to_owned(),
                 name => format!("{}-{name}", self.component),
             };
+
             merge(&mut doc, &node.json());
+
+            // A service name in an address stands for its component.
             if let Some(auth) = node.get_text("http.forward_auth")
                 && let Some(end) = auth.find([':', '/'])
                 && let Some(service) = services.iter().find(|service| service.name == &auth[..end])
@@ -556,6 +586,7 @@ impl Service<'_> {
             {
                 doc["sqs"]["endpoint"] = format!("http://{}{tail}", service.component).into();
             }
+
             // Each instance has its own main port, so the route stays valid while that changes.
             for kind in ["http", "tcp"] {
                 let port = node.get_text(&format!("{kind}.port"));
@@ -564,6 +595,7 @@ impl Service<'_> {
                 }
             }
             merge(&mut doc, &json!({"component": self.component}));
+
             match name.parse().map(|name| Source::parse(&name, &doc)) {
                 Ok(Ok(_)) => {}
                 Ok(Err(ValidationErrors(errors))) => errors.iter().for_each(|error| {
@@ -574,6 +606,7 @@ impl Service<'_> {
                     .diagnostics
                     .error(&node, format!("event source name {name} {error}")),
             }
+
             if !is_named && node.get("http").is_some() {
                 project.unnamed_routes.insert(name.clone());
             }
@@ -608,6 +641,7 @@ impl Service<'_> {
                 merge(&mut self.doc, &json!({field: node.json()}));
             }
         }
+
         let parsed = self
             .component
             .parse()
@@ -616,6 +650,7 @@ impl Service<'_> {
         if let Ok(Ok(component)) = &parsed {
             permissions.extend(Permission::required_by(component, sources));
         }
+
         for error in parsed
             .ok()
             .and_then(Result::err)
@@ -641,6 +676,7 @@ impl Service<'_> {
                     .error(location.unwrap_or(&self.node), error.to_string());
             }
         }
+
         let pull = self.pull();
         let udp = self.declares_udp();
         let secrets = self.secrets.into_iter();

@@ -85,6 +85,7 @@ impl LocalTree {
             }
             root => self.walk(root.map_err(at(&self.path))?, &mut listing)?,
         }
+
         // Docker cannot create a mount point in a read-only mount.
         for (path, &is_file) in &self.mount_points {
             let Ok(path) = path.strip_prefix(&self.path) else {
@@ -112,6 +113,7 @@ impl LocalTree {
                 "not a regular file or directory",
             )));
         }
+
         let Listing {
             items,
             omitted,
@@ -126,6 +128,7 @@ impl LocalTree {
         let is_excluded = is_listed || is_omitted;
         index.excluded.extend(is_excluded.then(OsString::new));
         index.untracked.extend(is_untracked.then(OsString::new));
+
         let mut open = Vec::new();
         if root.is_dir() && !is_excluded {
             open.push((self.path.clone(), PathBuf::new(), own, git));
@@ -136,6 +139,7 @@ impl LocalTree {
             Item::Local(self.path.clone(), root.into())
         };
         items.insert(PathBuf::new(), root);
+
         while let Some((dir, parent, mut own, mut git)) = open.pop() {
             own.enter(&dir);
             git.enter(&dir);
@@ -148,6 +152,7 @@ impl LocalTree {
                 if is_special || name.ends_with(".git") || self.mount_points.contains_key(&path) {
                     continue;
                 }
+
                 let verdict = own.verdict(&path, kind.is_dir());
                 if verdict == Some(true) {
                     index.excluded.insert(name.into());
@@ -162,6 +167,7 @@ impl LocalTree {
                     omitted.insert(name);
                     continue;
                 }
+
                 if is_untracked {
                     index.untracked.insert(name.clone().into());
                 }
@@ -217,6 +223,7 @@ impl Listing {
                 .entries
                 .insert(name.into(), item.entry().map_err(at(name))?);
         }
+
         let bytes = wire::encode(&index).map_err(io::Error::other)?;
         // The decoder counts integers at their full width.
         if bytes.len() > INDEX_MAX / 2 {

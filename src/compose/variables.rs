@@ -149,6 +149,7 @@ impl Variables {
         if diagnostics.is_exhausted() {
             return filled;
         }
+
         for path in COMMAND_KEYS {
             let location = path
                 .split('.')
@@ -213,6 +214,7 @@ pub(super) fn parse_env_file(
             .filter(|rest| rest.starts_with(char::is_whitespace))
             .unwrap_or(trimmed)
             .trim_start();
+
         let (name, value) =
             statement.split_at(statement.find(['=', ':']).unwrap_or(statement.len()));
         let name = name.trim_end();
@@ -257,6 +259,7 @@ pub(super) fn parse_env_file(
                 }
             }
         };
+
         all.extend(value.map(|value| (name.to_owned(), value)));
         location.line += rest[..rest.len() - next.len()].matches('\n').count();
         rest = next;
@@ -289,6 +292,7 @@ fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
         .chars()
         .next()
         .filter(|first| ['"', '\''].contains(first))?;
+
     let mut value = String::new();
     let mut rest = text[1..].chars();
     while let Some(found) = rest.next() {
@@ -384,12 +388,14 @@ fn interpolate(
             }
         };
         rest = next;
+
         let (name, operation) = expression.split_at(name_length(expression));
         let value = lookup(name).filter(|value| !value.is_empty() || !operation.starts_with(':'));
         if !at.0.charge(value.map_or(0, str::len)) {
             return String::new();
         }
         at.0.input(name, value, Some(at.1));
+
         let mut word = operation.strip_prefix(':').unwrap_or(operation).chars();
         let sign = word.next();
         let word = || interpolate(word.as_str(), lookup, at, depth + 1);
@@ -419,6 +425,7 @@ fn interpolate(
             ),
             (Some(_), _) => report(Severity::Error, SYNTAX_HINT.to_owned()),
         }
+
         if filled.len() > VALUE_MAX {
             report(
                 Severity::Error,

@@ -72,6 +72,7 @@ impl Node {
             anchors: BTreeMap::new(),
             size: 0,
         };
+
         let read = reader.document().map_err(|problem| {
             let line = text
                 .lines()
@@ -321,6 +322,7 @@ fn canonical_number(text: &str) -> Option<String> {
     if text.starts_with('_') {
         return None;
     }
+
     let text = text.replace('_', "").to_ascii_lowercase();
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(&text);
     let (digits, radix) = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8), ("", 10)]
@@ -332,6 +334,7 @@ fn canonical_number(text: &str) -> Option<String> {
         let sign = if text.starts_with('-') { -1 } else { 1 };
         return Some((i128::from(number) * sign).to_string());
     }
+
     let number: f64 = text.parse().ok()?;
     let scientific = format!("{number:e}");
     let (mantissa, exponent) = scientific.split_once('e')?;
@@ -436,6 +439,7 @@ impl<'a> TreeBuilder<'a> {
         let Some(event) = event else {
             return Ok(None);
         };
+
         if let Some(id) = event.alias_id() {
             let node = self.anchors.get(&id).ok_or(ParseError::RecursiveAlias)?;
             self.size += node.size();
@@ -445,6 +449,7 @@ impl<'a> TreeBuilder<'a> {
                 Ok(Some(node.clone()))
             };
         }
+
         let tag = event.tag().map(Tag::suffix).unwrap_or_default();
         let value = if let Some((text, style)) = event.scalar() {
             let is_null = style == ScalarStyle::Plain
@@ -465,6 +470,7 @@ impl<'a> TreeBuilder<'a> {
         } else {
             return Ok(None);
         };
+
         let node = Node {
             location,
             value: if tag == "reset" { Value::Null } else { value },
@@ -472,6 +478,7 @@ impl<'a> TreeBuilder<'a> {
             is_plain: tag.is_empty() && matches!(event.scalar(), Some((_, ScalarStyle::Plain))),
             scope: None,
         };
+
         if let Some(id) = event.anchor_id() {
             self.size += node.size();
             if self.size > TREE_MAX {
@@ -491,6 +498,7 @@ impl<'a> TreeBuilder<'a> {
             if name != "<<" && !keys.insert(name.clone()) {
                 return Err(ParseError::DuplicateKey(name));
             }
+
             let value = self.node(depth)?.ok_or(ParseError::MissingValue)?;
             match &*name {
                 "<<" if value.items().iter().all(Node::is_map) => {
@@ -506,6 +514,7 @@ impl<'a> TreeBuilder<'a> {
                 )),
             }
         }
+
         // When several maps are merged in, the first takes precedence.
         entries.extend(
             merged
