@@ -31,6 +31,7 @@ pub fn parse_host(text: &str) -> Result<String, ValueError> {
     if text.contains('/') {
         return reject("contains a `/`; omit `http://` or `https://`, and set the path separately");
     }
+
     if let Some(inner) = text.strip_prefix('[') {
         return match inner.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
             Some(Ok(address)) => Ok(format!("[{address}]")),
@@ -43,12 +44,14 @@ pub fn parse_host(text: &str) -> Result<String, ValueError> {
     if let Ok(address) = text.parse::<Ipv6Addr>() {
         return Ok(format!("[{address}]"));
     }
+
     if text.contains(':') {
         return reject("must not include a port (routes match any port)");
     }
     if !text.is_ascii() {
         return reject("contains non-ASCII characters; use the Punycode (xn--) form");
     }
+
     let host = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     let domain = host.strip_prefix("*.").unwrap_or(&host);
     if domain.contains('*') {
@@ -64,6 +67,7 @@ pub fn parse_host(text: &str) -> Result<String, ValueError> {
             "has an invalid DNS label (1 to 63 characters of [a-z0-9_-], not starting or ending with -)",
         );
     }
+
     let last = domain.rsplit('.').next().unwrap_or_default();
     let numeric = last.bytes().all(|b| b.is_ascii_digit());
     if numeric && (domain != host || domain.parse::<Ipv4Addr>().is_err()) {
@@ -105,6 +109,7 @@ pub(crate) fn parse_prefix(text: &str) -> Result<String, ValueError> {
     if text.contains('?') {
         return reject("must not include a query string (routes match only the path)");
     }
+
     let path = if text.len() > 1 {
         text.strip_suffix('/').unwrap_or(text)
     } else {
@@ -113,6 +118,7 @@ pub(crate) fn parse_prefix(text: &str) -> Result<String, ValueError> {
     if text == "/" {
         return Ok(text.to_owned());
     }
+
     for segment in path.split('/').skip(1) {
         let plain = segment.replace("%2e", ".").replace("%2E", ".");
         match plain.as_str() {
@@ -145,6 +151,7 @@ fn check_characters(text: &str, form: &str) -> Result<(), ValueError> {
     if text.len() > PATH_MAX {
         return reject(format!("is longer than {PATH_MAX} bytes"));
     }
+
     // RFC 3986: unreserved, sub-delims, `:` and `@`, the separators, and `%`.
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(c);
     if let Some(found) = text.chars().find(|c| !is_allowed(*c)) {
@@ -152,6 +159,7 @@ fn check_characters(text: &str, form: &str) -> Result<(), ValueError> {
             "contains {found:?}, which must be percent-encoded in a path"
         ));
     }
+
     let hex =
         |digits: Option<&str>| digits.is_some_and(|d| d.bytes().all(|b| b.is_ascii_hexdigit()));
     if text

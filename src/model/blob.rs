@@ -131,6 +131,7 @@ impl Component {
                 return command.files.map(Artifact::Archive).into_iter().collect();
             }
         };
+
         let image = pinned.and_then(|digest| digest.parse().ok());
         let files = self
             .volumes

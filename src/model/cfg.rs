@@ -226,6 +226,7 @@ pub(crate) fn check_path(text: &str) -> Result<String, ValueError> {
             Err(error) => Err(ValueError::new(error.problem, PATHS)),
         };
     }
+
     let name = text.strip_prefix("./").unwrap_or(text);
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
     let is_valid = (1..=NAME_MAX).contains(&name.len())

@@ -66,6 +66,7 @@ impl FromStr for Constraint {
         let (key, equal) = left
             .strip_suffix('!')
             .map_or((left, true), |key| (key, false));
+
         let key = key.trim();
         let value = value.trim();
         if !is_word(key) || !is_word(value) {

@@ -43,6 +43,7 @@ impl ImageRef {
         if text.contains("://") {
             return Err(reject("must not include a scheme such as https://"));
         }
+
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) if is_digest(digest) => (rest, Some(digest)),
             Some(_) => {
@@ -52,6 +53,7 @@ impl ImageRef {
             }
             None => (text, None),
         };
+
         let (registry, rest) = match rest.split_once('/') {
             Some((first, rest)) if names_host(first) => (Some(first), rest),
             _ => (None, rest),
@@ -65,6 +67,7 @@ impl ImageRef {
             }
             None => (rest, None),
         };
+
         if registry.is_some_and(|text| !without_port(text).is_some_and(is_registry_host)) {
             return Err(reject("has an invalid registry (expected HOST[:PORT])"));
         }
@@ -76,6 +79,7 @@ impl ImageRef {
         if registry.map_or(0, str::len) + name.len() > NAME_MAX {
             return Err(reject("has a name longer than 255 bytes"));
         }
+
         let tag = if digest.is_none() {
             Some(tag.unwrap_or("latest"))
         } else {

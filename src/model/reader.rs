@@ -98,6 +98,7 @@ impl<'a> Object<'a> {
     pub(crate) fn get(&self, name: &'static str) -> Field<'a> {
         let field = self.at(name);
         self.known.borrow_mut().push(name);
+
         let Some((_, alias)) = ALIASES.iter().find(|(long, _)| *long == name) else {
             return field;
         };
@@ -151,6 +152,7 @@ impl<'a> Object<'a> {
                 self.at(name).reject(e, "is not an object", allowed);
             }
         }
+
         for (name, alias) in ALIASES.iter().filter(|(name, _)| known.contains(name)) {
             if self.at(name).is_given() && self.at(alias).is_given() {
                 let problem = format!("is an alias of `{name}`, which is also set");
@@ -258,12 +260,14 @@ impl<'a> Field<'a> {
             map: value.as_object().unwrap_or(&empty),
             known: RefCell::default(),
         };
+
         if !value.is_object() {
             // Dry run to collect the field names for the error.
             read(&object, &mut Errors::default());
             self.reject(e, "is not an object", object_of(&object.names(None)));
             return None;
         }
+
         let first = e.list.len();
         let parsed = read(&object, e);
         let end = e.list.len();
@@ -447,6 +451,7 @@ impl<'a> Field<'a> {
             let words = items.iter().filter_map(|item| item.scalar(e));
             return Some(words.map(Cow::into_owned).collect());
         }
+
         let form =
             "a string such as \"server --port 80\" or a list such as [server, --port, \"80\"]";
         if self.is_object() {
@@ -492,6 +497,7 @@ impl<'a> Field<'a> {
                 }
             }
         }
+
         let mut pairs = BTreeMap::new();
         for (key, text, field) in given {
             if let Err(error) = value(&text) {
@@ -566,6 +572,7 @@ fn shorten(text: &str) -> String {
     {
         text = Cow::Owned(format!("{scheme}://{MASK}@{rest}"));
     }
+
     let mut start: String = text.chars().take(DISPLAY_CHARS_MAX).collect();
     if start.len() < text.len() {
         start.push('…');

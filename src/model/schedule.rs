@@ -72,6 +72,7 @@ pub fn read(text: &str) -> Result<ParsedSchedule, ValueError> {
         let allowed = "a schedule without a time zone; use the `timezone` field or `--tz` instead";
         return Err(ValueError::new("must not include a time zone", allowed));
     }
+
     if let Some(word) = text.strip_prefix('@') {
         return read_word(text, word);
     }
@@ -117,6 +118,7 @@ fn read_word(text: &str, word: &str) -> Result<ParsedSchedule, ValueError> {
         }
         return Ok(ParsedSchedule::Every(every));
     }
+
     if let Some(at) = word.strip_prefix("at ") {
         return Wall::parse(at).map(ParsedSchedule::At).ok_or_else(|| {
             ValueError::new(
@@ -125,6 +127,7 @@ fn read_word(text: &str, word: &str) -> Result<ParsedSchedule, ValueError> {
             )
         });
     }
+
     let lower = text.to_ascii_lowercase();
     if let Some((_, fields)) = MACROS.iter().find(|(word, _)| *word == lower) {
         return CronExpression::vixie(fields).map(ParsedSchedule::Fields);

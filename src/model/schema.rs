@@ -162,6 +162,7 @@ pub(super) fn object(fields: &[FieldSpec]) -> Value {
         if !field.help.is_empty() {
             schema["description"] = field.help.into();
         }
+
         let aliases = ALIASES.iter().filter(|(path, _)| *path == field.path);
         for path in aliases.map(|(_, alias)| *alias).chain([field.path]) {
             let Some((name, part)) = path.split_once('.') else {

@@ -230,6 +230,7 @@ impl Merge {
                 .filter(|path| live.content(path).is_some() && !live.is_directory(path))
         };
         let in_use: BTreeSet<_> = files().flat_map(ancestors).collect();
+
         let new_mounts = &local.mount_points - &base.mount_points;
         let hidden: Vec<_> = files()
             .filter(|path| is_within(path, &new_mounts))
@@ -238,6 +239,7 @@ impl Merge {
         if !hidden.is_empty() && !base.entries.is_empty() {
             return Self::blocked(Obstacle::HiddenFiles, hidden);
         }
+
         let skipped = &local.excluded | &local.mount_points;
         let mut merge = Self::default();
         let is_empty = undo.is_none() && local.is_empty();
@@ -250,6 +252,7 @@ impl Merge {
             {
                 continue;
             }
+
             let may_be_data = || {
                 (undo.is_none() && is_within(path, &base.untracked))
                     || ancestors(path).any(|dir| {
@@ -274,6 +277,7 @@ impl Merge {
                 merge.updates.insert(path.to_owned());
             }
         }
+
         for (path, new) in &local.entries {
             let of = |index: &Index| {
                 index
@@ -292,11 +296,13 @@ impl Merge {
         if is_empty && !live.is_empty() {
             merge.permissions.clear();
         }
+
         written.retain(|path| !is_within(path, &skipped));
         let diverged = merge.diverged_binaries(&written, [base, local, live]);
         if !diverged.is_empty() {
             return Self::blocked(Obstacle::BinaryFiles, diverged);
         }
+
         // A photo or an idle database that this checkout lacks may have no other copy.
         let needs_answer = |path: &OsString| {
             undo.is_none() && local.content(path).is_none() && live.is_binary(path)
@@ -329,6 +335,7 @@ impl Merge {
             .filter(|path| is_binary(path))
             .map(stem)
             .collect();
+
         let is_related = |path: &OsStr| {
             let is_modified = base.content(path).is_some() && live.content(path).is_some();
             is_modified || !self.conflicts.is_empty() || edited.contains(&stem(path))

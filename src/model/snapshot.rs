@@ -283,6 +283,7 @@ impl SnapshotHistory {
         } else {
             self.snapshots.push(new);
         }
+
         self.snapshots.sort_by_key(|snapshot| {
             let lifetime = snapshot.retired.unwrap_or(Wall(u64::MAX));
             std::cmp::Reverse((lifetime, snapshot.epoch, snapshot.sequence, snapshot.taken))
@@ -362,6 +363,7 @@ impl SnapshotHistory {
         let mut days = BTreeSet::new();
         let mut most_copies = 0;
         let mut has_offsite = false;
+
         self.snapshots.retain(|snapshot| {
             if snapshot.replicas.is_empty() {
                 return false;
@@ -369,6 +371,7 @@ impl SnapshotHistory {
             if let Some(retired) = snapshot.retired {
                 return now.since(retired) < RETIRED_RETENTION;
             }
+
             let age = newest.since(snapshot.verified);
             let seconds = snapshot.taken.0 / 1000;
             let mut keep = false;
@@ -379,11 +382,13 @@ impl SnapshotHistory {
             if snapshot.trigger == Trigger::Restore {
                 return keep;
             }
+
             count += 1;
             keep |= count <= KEEP_LAST;
             keep |= hours.insert(seconds / HOUR.as_secs()) && age <= DAY;
             // Days are counted, so that a gap in the snapshots does not expire those before it.
             keep |= days.len() <= days_max && days.insert(seconds / DAY.as_secs());
+
             // A snapshot is never displaced by less durable ones.
             let copies = snapshot
                 .locations_outside(snapshot.node)
@@ -442,6 +447,7 @@ impl SnapshotHistory {
         } else {
             every
         };
+
         // A clock that was set back must not suspend the schedule.
         now < status.attempted || now.since(status.attempted) >= delay.min(every)
     }

@@ -99,6 +99,7 @@ impl Source {
             .get("component")
             .required(e, "the name of a component", component_name);
         let enabled = top.get("enabled").flag(e).unwrap_or(true);
+
         let given: Vec<&str> = Trigger::NAMES
             .iter()
             .filter(|name| top.get(name).is_given())
@@ -114,6 +115,7 @@ impl Source {
             let allowed = format!("exactly one of {rest} or {last}");
             e.add("document", String::new(), ValueError::new(problem, allowed));
         }
+
         let trigger = Trigger::read(top, e);
         Some(Self {
             name: name.clone(),

@@ -13,6 +13,7 @@ pub fn nearest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Opti
     if word.len() > LENGTH_MAX {
         return None;
     }
+
     let word = word.to_lowercase();
     let letters = word.chars().count();
     let near = names.into_iter().filter_map(|name| {

@@ -50,6 +50,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
             .map(Duration::from_millis)
             .ok_or_else(|| reject("is not a whole number of milliseconds"));
     }
+
     let mut total: u64 = 0;
     let mut units = DURATION_UNITS.as_slice();
     while !rest.is_empty() {
@@ -63,6 +64,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
         if !DURATION_UNITS.iter().any(|&(name, _)| name == unit) {
             return Err(reject("is not a valid duration"));
         }
+
         let at = units
             .iter()
             .position(|&(name, _)| name == unit)
@@ -71,15 +73,18 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
                     "has repeated or out-of-order units (write the largest first, as in `1h30m`)",
                 )
             })?;
+
         let millis = scale(number, units[at].1).ok_or_else(|| reject("is too long"))?;
         let millis =
             exact(millis).ok_or_else(|| reject("is not a whole number of milliseconds"))?;
         total = total
             .checked_add(millis)
             .ok_or_else(|| reject("is too long"))?;
+
         units = &units[at + 1..];
         rest = after.trim_start();
     }
+
     if units.len() == DURATION_UNITS.len() {
         return Err(reject("is not a valid duration"));
     }
@@ -93,6 +98,7 @@ pub fn format_duration(duration: Duration) -> String {
     if rest == 0 {
         return "0s".to_owned();
     }
+
     let mut text = String::new();
     for (unit, millis) in &DURATION_UNITS[1..] {
         let count = rest / millis;
@@ -163,6 +169,7 @@ pub fn round_bytes(bytes: u64) -> String {
     if bytes < 1024 {
         return format!("{bytes}B");
     }
+
     // Use integer tenths to avoid floating-point rounding up.
     let mut tenths = u128::from(bytes) * 10 / 1024;
     let mut unit = 0;

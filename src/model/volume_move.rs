@@ -97,6 +97,7 @@ impl VolumeMove {
         if mutants::is(Mutant::MoveBeatsRestore) {
             moves.sort_by_key(|volume_move| volume_move.number.saturating_sub(volume_move.epoch));
         }
+
         let mut winner = moves.pop()?;
         for loser in &moves {
             if loser.epoch != winner.epoch {
@@ -139,6 +140,7 @@ impl VolumeMove {
             },
             failover_point: None,
         };
+
         if let Some(last) = last {
             next.fence(last);
         }

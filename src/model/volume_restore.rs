@@ -202,6 +202,7 @@ impl VolumeRestore {
             self.handle_response(*node, epochs)?;
         }
         self.reachable = responses.keys().copied().collect();
+
         // A forced restore also waits if a majority responds, so that it gives up no guarantee
         // needlessly.
         let is_waived = self.is_forced && (is_late || !is_majority(&self.reachable, members));
@@ -238,6 +239,7 @@ impl VolumeRestore {
                 return Err(ProtocolError::Superseded(volume.clone()));
             }
         }
+
         if has_all {
             self.acks.insert(from);
         }

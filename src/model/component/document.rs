@@ -141,6 +141,7 @@ impl Component {
     /// parsing rejects.
     pub fn redacted(&self) -> Value {
         let mut doc = self.part(FieldSet::All);
+
         if matches!(self.workload, Workload::Command(_)) {
             for field in [
                 "volumes",
@@ -164,6 +165,7 @@ impl Component {
                 doc.remove(field);
             }
         }
+
         let mut doc = Value::Object(doc);
         doc["stop"]["grace"] = self.stop_grace().written();
         if matches!(self.kind, Kind::Job | Kind::Function)
@@ -242,6 +244,7 @@ impl Component {
     pub fn fingerprint(&self, settings: Option<&str>) -> String {
         let mut doc = self.part(FieldSet::Instance);
         doc.extend(settings.map(|mark| ("cfg".to_owned(), mark.into())));
+
         if self.has_peers() {
             // Running instances follow changes of their peers, including those that they use.
             let fixed = self
@@ -254,6 +257,7 @@ impl Component {
             );
             doc.insert("peers".to_owned(), true.into());
         }
+
         let networks = self.project_networks();
         if !networks.is_empty() {
             // Docker cannot change a container's addresses or aliases.
@@ -263,6 +267,7 @@ impl Component {
         if let Some(name) = self.fixed_container_name() {
             doc.insert("container_name".to_owned(), name.into());
         }
+
         if self.kind == Kind::Worker {
             // Hash workers like services, because a running service may be reclassified as a
             // worker.
@@ -286,6 +291,7 @@ impl Component {
                 doc.extend(value.map(|value| (field.to_owned(), value)));
             }
         }
+
         // Strings, numbers and lists can always be serialized.
         let bytes = serde_json::to_vec(&doc).unwrap_or_default();
         format!("{:016x}", hash64(&bytes))
@@ -313,6 +319,7 @@ impl Component {
         if self.kind != Kind::Service || is_server {
             return None;
         }
+
         let mut doc = self.to_doc();
         doc["kind"] = Kind::Worker.written();
         let worker = reader::read(&doc, |top, e| {
@@ -332,6 +339,7 @@ impl Component {
             fields.remove("pinned");
             fields.retain(|name, value| name != "pull" || (value != "cluster" && value != "local"));
         }
+
         merge(&mut doc, changes);
         doc
     }
@@ -346,6 +354,7 @@ impl Component {
             all.remove("pinned");
             all
         };
+
         let before = flat(self);
         let after = flat(new);
         let removed = before
@@ -374,6 +383,7 @@ pub fn merge(target: &mut Value, changes: &Value) {
         *target = changes.clone();
         return;
     };
+
     if !target.is_object() {
         *target = Value::Object(Map::new());
     }

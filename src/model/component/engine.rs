@@ -62,6 +62,7 @@ impl DeviceRequest {
                 "only one of the two fields",
             );
         }
+
         let capabilities = object.get("capabilities").with(e, words);
         Self {
             driver: object.get("driver").parsed(e, volumes::check_name),

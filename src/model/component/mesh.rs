@@ -114,6 +114,7 @@ impl ServiceDependency {
                 if before.ends_with(is_inner) || after.starts_with(is_inner) {
                     return None;
                 }
+
                 let Some(port) = after.strip_prefix(':') else {
                     return before.ends_with("http://").then_some(80);
                 };
@@ -139,6 +140,7 @@ impl Component {
         if !self.has_peers() {
             return BTreeMap::new();
         }
+
         let own = self
             .network_aliases
             .iter()
@@ -259,6 +261,7 @@ fn read_names(field: &Field<'_>, e: &mut Errors, max: usize) -> Vec<ServiceDepen
     let mut all = field.list(e, "a list of [NAME=]COMPONENT[:PORT]", parse);
     all.sort();
     all.dedup();
+
     if let Some(pair) = all.windows(2).find(|pair| pair[0].name == pair[1].name) {
         let problem = format!("contains the duplicate name {}", pair[0].name);
         field.reject(e, problem, "unique names");
@@ -277,6 +280,7 @@ fn parse(text: &str) -> Result<ServiceDependency, ValueError> {
         let allowed = "[NAME=]COMPONENT[:PORT...], such as db, db=shop-db or api:8000";
         return Err(ValueError::new("has an invalid port number", allowed));
     };
+
     let (name, component) = text.split_once('=').unwrap_or((text, text));
     let component = component_name(component)?;
     if !ServiceDependency::is_valid_name(name) {

@@ -60,11 +60,13 @@ impl NodeBinding {
             .filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok())
             .collect();
         let latest = bindings.first()?.clone();
+
         bindings.retain(|binding| {
             let shares = !binding.volumes.is_disjoint(&latest.volumes)
                 || !binding.paths.is_disjoint(&latest.paths);
             binding.named == latest.named && (binding.named.is_some() || shares)
         });
+
         let node = bindings.last().map(|earliest| earliest.node);
         let there = bindings
             .into_iter()

@@ -204,6 +204,7 @@ impl ContainerOptions {
             // `registry::access` checks who owns each port.
             publish: _,
         } = self;
+
         let mut all = Vec::new();
         let mut add = |kind, value: &str| all.push(Privilege::new(kind, value));
         if *privileged {
@@ -224,6 +225,7 @@ impl ContainerOptions {
         {
             add(PrivilegeKind::Sysctl, name);
         }
+
         for device in devices {
             add(PrivilegeKind::Device, device);
         }
@@ -236,10 +238,12 @@ impl ContainerOptions {
         if let Some(name) = runtime {
             add(PrivilegeKind::Runtime, name);
         }
+
         // The options of the `local` driver can mount any path or device of the node.
         for driver in volume_drivers {
             add(PrivilegeKind::VolumeDriver, &driver.describe());
         }
+
         let namespaces = ["pid", "ipc", "uts", "userns_mode", "cgroup"];
         for (field, mode) in namespaces
             .into_iter()
@@ -258,6 +262,7 @@ impl ContainerOptions {
                 add(PrivilegeKind::Priority, field);
             }
         }
+
         for option in security_opt {
             if !matches!(
                 option.strip_prefix("no-new-privileges"),
@@ -364,12 +369,14 @@ impl Component {
                 grace: _,
             },
         } = self;
+
         let mut all = match workload {
             Workload::Image(image) => image.privileges(),
             Workload::Command(_) => {
                 return vec![Privilege::new(PrivilegeKind::DaemonUser, "")];
             }
         };
+
         all.extend(volumes.iter().filter_map(Volume::privilege));
         all.extend(
             network
@@ -381,6 +388,7 @@ impl Component {
             let options = endpoint.network.privileges();
             all.extend(options.map(|option| Privilege::new(PrivilegeKind::Network, option)));
         }
+
         let driver = driver
             .iter()
             .filter(|name| !HARMLESS_LOG_DRIVERS.contains(&name.as_str()));
@@ -390,6 +398,7 @@ impl Component {
             .keys()
             .filter(|name| !HARMLESS_LOG_OPTIONS.contains(&name.as_str()));
         all.extend(options.map(|name| Privilege::new(PrivilegeKind::Logging, name)));
+
         all.sort();
         all.dedup();
         all

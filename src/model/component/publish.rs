@@ -33,6 +33,7 @@ impl PortMapping {
     pub fn parse(text: &str) -> Option<Self> {
         let (text, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         ["tcp", "udp"].contains(&protocol).then_some(())?;
+
         let mut parts = text.rsplitn(3, ':');
         let container_port = parts.next()?;
         let host_port = parts.next()?;
@@ -118,6 +119,7 @@ impl Component {
         if !self.workload.publishes_ports() {
             return;
         }
+
         let (problem, allowed) = if matches!(self.kind, Kind::Job | Kind::Function) {
             (
                 "is not supported for jobs and functions",

@@ -31,6 +31,7 @@ impl Component {
         self.check_global(top, e);
         self.check_published_ports(top, e);
         self.check_sleep(top, e);
+
         if self.before.as_ref() == Some(&self.name) {
             let problem = "must not refer to the component itself";
             top.get("before").reject(e, problem, "the name of a job");
@@ -51,6 +52,7 @@ impl Component {
             top.get("project")
                 .reject(e, "does not match the component's name", allowed);
         }
+
         let port = fixed_port(&self.workload, self.named_port(), &self.network);
         let order = top.get("update_order");
         if self.update_order == UpdateOrder::StartFirst {
@@ -72,6 +74,7 @@ impl Component {
             );
             per_node.reject(e, problem, "1, unless you remove the fixed host port");
         }
+
         if self.network.as_deref() == Some("none") && self.kind != Kind::Worker {
             let problem = "is supported only for workers, because services and jobs are invoked over the network";
             top.get("network")
@@ -88,6 +91,7 @@ impl Component {
                 "`false`, or remove the `network` and `publish` fields",
             );
         }
+
         let health = &self.health;
         for (field, is_given) in [
             ("health.host", health.host.is_some()),
@@ -99,6 +103,7 @@ impl Component {
                     .reject(e, problem, "omit this field, or set `health.path`");
             }
         }
+
         let is_process = matches!(self.workload, Workload::Command(_));
         for (field, is_given) in [
             ("volumes", !self.volumes.is_empty()),
@@ -156,6 +161,7 @@ impl Component {
             ("events", self.events != EventFormat::V2),
             ("dead_letter", self.dead_letter.is_some()),
         ];
+
         let mut reject = |fields: &[(&'static str, bool)], problem: &str, kind: &str| {
             for (field, _) in fields.iter().filter(|(_, is_given)| *is_given) {
                 top.get(field).reject(
@@ -165,6 +171,7 @@ impl Component {
                 );
             }
         };
+
         if matches!(self.kind, Kind::Job | Kind::Function) {
             let unsupported_fields = [
                 ("health.command", !self.health.command.is_empty()),
@@ -174,6 +181,7 @@ impl Component {
             let problem = "is not supported for jobs and functions, which do not listen on a port";
             reject(&unsupported_fields, problem, "service");
         }
+
         match self.kind {
             Kind::Service => {}
             Kind::Job => {
@@ -197,6 +205,7 @@ impl Component {
                 reject(&long_running_fields[1..], problem, "service");
             }
         }
+
         if !is_function {
             reject(&function_fields, "applies only to functions", "function");
         }
@@ -215,6 +224,7 @@ impl Component {
                 .reject(e, "is not supported for a job", allowed);
             return;
         }
+
         let others = [
             ("instances.min", self.min_instances != 1),
             ("instances.max", self.max_instances.get() != INSTANCES_MAX),
@@ -245,12 +255,14 @@ impl Component {
             top.get("memory.limit")
                 .reject(e, problem, format!("{reserve} or more"));
         }
+
         let limit = self.max_concurrency();
         if self.concurrency_target > limit {
             let problem = format!("must not exceed `concurrency.limit` ({limit})");
             top.get("concurrency.target")
                 .reject(e, problem, format!("1 to {limit}"));
         }
+
         let min = self.min_instances;
         let max = self.max_instances.get();
         if max < min {
@@ -267,6 +279,7 @@ impl Component {
                 field.reject(e, problem, "at most 1, unless you remove `singleton`");
             }
         }
+
         let stop = self.stops_after(false);
         if self.freeze_after.is_some_and(|freeze| freeze >= stop) {
             let stop = format_duration(stop);
@@ -274,6 +287,7 @@ impl Component {
             top.get("idle.freeze")
                 .reject(e, problem, format!("less than {stop}, or `never`"));
         }
+
         if self.queue_limit == 0 && min == 0 {
             let problem = "is too small to queue a request during a cold start";
             let allowed = "at least 1, or set `instances.min` to at least 1";
@@ -295,6 +309,7 @@ impl Component {
                 e.add(&format!("env.{name:.60}"), String::new(), error);
             }
         }
+
         let field = top.get("cfg");
         let mut variables: BTreeSet<&str> = self.env.keys().map(String::as_str).collect();
         let mut paths: BTreeSet<&str> = self.volumes.iter().map(|volume| &*volume.target).collect();
@@ -309,6 +324,7 @@ impl Component {
                     "variable names that are unique across `cfg` and `env`",
                 );
             }
+
             let InjectionMode::File { path, .. } = &setting.to else {
                 continue;
             };

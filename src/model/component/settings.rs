@@ -31,6 +31,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<SettingRef> {
     let name = name.required(e, "the name of a setting", str::parse::<CfgName>);
     let variable = env.parsed(e, check_target);
     let path = file.parsed(e, check_path);
+
     let name = name?;
     let to = match path {
         Some(path) => InjectionMode::File { path, variable },

@@ -33,6 +33,7 @@ pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<Volume> {
             item.parsed(e, short)
         };
         let Some(volume) = volume else { continue };
+
         if !targets.insert(volume.target.clone()) {
             item.reject(
                 e,
@@ -57,6 +58,7 @@ fn short(text: &str) -> Result<Volume, ValueError> {
     } else {
         VolumeKind::Volume
     };
+
     let within = |what: &str, error: ValueError| {
         ValueError::new(format!("has a {what} that {}", error.problem), MOUNT_SYNTAX)
     };
@@ -83,6 +85,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
         VolumeKind::Volume
     };
     let kind = object.get("type").choice(e).unwrap_or(guess);
+
     let from = if kind == VolumeKind::Tmpfs {
         if source.is_given() {
             source.reject(e, "must not be set for a tmpfs mount", "omit this field");
@@ -92,6 +95,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
         let form = "an absolute path for a bind mount, or a name for a volume";
         source.required(e, form, |text| check_source(kind, text))
     };
+
     let target = target.required(e, PATH_FORM, check_target);
     let read_only = object.get("read_only").flag(e).unwrap_or(false);
     let options = object
@@ -107,6 +111,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
             ))
         }
     });
+
     Some(Volume {
         kind,
         source: from.unwrap_or_default(),
@@ -191,6 +196,7 @@ pub(crate) fn absolute_path(text: &str) -> Result<String, ValueError> {
     if text.len() > PATH_MAX {
         return reject("is longer than 4095 bytes");
     }
+
     let segments: Vec<&str> = text
         .split('/')
         .filter(|segment| !segment.is_empty())

@@ -16,6 +16,7 @@ impl Component {
             .is_some_and(|order| !order.is_null());
         let writes = writes_to(&self.volumes, &self.image_volumes);
         let is_single = self.max_instances.get() == 1;
+
         if writes && !is_decided && is_single && self.singleton == Singleton::No {
             warnings.push(
                 "this component writes to a volume, so it defaults to one instance, and a rollout \
@@ -24,6 +25,7 @@ impl Component {
                     .to_owned(),
             );
         }
+
         if self.has_shared_writes() && !is_single && !self.is_global {
             warnings.push(format!(
                 "up to {} instances may write to the volumes at the same time; for a database, \
@@ -31,6 +33,7 @@ impl Component {
                 self.max_instances
             ));
         }
+
         if !writes
             && self.kind != Kind::Worker
             && is_single
@@ -42,6 +45,7 @@ impl Component {
                     .to_owned(),
             );
         }
+
         if self.kind == Kind::Service && self.min_instances == 0 {
             warnings.push(format!(
                 "an instance stops after being idle for {}; set `instances.min: 1` if the application relies on timers \
@@ -80,6 +84,7 @@ impl Component {
         else {
             return Vec::new();
         };
+
         let name = &self.name;
         let run = self
             .before

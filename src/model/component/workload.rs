@@ -23,6 +23,7 @@ impl Workload {
             } else if !reference.is_given() {
                 reference.reject(e, "is missing", "an image such as nginx:1");
             }
+
             let image = Image::read(Credentials::read(top, e), top, e);
             if matches!(image.pull, PullPolicy::Cluster | PullPolicy::Local)
                 && image.pinned.is_none()
@@ -33,6 +34,7 @@ impl Workload {
             }
             return Self::Image(image);
         }
+
         let image_fields = ["pinned", "pull", "credentials", "entrypoint", "init"];
         for &field in image_fields
             .iter()
@@ -44,6 +46,7 @@ impl Workload {
                 field.reject(e, "requires an image", allowed);
             }
         }
+
         let program = Command::read(top, e);
         if program.argv.first().is_some_and(String::is_empty) || command.is_empty_list() {
             command.reject(
@@ -145,6 +148,7 @@ impl Credentials {
         if !username.is_given() && !password.is_given() {
             return None;
         }
+
         let text = |text: &str| match text {
             "" => Err(ValueError::new("is empty", "a string")),
             MASK => Err(ValueError::new(

@@ -41,6 +41,7 @@ impl Claim {
         if !own.has_epochs(&self.epochs) || owners.values().any(|owner| *owner != home) {
             return Err(ProtocolError::OwnerChanged);
         }
+
         let mut base = own.epochs;
         // The last claim may have been for other volumes.
         for epochs in base.values_mut() {
@@ -72,6 +73,7 @@ impl Claim {
                 }
             }
             responses.insert(*node, epochs);
+
             if mutants::is(Mutant::NewerOfferIgnored) {
                 continue;
             }

@@ -197,6 +197,7 @@ impl Failover {
         else {
             return;
         };
+
         let agrees = |vote: &Vote| {
             vote.offer == Some(offer.id)
                 && vote.has_epochs(&offer.epochs)
@@ -204,6 +205,7 @@ impl Failover {
         };
         let agreeing = votes.iter().filter(|(_, vote)| agrees(vote));
         let agreeing = agreeing.map(|(node, _)| *node).collect();
+
         let mut voters = offer.voters.clone();
         if mutants::is(Mutant::LiveNodesVote) {
             voters.clone_from(&facts.live);
@@ -309,6 +311,7 @@ impl Failover {
         if mutants::is(Mutant::StartsAtCommit) {
             return None;
         }
+
         // A claim may have passed its last round before failover was turned off.
         let voters = match claim {
             Some(claim) => &claim.voters,
@@ -322,6 +325,7 @@ impl Failover {
                     .then_some(&offer.voters)?
             }
         };
+
         Some(Lease {
             expires: Mono(0),
             is_sealed: true,
@@ -401,6 +405,7 @@ impl Failover {
         if self.lease.is_none() && self.check_conditions(facts).is_err() {
             return None;
         }
+
         let volumes: BTreeSet<_> = offer.epochs.keys().cloned().collect();
         let is_acknowledged = self.is_acknowledged();
         if is_contested(&offer, facts.state.claim) && !is_acknowledged {
@@ -417,6 +422,7 @@ impl Failover {
                 .is_subset(&facts.held)
                 .then_some(Action::Outbid(claim));
         }
+
         if !is_acknowledged {
             return Some(Action::Poll(volumes));
         }
@@ -519,6 +525,7 @@ impl Failover {
         if usable.is_unchanged(facts) {
             return Ok((Terms::Sealed { point, lease }, None));
         }
+
         let expires = usable.taken.after(lease);
         if mutants::is(Mutant::NeverWithdraws) {
             return Ok((Terms::Timed { point, lease }, Some(expires)));
@@ -541,6 +548,7 @@ impl Failover {
         });
         let mut lease = self.lease.clone().or(new)?;
         lease.components.extend(facts.components.iter().cloned());
+
         if mutants::is(Mutant::SealedButFree) {
             return Some(lease);
         }
@@ -573,6 +581,7 @@ impl Failover {
             Some(lease) => (&lease.voters, &lease.volumes),
             None => (&facts.members, &facts.volumes),
         };
+
         Offer {
             id: OfferId {
                 number: last.map_or(0, |last| last.id.number).saturating_add(1),

@@ -68,6 +68,7 @@ impl CronExpression {
                 AWS_FORM,
             ));
         }
+
         fields.insert(0, "0");
         if (fields[DAY] == "?") == (fields[WEEKDAY] == "?") {
             return Err(ValueError::new(
@@ -99,6 +100,7 @@ impl CronExpression {
         for (position, (field, text)) in dialect.iter().zip(fields).enumerate() {
             translated.push(field.translate(position, text)?);
         }
+
         // Vixie's rule: if both day and weekday are restricted, either one may match.
         let is_restricted = |position: usize| !fields[position].starts_with(['*', '?']);
         let mut variants = Vec::new();
@@ -109,6 +111,7 @@ impl CronExpression {
             translated[WEEKDAY] = "*".to_owned();
         }
         variants.push(translated);
+
         let mut schedules = Vec::new();
         for variant in variants {
             let schedule = Schedule::try_from(variant.join(" "))
@@ -122,6 +125,7 @@ impl CronExpression {
                 schedules.push(schedule);
             }
         }
+
         if schedules.is_empty() {
             return Err(ValueError::new(
                 "has a day that does not exist in the selected months",
@@ -213,6 +217,7 @@ impl CronFieldSpec {
             None if range == item => (self.value(range)?, self.value(range)?),
             None => (self.value(range)?, self.max),
         };
+
         let (base, period) = match self.names.len() {
             0 => (self.min, self.max - self.min + 1),
             count => (1, count),
@@ -247,6 +252,7 @@ impl CronFieldSpec {
             [first, .., last] => format!(" or {first} to {last}"),
             _ => String::new(),
         };
+
         ValueError::new(
             format!(
                 "has the invalid value {item:?} in the {} field{hint}",

@@ -108,6 +108,7 @@ fn parse_missed(text: &str) -> Result<CatchUpPolicy, ValueError> {
         "all" => return Ok(CatchUpPolicy::All(MISSED_MAX)),
         _ => {}
     }
+
     let count = lower
         .strip_prefix("all:")
         .and_then(|count| count.parse().ok());
@@ -171,6 +172,7 @@ impl TriggerSection for Cron {
                 "0, or set `cron.delivery: at-least-once` to allow retries",
             );
         }
+
         let is_absolute = ["@every", "rate(", "@at"].map(|form| self.expression.starts_with(form));
         if is_absolute.contains(&true) {
             let local = [

@@ -198,6 +198,7 @@ impl TriggerSection for Http {
             let allowed = "a hostname, a path or both; use `path: /` to match every request";
             host.reject(e, "is required unless `path` is set", allowed);
         }
+
         let auth = object.get("forward_auth");
         if !auth.is_given() && !self.guards.forward_auth_headers.is_empty() {
             auth.reject(
@@ -206,11 +207,13 @@ impl TriggerSection for Http {
                 "COMPONENT[:PORT]/PATH",
             );
         }
+
         if self.options.async_retries.is_some() && !self.options.is_async {
             object
                 .get("async")
                 .reject(e, "must be `true` if `async_retries` is set", "true");
         }
+
         let RouteOptions { redirect, cors, .. } = &self.options;
         if redirect
             .as_ref()
@@ -222,6 +225,7 @@ impl TriggerSection for Http {
                 "another hostname, such as example.com",
             );
         }
+
         if self.options.cors_credentials
             && (cors.is_empty() || cors.iter().any(|origin| origin == "*"))
         {

@@ -81,6 +81,7 @@ pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, ValueError
         let name = url.rsplit('/').next().unwrap_or_default();
         return parse_queue(name, false).map(|_| url);
     }
+
     let name = if prefix {
         text
     } else {
@@ -109,6 +110,7 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
             "http(s)://HOST[:PORT][/PATH], at most 1024 bytes",
         ))
     };
+
     let Some(rest) = text
         .strip_prefix("https://")
         .or_else(|| text.strip_prefix("http://"))
@@ -118,6 +120,7 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
     if text.len() > URL_MAX {
         return reject("is too long");
     }
+
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     if host.contains('@') {
         return reject("must not contain credentials (use `sqs.credentials`)");

@@ -45,10 +45,12 @@ pub(super) fn parse(text: &str) -> Result<String, ValueError> {
             "parameters in braces, as in /todos/{id}",
         ));
     }
+
     if !text.contains(['{', '}']) {
         return address::parse_prefix(text);
     }
     address::parse_prefix(&text.replace(['{', '}'], "_"))?;
+
     let reject = |problem: String| {
         let allowed = "parameters that are whole segments, as in /todos/{id} or /files/{path+}";
         Err(ValueError::new(problem, allowed))
@@ -59,6 +61,7 @@ pub(super) fn parse(text: &str) -> Result<String, ValueError> {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
     };
+
     let path = text.strip_suffix('/').unwrap_or(text);
     let mut names = BTreeSet::new();
     for segment in path
@@ -72,6 +75,7 @@ pub(super) fn parse(text: &str) -> Result<String, ValueError> {
             return reject(format!("has the duplicate parameter `{name}`"));
         }
     }
+
     if path.contains("+}/") {
         return reject(
             "must not have path segments after a greedy parameter such as `{path+}`".to_owned(),

@@ -148,12 +148,14 @@ impl TriggerSection for Sqs {
                 .get("window")
                 .reject(e, "has no effect without batches", allowed);
         }
+
         if self.credentials.is_some() && self.endpoint.is_none() && self.region.is_none() {
             let problem = "is required if `sqs.credentials` is set";
             object
                 .get("region")
                 .reject(e, problem, "a region such as eu-central-1");
         }
+
         let differs = |region: &&str| self.region.as_deref() != Some(*region);
         if let Some(region) = region_of(&self.queue).filter(differs) {
             let problem = format!("does not match the region in the queue URL ({region})");
