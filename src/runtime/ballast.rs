@@ -43,6 +43,7 @@ impl BallastFile {
         if self.0.exists() || self.free().is_none_or(|free| free < FREE_MIN) {
             return;
         }
+
         let taken = File::create(&self.0)
             .and_then(|file| Ok(fallocate(file, FallocateFlags::empty(), 0, SIZE)?));
         if let Err(error) = taken {

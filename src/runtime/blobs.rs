@@ -168,6 +168,7 @@ impl BlobStore {
         if hash.finish().as_ref() != digest.0 {
             return Err(BlobError::Damaged(digest));
         }
+
         file.as_file().sync_all()?;
         file.persist(self.path(digest)).map_err(io::Error::from)?;
         Ok(File::open(&self.0)?.sync_all()?)
@@ -191,9 +192,11 @@ impl BlobStore {
         if !dir.exists() {
             let archive = File::open(self.path(digest))?;
             self.check_free_space(archive.metadata()?.len())?;
+
             let new = tempfile::tempdir_in(&self.0)?;
             // A user of this host may have the same ID as the owner of an uploaded file.
             fs::set_permissions(&new, fs::Permissions::from_mode(0o700))?;
+
             let mut archive = tar::Archive::new(io::BufReader::new(archive));
             // Do not preserve the archive's mtimes: they are constant, which would defeat a web
             // server's cache validation.
@@ -201,11 +204,13 @@ impl BlobStore {
             // A private file must stay readable by its owner. Only root can give files away.
             archive.set_preserve_ownerships(rustix::process::geteuid().is_root());
             archive.unpack(&new)?;
+
             rustix::fs::syncfs(File::open(&new)?).map_err(io::Error::from)?;
             // Ignore a failed rename if a concurrent instance start has already unpacked the same
             // archive.
             fs::rename(&new, &dir).or_else(|error| dir.exists().then_some(()).ok_or(error))?;
         }
+
         let content = std::path::absolute(dir.join(CONTENT_ENTRY))?;
         if content.symlink_metadata()?.is_symlink() {
             Err(io::Error::other("the archive root is a symbolic link").into())
@@ -223,6 +228,7 @@ impl BlobStore {
             let digest = path
                 .file_stem()
                 .and_then(|name| Digest::from_hex(name.to_str()?));
+
             let blob = digest.map_or_else(|| path.clone(), |digest| self.path(digest));
             let time = blob
                 .metadata()
@@ -230,6 +236,7 @@ impl BlobStore {
                 .ok()
                 .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             let is_old = time.is_none_or(|time| now.since(Wall(0).after(time)) >= after);
+
             if is_old && digest.is_none_or(|digest| !needed.contains(&digest)) {
                 removed += usize::from(digest.is_some() && blob == path);
                 // Ignore errors: the next sweep retries the removal.

@@ -65,10 +65,12 @@ pub async fn query_job(
             );
         }
         let request = request.body(Empty::<Bytes>::new()).ok()?;
+
         let stream = TcpStream::connect(address).await.ok()?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .ok()?;
+
         let response = async {
             let (head, body) = sender.send_request(request).await.ok()?.into_parts();
             let body = Limited::new(body, RESULT_MAX)
@@ -78,6 +80,8 @@ pub async fn query_job(
                 .to_bytes();
             state(id, &head.headers, &body)
         };
+
+        // The connection must be polled for the response to arrive, and may end before it is read.
         tokio::pin!(response, connection);
         tokio::select! {
             biased;
@@ -85,6 +89,7 @@ pub async fn query_job(
             _ = &mut connection => response.await,
         }
     };
+
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchanged).await;
     response.ok().flatten()
 }
@@ -93,6 +98,7 @@ fn state(id: &str, headers: &HeaderMap, body: &[u8]) -> Option<JobState> {
     if headers.get(DELIVERY_ID)? != id {
         return None;
     }
+
     let Some(code) = headers.get(EXIT_CODE) else {
         return Some(JobState::Running);
     };

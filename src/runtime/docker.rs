@@ -141,12 +141,14 @@ impl DockerRuntime {
             .call("info", LONG_TIMEOUT, async |docker| docker.info().await)
             .await
             .map_err(|error| error.at(Phase::Start))?;
+
         // `--gpus` needs only this hook, which Docker does not report.
         let has_hook = || Path::new("/usr/bin/nvidia-container-runtime-hook").exists();
         let labels = engine_labels(
             &info,
             client.is_local() && on_disk(has_hook).await == Some(true),
         );
+
         let data_root = if client.is_local() {
             info.docker_root_dir.map(PathBuf::from)
         } else {
@@ -156,6 +158,7 @@ impl DockerRuntime {
         let volumes_dir = on_disk(move || volumes_dir.filter(|dir| dir.is_dir()))
             .await
             .flatten();
+
         let shared = Arc::new(Shared {
             data_root,
             volumes_dir,
@@ -184,6 +187,7 @@ impl DockerRuntime {
             exited_before_adoption: std::sync::OnceLock::new(),
             closed: CancellationToken::new(),
         });
+
         maelstrom_io::telemetry::spawn_critical("docker-events", events::run(Arc::clone(&shared)));
         Ok(Self(shared))
     }
@@ -437,12 +441,14 @@ impl Runtime for DockerRuntime {
             if !self.0.client.is_local() {
                 return None;
             }
+
             let instance = self.0.table.get(id)?;
             // Skip containers with host networking, where the list would include the sockets of
             // unrelated processes.
             let pid = Some(instance.pid()).filter(|pid| *pid != 0 && !instance.is_on_host())?;
             let list_sockets = move || listening::of_network(pid);
             let mut found = tokio::task::spawn_blocking(list_sockets).await.ok()??;
+
             // With `IP_FREEBIND`, a container can listen on any address, to which the node would
             // then send its requests.
             let is_plain = |address: &SocketAddr| {
@@ -455,6 +461,7 @@ impl Runtime for DockerRuntime {
                     is_plain(address) || create::has_ip(&inspected, address.ip().to_canonical())
                 });
             }
+
             Some(found)
         })
     }
@@ -470,6 +477,7 @@ impl Runtime for DockerRuntime {
                 .table
                 .get(id)
                 .filter(|instance| instance.is_on_host() && self.0.client.is_local());
+
             // Inspecting a container's sockets requires root and the same PID namespace as the
             // engine.
             let pid = instance.and_then(|instance| {
@@ -483,6 +491,7 @@ impl Runtime for DockerRuntime {
             let Some(pid) = pid else {
                 return Ok(());
             };
+
             let pids = move || {
                 tree::with_descendants(pid)
                     .into_iter()
@@ -639,6 +648,7 @@ impl Shared {
             return Err(unknown(id));
         };
         let container = instance.container().ok_or_else(|| unknown(id))?;
+
         let mut frozen = instance.frozen.lock().await;
         if instance.is_stopping() {
             return Err(unknown(id));
@@ -646,6 +656,7 @@ impl Shared {
         if *frozen != FreezeState::Thawed {
             return Ok(());
         }
+
         if let Some(freezer) = self.freezer(instance.pid(), container) {
             match freezer.freeze().await {
                 Ok(()) => {
@@ -660,6 +671,7 @@ impl Shared {
                 }
             }
         }
+
         let call = self.client.call("pause", LONG_TIMEOUT, async |docker| {
             docker.pause_container(container).await
         });
@@ -716,6 +728,7 @@ async fn thaw(shared: &Shared, container: &str, frozen: &mut FreezeState) -> Res
             }
         }
     }
+
     *frozen = FreezeState::Thawed;
     Ok(())
 }

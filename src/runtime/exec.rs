@@ -47,6 +47,7 @@ pub(super) fn arguments(
             None => [entrypoint, &exec.command].concat(),
         };
     }
+
     // The runtime sets the variables, because every user of the host can read a command line.
     exec.env.clear();
     let exec = serde_json::json!(exec).to_string();
@@ -90,6 +91,7 @@ impl InstanceSpec {
                 component.labels.clear();
             }
         }
+
         Ok(Self {
             component: Arc::new(component),
             version: TEMPORARY_VERSION.to_owned(),

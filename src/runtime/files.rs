@@ -151,6 +151,7 @@ impl InstanceFiles {
         if !has_files && names.is_none() && !spec.keeps_container() {
             return Ok(SettingsFiles::default());
         }
+
         let placed = self.write(root, spec, reader).and_then(|mut placed| {
             if let Some(names) = names {
                 let dir = root.join(spec.id.as_str()).join(MESH_DIR);
@@ -160,6 +161,7 @@ impl InstanceFiles {
             }
             Ok(placed)
         });
+
         if placed.is_err() {
             self.remove(&spec.id);
         }
@@ -181,6 +183,7 @@ impl InstanceFiles {
             FileAccess::Daemon => (0o700, 0o400),
             FileAccess::Anyone => (0o755, 0o444),
         };
+
         let instance_dir = root.join(spec.id.as_str());
         let named = instance_dir.join(NAMED_SETTINGS_DIR);
         let placed = instance_dir.join("placed");
@@ -197,11 +200,13 @@ impl InstanceFiles {
                 fs::set_permissions(dir, fs::Permissions::from_mode(dir_mode))?;
             }
         }
+
         let mut all = SettingsFiles::default();
         for setting in &spec.cfg {
             let InjectionMode::File { path, variable } = &setting.to else {
                 continue;
             };
+
             let file = if path.starts_with('/') {
                 let file = placed.join(all.files.len().to_string());
                 all.files.push((file.clone(), path.clone()));
@@ -210,6 +215,7 @@ impl InstanceFiles {
                 all.dir = Some(named.clone());
                 named.join(path)
             };
+
             let mut open = fs::OpenOptions::new()
                 .write(true)
                 .create_new(true)
@@ -217,6 +223,7 @@ impl InstanceFiles {
                 .open(&file)?;
             open.write_all(&setting.value)?;
             open.set_permissions(fs::Permissions::from_mode(file_mode))?;
+
             all.variables.extend(
                 variable
                     .iter()
@@ -288,6 +295,7 @@ impl InstanceFiles {
         let _changing = self.changing.lock();
         create_root(root)?;
         fs::set_permissions(root, fs::Permissions::from_mode(0o700))?;
+
         let dir = self.parking_dir(id)?;
         fs::create_dir_all(&dir)?;
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
@@ -304,6 +312,7 @@ impl InstanceFiles {
                 InjectionMode::Variable(_) => None,
             })
             .collect();
+
         let variables = files
             .iter()
             .filter_map(|(path, variable)| Some((variable.as_ref()?.clone(), (*path).clone())));
@@ -375,6 +384,7 @@ fn create_root(root: &Path) -> io::Result<()> {
     {
         _ = fs::remove_dir_all(root).or_else(|_| fs::remove_file(root));
     }
+
     match fs::DirBuilder::new().mode(0o700).create(root) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}

@@ -73,12 +73,14 @@ impl Freezer {
             if container.is_empty() || !path.contains(container) || path.contains("..") {
                 continue;
             }
+
             // With --init or a nested systemd, the process may be in a child of the container's
             // cgroup.
             let end = path.find(container).map_or(path.len(), |at| {
                 path[at..].find('/').map_or(path.len(), |slash| at + slash)
             });
             let path = path[..end].trim_start_matches('/');
+
             if group.controllers.iter().any(|name| name == "freezer") {
                 return Some(Self::of(&root.join("freezer").join(path), false));
             }
@@ -124,6 +126,7 @@ impl Freezer {
             let reason = "timed out waiting for the cgroup to freeze";
             Err(io::Error::new(io::ErrorKind::TimedOut, reason))
         });
+
         if result.is_err() {
             self.thaw()?;
         }

@@ -88,6 +88,7 @@ impl InstanceSpec {
                 .flatten()
                 .for_each(|word| *word = with_settings(word, &cfg));
         }
+
         Self {
             id,
             component,
@@ -126,6 +127,7 @@ fn with_settings(word: &str, cfg: &[SettingValue]) -> String {
         );
         std::str::from_utf8(&setting?.value).ok()
     };
+
     let mut parts = word.split("$(");
     let mut filled = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -261,6 +263,7 @@ impl fmt::Display for InstanceExit {
             (false, Some(code)) => write!(f, "exited with code {code}"),
             (false, None) => f.write_str("exited with an unknown exit code"),
         }?;
+
         match &self.architectures {
             Some((image, machine)) => write!(
                 f,

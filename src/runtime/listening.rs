@@ -73,11 +73,13 @@ pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -
     if open.is_empty() {
         return Ok(());
     }
+
     for pid in pids() {
         for (number, inode) in descriptors(pid) {
             if !open.remove(&inode) {
                 continue;
             }
+
             let process = pidfd_open(pid, PidfdFlags::empty())?;
             let socket = pidfd_getfd(process, number, PidfdGetfdFlags::empty())?;
             // The descriptor may have been reused for another socket.
@@ -104,6 +106,7 @@ pub(super) fn check_owner(
         // Skip the ownership check, because socket information is unavailable.
         return Ok(());
     }
+
     candidates.retain(|listener| {
         let ip = listener.address.ip().to_canonical();
         listener.address.port() == address.port() && (ip.is_unspecified() || ip == address.ip())
@@ -111,10 +114,12 @@ pub(super) fn check_owner(
     if candidates.is_empty() {
         return Err(CheckError::NotListening(address));
     }
+
     candidates.retain(|listener| !trusted_users.contains(&listener.user));
     if candidates.is_empty() {
         return Ok(());
     }
+
     let own: BTreeSet<u64> = pids().iter().flat_map(sockets).collect();
     match candidates
         .iter()
@@ -234,6 +239,7 @@ pub fn advise(
         // connection fails and is tried again.
         ip.is_unspecified() || ip == expected.ip()
     };
+
     if listening.is_empty()
         || listening
             .iter()
@@ -241,6 +247,7 @@ pub fn advise(
     {
         return PortDiagnosis::Wait;
     }
+
     let is_outside =
         |found: &&SocketAddr| !(is_container && found.ip().to_canonical().is_loopback());
     let outside: Vec<SocketAddr> = listening.iter().filter(is_outside).copied().collect();
@@ -249,6 +256,7 @@ pub fn advise(
     if let Some(found) = outside.iter().find(|found| found.port() == expected.port()) {
         return PortDiagnosis::Use(with_port(*found, expected));
     }
+
     let ports: BTreeSet<u16> = outside.iter().map(SocketAddr::port).collect();
     let first = ports.first().copied();
     let text = |port: u16| {

@@ -184,6 +184,7 @@ impl Log {
         let lost = std::mem::take(&mut waiting.lost);
         waiting.bytes = 0;
         drop(waiting);
+
         stored.write(self, earlier);
         stored.lost += lost;
         stored.write(self, lines);
@@ -199,6 +200,7 @@ impl LogWriter {
         }
         let Some(first) = ready.first() else { return };
         let count = ready.len() as u64;
+
         if self.lost > 0 {
             let text = format!(
                 "{} preceding lines could not be written to the log",
@@ -212,6 +214,7 @@ impl LogWriter {
             };
             ready.insert(0, gap);
         }
+
         let shared = &log.shared;
         let running = *shared.running.lock();
         match self.segments.write(&ready, running, shared.retention.bytes) {
@@ -226,6 +229,7 @@ impl LogWriter {
                 self.lost += count;
             }
         }
+
         let write = shared.writes.fetch_add(1, Ordering::SeqCst) + 1;
         shared
             .followers
@@ -269,6 +273,7 @@ impl LogStore {
             .recursive(true)
             .mode(0o700)
             .create(&dir)?;
+
         let running = retention::stored_running_time(&dir);
         let shared = Shared {
             dir,
@@ -348,10 +353,12 @@ impl LogStore {
             waiting.lost += 1;
             return;
         }
+
         waiting.bytes += line.text.len();
         waiting.lines.push(line);
         let is_first = waiting.lines.len() == 1;
         drop(waiting);
+
         // Only the first buffered line schedules a flush, which covers the rest.
         if is_first && tokio::runtime::Handle::try_current().is_ok() {
             telemetry::spawn("log", on_disk(move || drop(log.stored())));
@@ -422,6 +429,7 @@ impl LogStore {
             })
         });
         let log = Arc::clone(log);
+
         if open.logs.len() > OPEN_MAX {
             open.close_oldest(&log);
         }
@@ -442,6 +450,7 @@ impl OpenLogs {
             let waiting = log.waiting.lock();
             waiting.lines.is_empty().then_some(waiting.used)
         };
+
         let oldest = self
             .logs
             .iter()
@@ -461,6 +470,7 @@ fn split(line: Line, into: &mut Vec<Line>) {
         into.push(Line { text, ..line });
         return;
     }
+
     for mut part in text.split('\n') {
         part = part.strip_suffix('\r').unwrap_or(part);
         loop {

@@ -155,6 +155,7 @@ impl MeshNames {
                 Ipv4Addr::new(127, 128, 0, u8::try_from(number).unwrap_or(u8::MAX))
             }
         };
+
         let words = match &component.workload {
             Workload::Image(image) => [&image.entrypoint[..], &image.command].concat(),
             Workload::Command(command) => command.argv.clone(),
@@ -165,6 +166,7 @@ impl MeshNames {
                 .copied()
                 .chain(words.iter().map(String::as_str))
         };
+
         let others = component
             .uses
             .iter()
@@ -180,6 +182,7 @@ impl MeshNames {
                 .chain(texts().flat_map(|text| dependency.ports_in(text)))
                 .collect(),
         });
+
         let invokes = component.kind == Kind::Function && !variables.contains_key(LAMBDA_VARIABLE);
         let names = Self {
             callees: callees.collect(),
@@ -236,6 +239,7 @@ impl MeshNames {
                 let prefix = dependency.variable_prefix();
                 let host = format!("{prefix}_HOST");
                 let set = spec.variables();
+
                 // Set the `_PORT` variable only if the user has not pointed `_HOST` elsewhere,
                 // where the mesh port would be wrong.
                 if set.get(&*host).is_none_or(|host| *host == dependency.name) {
@@ -244,11 +248,13 @@ impl MeshNames {
                 all.push((host, address.to_string()));
             }
         }
+
         let url = |address| format!("http://{address}:{CALL_PORT}");
         all.extend(
             self.invoke_api
                 .map(|at| (LAMBDA_VARIABLE.to_owned(), url(at))),
         );
+
         let set = spec.variables();
         all.retain(|(name, _)| !set.contains_key(&**name) && !name.starts_with("MAELSTROM_"));
         all
@@ -270,11 +276,13 @@ impl MeshNames {
                 })?;
             }
         }
+
         if matches!(spec.component.workload, Workload::Command(_)) {
             let mut hosts = String::new();
             for (dependency, address) in self.hosts(spec) {
                 _ = writeln!(hosts, "{address} {}", dependency.name);
             }
+
             // Strip mesh names from the host's entries, since some resolvers return the addresses
             // of all matching lines.
             let is_ours = |word: &str| {
@@ -287,10 +295,12 @@ impl MeshNames {
                 let words = line.split_whitespace().filter(|word| !is_ours(word));
                 _ = writeln!(hosts, "{}", words.collect::<Vec<_>>().join(" "));
             }
+
             fs::write(dir.join(HOSTS), hosts)?;
             let readable = fs::Permissions::from_mode(0o644);
             fs::set_permissions(dir.join(HOSTS), readable)?;
         }
+
         if self.has_names() && !self.is_on_host {
             let is_shared = is_on_shared_network(&spec.component);
             let network = match &spec.component.workload {
@@ -303,6 +313,7 @@ impl MeshNames {
             };
             write_dns_table(dir, &table)?;
         }
+
         // Write last and atomically: the daemon serves any directory containing this record.
         let bytes = serde_json::to_vec(self)?;
         atomic_file::write(&dir.join(NAMES_FILE), &bytes, Durability::Buffered)

@@ -101,6 +101,7 @@ pub async fn wait_ready(
     let mut last = None;
     let mut has_warned = false;
     let mut closed_until = Duration::ZERO;
+
     loop {
         tries += 1;
         let subject = subject();
@@ -110,6 +111,7 @@ pub async fn wait_ready(
         let Err(new) = subject.attempt(allowed).await else {
             return Ok(());
         };
+
         let is_cut_off = allowed < subject.health.timeout && started.elapsed() >= allowed;
         let seen = match last.take() {
             Some(previous) if is_cut_off => previous,
@@ -122,6 +124,7 @@ pub async fn wait_ready(
             tries,
             time,
         };
+
         if time + delay >= limit {
             return Err(error);
         }
@@ -132,6 +135,7 @@ pub async fn wait_ready(
             has_warned = true;
             on_warning(&error);
         }
+
         last = Some(error.seen);
         sleep(delay).await;
         // Back off by 25 %: with an open port, the delay reaches its cap after 100 ms.
@@ -235,6 +239,7 @@ pub async fn postgres(address: SocketAddr) -> Result<(), CheckError> {
     const STARTUP: &[u8] = b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0";
     // The PostgreSQL error field for SQLSTATE 57P03 (`cannot_connect_now`).
     const STARTING: &[u8] = b"\0C57P03\0";
+
     let query = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         stream.write_all(STARTUP).await.ok()?;
@@ -247,6 +252,7 @@ pub async fn postgres(address: SocketAddr) -> Result<(), CheckError> {
         .ok()
         .flatten()
         .unwrap_or_default();
+
     if response
         .windows(STARTING.len())
         .any(|part| part == STARTING)
@@ -306,6 +312,7 @@ impl ProbeTarget {
         for (name, value) in &self.health.headers {
             request = request.header(name, value);
         }
+
         let request = request.body(Empty::<Bytes>::new())?;
         let status = exchange(stream, request).await?.status;
         if status.is_success() || status.is_redirection() {

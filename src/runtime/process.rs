@@ -116,6 +116,7 @@ impl ProcessRuntime {
             .create(&instances);
         created
             .map_err(|error| failed(format!("cannot create {}: {error}", instances.display())))?;
+
         Ok(Self(Arc::new(Inner {
             instances,
             reserve: BallastFile::new(data_dir),
@@ -184,6 +185,7 @@ impl Runtime for ProcessRuntime {
                 .as_ref()
                 .map_or(Duration::ZERO, |_| spec.component.start_timeout);
             progress(Progress::Creating);
+
             // Kill the process if this future is canceled. Otherwise it could appear after `stop`
             // has found nothing and the caller has assumed that it is gone.
             let is_abandoned = CancellationToken::new();
@@ -199,6 +201,7 @@ impl Runtime for ProcessRuntime {
                 }
                 started
             };
+
             let started = tokio::time::timeout(START_TIMEOUT + copy_time, on_disk(start))
                 .await
                 .map_err(|_| RuntimeError {

@@ -44,6 +44,7 @@ impl SupervisorKey {
             let reason = format!("cannot read or create {}: {error}", path.display());
             RuntimeError::new(Phase::Start, reason)
         };
+
         let mut key = [0; 32];
         match fs::read(&path) {
             Ok(stored) if stored.len() == key.len() => key.copy_from_slice(&stored),
@@ -55,6 +56,7 @@ impl SupervisorKey {
                 atomic_file::write(&path, &key, Durability::Buffered).map_err(failed)?;
             }
         }
+
         Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &key)))
     }
 
@@ -98,6 +100,7 @@ pub(super) fn may_mount() -> Result<(), &'static io::Error> {
         let why = stderr.trim().rsplit(": ").next().unwrap_or_default();
         Err(io::Error::other(why))
     };
+
     let found = FOUND.get_or_init(|| {
         probe().inspect_err(|why| {
             tracing::warn!(%why,
@@ -155,10 +158,12 @@ pub(super) fn config(
         max_body,
         ..
     } = component;
+
     let mut config = json!({
         "listen": place.listen, "is_listening": place.is_listening, "exit_file": place.exit_file,
         "calls": calls, "secret": place.secret,
     });
+
     if *kind == Kind::Function {
         config["function"] = json!({
             "name": name,
@@ -173,6 +178,7 @@ pub(super) fn config(
             "is_metadata_blocked": place.is_metadata_blocked,
         });
     }
+
     config["kind"] = match kind {
         Kind::Function => "function".into(),
         Kind::Job | Kind::Service | Kind::Worker => "job".into(),

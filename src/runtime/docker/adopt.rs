@@ -18,6 +18,7 @@ use crate::{AdoptedInstance, RunningInstance};
 
 pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, CallError> {
     let _no_freeze = shared.freeze_locks.for_adoption().await;
+
     let mut all = Vec::new();
     let mut exited = Vec::new();
     let mut running = BTreeSet::new();
@@ -39,6 +40,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             );
             continue;
         };
+
         if !is_running(&listed) || parking::is_unclaimed(shared, &id) {
             let is_handled = shared.retained.contains(&container) && !shared.files.contains(&id);
             if !is_handled && let Some(entry) = shared.table.insert(&id) {
@@ -69,6 +71,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             }
             Err(error) => return Err(error),
         };
+
         let port = label(LABEL_PORT)
             .and_then(|port| port.parse().ok())
             .unwrap_or(0);
@@ -76,6 +79,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             exited.push(id);
             continue;
         };
+
         let started = RunningInstance {
             address: create::address(&inspected, port),
             handle: container,
@@ -95,6 +99,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             frozen,
         });
     }
+
     _ = shared.exited_before_adoption.set(exited);
     shared
         .files
@@ -111,6 +116,7 @@ pub(super) async fn warn_about_foreign(shared: &Shared) {
     let Ok(listed) = shared.client.list_labelled(labels).await else {
         return;
     };
+
     let is_foreign = |container: &&ContainerSummary| {
         let labels = container.labels.as_ref();
         is_running(container)
@@ -131,6 +137,7 @@ pub(super) async fn of_other_nodes(shared: &Shared) -> Result<Vec<String>, CallE
     let own = shared.owner.node.to_string();
     let cluster = format!("{LABEL_CLUSTER}={}", shared.owner.cluster);
     let listed = shared.client.list_labelled(vec![cluster]).await?;
+
     let is_other = |container: &&ContainerSummary| {
         let labels = container.labels.as_ref();
         is_running(container) && labels.is_some_and(|labels| labels.get(LABEL_NODE) != Some(&own))
@@ -162,14 +169,17 @@ async fn take_over(
             None
         };
     };
+
     _ = instance.container.set(container.to_owned());
     if let Some(port) = create::host_port(inspected, port) {
         shared.table.claim_port(&instance, port);
     }
     let state = inspected.state.clone().unwrap_or_default();
     _ = instance.pid.set(state.pid.unwrap_or(0));
+
     let is_frozen = find_frozen(shared, &instance, container, state.paused == Some(true)).await;
     shared.capture(&instance, inspected, false);
+
     let mut ended = instance.set_started();
     if state.running == Some(false) {
         // The container exited between the list and inspect calls.

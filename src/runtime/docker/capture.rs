@@ -160,6 +160,7 @@ pub(super) async fn follow(
     let Some(container) = instance.container() else {
         return;
     };
+
     let [started, finished] = [&state.started_at, &state.finished_at]
         .map(|time| time.as_deref().and_then(Wall::parse).unwrap_or_default());
     let mut position = if is_new {
@@ -172,6 +173,7 @@ pub(super) async fn follow(
         // The output of earlier runs has expired.
         position.0.iter_mut().for_each(|it| it.advance(finished));
     }
+
     let has_tty = instance.has_tty.get().copied();
     let mut retry = RetryBackoff::new(RETRY);
     loop {
@@ -194,6 +196,7 @@ pub(super) async fn follow(
                 break;
             }
         }
+
         if position != before {
             retry.reset();
         }
@@ -202,6 +205,7 @@ pub(super) async fn follow(
             () = retry.wait() => {}
         }
     }
+
     instance.captured.cancel();
 }
 
@@ -251,6 +255,7 @@ async fn read(
         .timestamps(true)
         .since(since)
         .build();
+
     let docker = shared.client.docker();
     let has_tty = match has_tty {
         Some(known) => known,
@@ -260,6 +265,7 @@ async fn read(
             Err(_) => return ReadOutcome::Closed,
         },
     };
+
     let messages = if has_tty {
         tty_logs::open(&shared.client, container, follow, since)
             .try_flatten_stream()
@@ -268,12 +274,14 @@ async fn read(
         docker.logs(container, Some(options)).boxed()
     };
     let mut chunks = messages.ready_chunks(BATCH_LINES_MAX);
+
     let component = id.component();
     let mut skip = DuplicateFilter {
         until: *position,
         passed: [0; 2],
     };
     let mut reassembler = Reassembler::default();
+
     loop {
         let chunk = chunks.next().await;
         let mut end = chunk.is_none().then_some(ReadOutcome::Closed);
@@ -297,10 +305,12 @@ async fn read(
             let (at, stream, bytes) = parse(&output, position.latest());
             reassembler.push(at, stream, bytes, &mut records);
         }
+
         // Only the final pass stores incomplete lines. Otherwise the next pass rereads them.
         if end.is_some() && !follow {
             records.extend(reassembler.0.iter_mut().filter_map(Option::take));
         }
+
         let mut lines = Vec::with_capacity(records.len());
         for (at, stream, bytes) in records {
             if skip.is_known(stream, at) {
@@ -317,12 +327,14 @@ async fn read(
         for (at, stream, _) in reassembler.0.iter().flatten() {
             position.0[index(*stream)].begin(*at);
         }
+
         if !lines.is_empty() {
             let logs = Arc::clone(&shared.logs);
             let component = component.clone();
             // Waiting loses no output: Docker buffers unread lines during a disk stall.
             on_disk(move || logs.append(&component, lines)).await;
         }
+
         if let Some(end) = end {
             return end;
         }
@@ -337,6 +349,7 @@ fn parse(output: &LogOutput, last: Wall) -> (Wall, Stream, &[u8]) {
         | LogOutput::StdIn { message }
         | LogOutput::Console { message } => (Stream::Stdout, message),
     };
+
     if let Some(space) = bytes.iter().take(40).position(|byte| *byte == b' ')
         && let Ok(time) = std::str::from_utf8(&bytes[..space])
         && let Some(at) = Wall::parse(time)

@@ -32,6 +32,7 @@ pub(super) async fn run(
         attach_stderr: Some(true),
         ..ExecConfig::default()
     };
+
     let command = command.join(" ");
     let code = tokio::time::timeout(limit, execute(shared, container, config)).await;
     match code {
@@ -59,6 +60,7 @@ async fn execute(
     let started = shared.client.call("exec", SHORT_TIMEOUT, async |docker| {
         docker.start_exec(&id, None).await
     });
+
     let mut tail = Vec::new();
     if let StartExecResults::Attached { mut output, .. } = started.await? {
         while let Some(Ok(chunk)) = output.next().await {
@@ -69,6 +71,7 @@ async fn execute(
     let output = String::from_utf8_lossy(&tail)
         .trim()
         .replace(char::is_control, " ");
+
     let mut retry = RetryBackoff::new(POLL_BACKOFF);
     loop {
         retry.wait().await;

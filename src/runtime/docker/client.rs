@@ -109,6 +109,7 @@ impl Client {
             Some(path) if path.starts_with('/') => format!("unix://{path}"),
             Some(other) => other.to_owned(),
         };
+
         let docker = open(&host)?;
         ping(&host, &docker).await?;
         Ok(Self {
@@ -152,6 +153,7 @@ impl Client {
             let response = tokio::time::timeout(HEARTBEAT_TIMEOUT, docker.ping()).await;
             response.is_err()
         };
+
         loop {
             tokio::time::sleep(HEARTBEAT).await;
             if is_silent().await && is_silent().await {
@@ -210,6 +212,7 @@ impl Client {
             .await
             .ok()??
             .ok()?;
+
         let memory = stats.memory_stats.unwrap_or_default();
         // Exclude reclaimable page cache. The key differs between cgroup v2 and v1.
         let files = memory.stats.unwrap_or_default();
@@ -352,6 +355,7 @@ fn explain(host: &str, operation: &str, error: &Error) -> CallError {
         unavailable = false;
         format!("Docker operation `{operation}` failed: {error}")
     };
+
     CallError {
         status,
         message,

@@ -122,6 +122,7 @@ impl VolumeCopier {
                 result => Some(result?),
             });
         }
+
         Ok(volume::produce(move |output| {
             dirs.iter().try_for_each(|dir| match dir {
                 Some(dir) => archive::write(dir, output),

@@ -142,6 +142,7 @@ pub(super) fn body(
         );
         return Err(RuntimeError::new(Phase::Start, reason));
     }
+
     let limit = component.memory_limit.map(signed);
     let mut host_config = HostConfig {
         memory: limit,
@@ -169,6 +170,7 @@ pub(super) fn body(
         init: image.init.then_some(true),
         ..options(&image.container, component.uses_host_network())
     };
+
     for volume in component
         .volumes
         .iter()
@@ -178,12 +180,14 @@ pub(super) fn body(
     }
     let container = &image.container;
     add_volume_drivers(container, &mut host_config);
+
     let (host, domain) = qualified_hostname(component)
         .and_then(|name| name.split_once('.'))
         .unzip();
     let mut hostname = host.or(container.hostname.as_deref()).map(str::to_owned);
     // In /etc/hosts, it would hide the service from a command such as `psql -h db`.
     hostname.take_if(|name| spec.is_temporary() && component.peer_names().contains_key(name));
+
     // A temporary container runs next to the instance that has the ports.
     if !spec.is_temporary() {
         for mapping in &container.publish {
@@ -198,6 +202,7 @@ pub(super) fn body(
             });
         }
     }
+
     let mut exposed: BTreeSet<_> = host_config
         .port_bindings
         .iter()
@@ -207,6 +212,7 @@ pub(super) fn body(
     if component.locality().is_direct() {
         exposed.extend(component.declared_ports().map(|port| format!("{port}/tcp")));
     }
+
     Ok(ContainerCreateBody {
         exposed_ports: (!exposed.is_empty()).then(|| exposed.into_iter().collect()),
         image: Some(image.resolved_reference()),
@@ -256,6 +262,7 @@ fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
         let all: Vec<_> = items.into_iter().collect();
         (!all.is_empty()).then_some(all)
     }
+
     let ulimits = container.ulimits.iter().filter_map(|(name, text)| {
         let (soft, hard) = ulimit(text).ok()?;
         Some(ResourcesUlimits {
@@ -264,6 +271,7 @@ fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
             hard: Some(hard),
         })
     });
+
     let devices = container.devices.iter().map(|text| {
         let mut parts = text.split(':').map(str::to_owned);
         DeviceMapping {
@@ -272,6 +280,7 @@ fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
             cgroup_permissions: parts.next(),
         }
     });
+
     let gpus = container.gpus.iter().map(|request| DeviceRequest {
         driver: request.driver.clone(),
         count: request
@@ -282,6 +291,7 @@ fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
         capabilities: given(request.capabilities.clone()).map(|all| vec![all]),
         options: given(request.options.clone()).map(|pairs| pairs.into_iter().collect()),
     });
+
     HostConfig {
         readonly_rootfs: container.read_only.then_some(true),
         privileged: container.privileged.then_some(true),
@@ -339,6 +349,7 @@ fn dropped_capabilities(container: &ContainerOptions, is_on_host: bool) -> Vec<S
     const NET_RAW: &str = "NET_RAW";
     let mut dropped = container.cap_drop.clone();
     let mut named = container.cap_add.iter().chain(&container.cap_drop);
+
     // iptables and network discovery need raw sockets, and only an admin can grant these.
     let manages_network = container.privileged
         || is_on_host
@@ -376,6 +387,7 @@ pub(super) fn add_mesh_names(
     let variables = names.variables(spec, port).into_iter();
     let env = body.env.get_or_insert_default();
     env.extend(variables.map(|(name, value)| format!("{name}={value}")));
+
     let host_config = body.host_config.get_or_insert_default();
     let hosts = names
         .hosts(spec)
@@ -384,10 +396,12 @@ pub(super) fn add_mesh_names(
         .extra_hosts
         .get_or_insert_default()
         .extend(hosts);
+
     // Mount the socket's directory instead of the socket itself, because the socket is recreated
     // whenever the daemon restarts.
     let mounts = host_config.mounts.get_or_insert_default();
     mounts.push(read_only(dir, MESH_MOUNT_PATH));
+
     Some(supervisor::calls(
         names,
         Some(Path::new(MESH_MOUNT_PATH)),
@@ -407,6 +421,7 @@ pub(super) fn add_supervisor(
 ) {
     let component = &*spec.component;
     wrap_command(body, SUPERVISOR, component, metadata);
+
     let host_config = body.host_config.get_or_insert_default();
     let config = match &mesh_config {
         Some(mesh_config) if !component.kind.is_supervised() || spec.is_temporary() => {
@@ -422,6 +437,7 @@ pub(super) fn add_supervisor(
     body.env
         .get_or_insert_default()
         .push(format!("{}={config}", supervisor::VARIABLE));
+
     if component.kind == Kind::Function {
         // Lambda extensions bind their telemetry listeners to these hostnames.
         let names = ["sandbox", "sandbox.localdomain"].map(|name| format!("{name}:127.0.0.1"));
@@ -430,6 +446,7 @@ pub(super) fn add_supervisor(
             .get_or_insert_default()
             .extend(names);
     }
+
     mounts_of(body).push(read_only(binary, SUPERVISOR));
 }
 
@@ -453,6 +470,7 @@ pub(super) fn command_line<'a>(
     let Workload::Image(image) = &component.workload else {
         return (&[], &[]);
     };
+
     // As in Docker, overriding the entrypoint also discards the image's command. AWS Lambda images
     // take the handler as their command.
     let (entrypoint, default): (&[_], &[_]) = match &image.entrypoint[..] {
@@ -478,10 +496,12 @@ pub(super) fn add_parking_socket(
         wrap_command(body, PARKING_SUPERVISOR, component, metadata);
         mounts.push(read_only(binary, PARKING_SUPERVISOR));
     }
+
     body.cmd
         .get_or_insert_default()
         .insert(0, PARKED_ARG.to_owned());
     mounts_of(body).extend(mounts);
+
     body.labels
         .get_or_insert_default()
         .insert(LABEL_PARKED.to_owned(), "true".to_owned());
@@ -510,6 +530,7 @@ pub(super) fn add_settings(body: &mut ContainerCreateBody, settings_files: &Sett
         .iter()
         .map(|dir| read_only(dir, SETTINGS_MOUNT_PATH));
     mounts_of(body).extend(files.chain(dir));
+
     let env = body.env.get_or_insert_default();
     env.extend(
         settings_files
@@ -566,6 +587,7 @@ fn env(spec: &InstanceSpec, owner: &InstanceOwner, port: u16) -> Vec<String> {
     {
         env.push(format!("HOSTNAME={name}"));
     }
+
     env.push(format!("MAELSTROM_COMPONENT={}", component.name));
     env.push(format!("MAELSTROM_INSTANCE_ID={}", spec.id));
     env.push(format!("MAELSTROM_VERSION={}", spec.version));
@@ -592,6 +614,7 @@ fn labels<'a>(
         (LABEL_NAME, name.to_owned()),
         (LABEL_RETAINED, String::new()),
     ];
+
     let users = spec
         .component
         .labels
@@ -637,6 +660,7 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
         // `files` volumes are mounted later, once their contents have been fetched.
         VolumeKind::Files => return,
     };
+
     let mut mount = Mount {
         target: Some(target.clone()),
         source,
@@ -656,6 +680,7 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
     } else if options == NOCOPY {
         mount.volume_options.get_or_insert_default().no_copy = Some(true);
     }
+
     host_config.mounts.get_or_insert_default().push(mount);
 }
 
@@ -672,6 +697,7 @@ fn log_config(component: &Component, default_driver: &str) -> Option<HostConfigL
     } else if log.driver.is_none() && options.is_empty() {
         return None;
     }
+
     Some(HostConfigLogConfig {
         typ: Some(driver.to_owned()),
         config: Some(options.into_iter().collect()),
@@ -685,6 +711,7 @@ pub(super) fn address(inspected: &ContainerInspectResponse, port: u16) -> Socket
     if mode == HOST {
         return (Ipv4Addr::LOCALHOST, port).into();
     }
+
     let wanted = if mode == "default" { "bridge" } else { mode };
     let Some(networks) = inspected
         .network_settings

@@ -29,6 +29,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
             docker.inspect_registry_image(name, login).await
         })
     };
+
     let login = login::find(image, &reference).await;
     let mut response = query(login.clone().map(|login| login.credentials)).await;
     if login.is_some_and(|login| login.is_from_node)
@@ -39,6 +40,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         // Retry anonymously, as pulls do.
         response = query(None).await;
     }
+
     let is_absent = response.as_ref().is_err_and(CallError::is_missing);
     let why = match response {
         Ok(found) => match found.descriptor.digest.filter(|digest| is_digest(digest)) {
@@ -62,6 +64,8 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
             reference.registry
         ),
     };
+
+    // Fall back to this node's own image, unless the definition asks for the registry's.
     if image.pinned.is_some() || image.pull == PullPolicy::Always {
         return Err(RuntimeError {
             unavailable: !is_absent,
@@ -81,6 +85,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         );
         return Err(RuntimeError::new(Phase::Pull, reason));
     };
+
     local_image::keep(client, image, &digest, &digest).await;
     Ok(ImageDigest {
         digest,

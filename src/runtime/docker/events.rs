@@ -43,6 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             reason = listen(&shared, &mut lost, &mut retry) => (reason, false),
             reason = shared.client.hangs() => (reason, true),
         };
+
         if is_hanging || (!lost && shared.client.reconnect().await.is_err()) {
             let error = shared.client.set_lost();
             if !lost && !report_lost(&shared, &reason, error).await {
@@ -50,9 +51,11 @@ pub(super) async fn run(shared: Arc<Shared>) {
             }
             lost = true;
         }
+
         if lost && !reconnect(&shared, &mut retry).await {
             return;
         }
+
         // Back off, so that an event stream that keeps failing immediately does not cause a busy
         // loop.
         retry.wait().await;
@@ -63,11 +66,13 @@ pub(super) async fn run(shared: Arc<Shared>) {
 async fn report_lost(shared: &Arc<Shared>, reason: &str, error: CallError) -> bool {
     tracing::warn!(reason, "lost the connection to Docker");
     parking::discard_all(shared);
+
     // Thaw all containers: on startup Docker kills them (unless live-restore is enabled) and would
     // hang on frozen ones. Survivors keep running until they are frozen again.
     for instance in shared.table.running() {
         thaw_for_termination(instance).await;
     }
+
     let lost = RuntimeEvent::Disconnected(error.message);
     shared.events.send(lost).await.is_ok()
 }
@@ -106,6 +111,7 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
         .build();
     let docker = shared.client.docker();
     let mut events = Box::pin(docker.events(Some(options)));
+
     let mut reconciling = Box::pin(tokio::time::sleep(FIRST_RECONCILE_DELAY));
     let (done, mut checked) = tokio::sync::mpsc::channel::<Result<(), CallError>>(1);
     let mut is_reconnected = false;
@@ -160,16 +166,19 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
     else {
         return;
     };
+
     // Ignore events from an earlier container with the same name, which may still be undergoing
     // removal.
     if actor.id.is_none() || instance.container() != actor.id.as_deref() {
         return;
     }
+
     // Each of these events makes a parked container unusable. Discarding it also makes it exit, so
     // that `docker stop` does not wait for its timeout.
     if parking::discard(shared, &instance.id) {
         return;
     }
+
     match event.action.as_deref() {
         Some("oom") => oom_killed(shared, instance),
         Some("die") => died(
@@ -211,15 +220,19 @@ pub(super) async fn own_exit(shared: &Shared, id: &InstanceId) -> Option<(String
         ))
         .filters(&filters.into_iter().collect())
         .build();
+
     let call = shared.client.call("events", SHORT_TIMEOUT, async |docker| {
         docker.events(Some(options)).try_collect::<Vec<_>>().await
     });
+
     let events = call.await.ok()?.into_iter().filter_map(|event| {
         let attributes = event.actor?.attributes?;
         let name = attributes.get("name")?;
         let is_own = *name == container_name(id) || attributes.get(LABEL_NAME) == Some(name);
         is_own.then_some((event.action?, attributes))
     });
+
+    // The process exited by itself only if `die` is the sole event since its last start.
     let last_run = events.rev().take_while(|(action, _)| action != "start");
     let [(action, mut attributes)] = <[_; 1]>::try_from(last_run.collect::<Vec<_>>()).ok()?;
     (action == "die").then_some(())?;
@@ -233,6 +246,7 @@ fn died(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
     if !shared.retained.contains(&container) || instance.is_stopping() {
         return ended(shared, instance, code);
     }
+
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-died", async move {
         drop(instance.frozen.lock().await);
@@ -258,6 +272,7 @@ fn oom_killed(shared: &Arc<Shared>, instance: Arc<Instance>) {
     if instance.is_oom_pending.swap(true, Ordering::AcqRel) {
         return;
     }
+
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-oom", async move {
         tokio::time::sleep(OOM_SURVIVAL_TIME).await;
@@ -265,6 +280,7 @@ fn oom_killed(shared: &Arc<Shared>, instance: Arc<Instance>) {
         let Some(container) = instance.container() else {
             return;
         };
+
         // Ask Docker, because the `die` event of a busy engine can be seconds late.
         let found = shared.client.inspect(container).await.ok();
         let has_exited = found.and_then(|found| found.state?.running) == Some(false);
@@ -299,6 +315,7 @@ fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
         let Some(container) = instance.container() else {
             return;
         };
+
         let Ok(found) = shared.client.inspect(container).await else {
             return;
         };
@@ -357,6 +374,7 @@ pub(super) async fn reconcile(shared: &Arc<Shared>) -> Result<(), CallError> {
     // mistaken for an exited one.
     let running = shared.table.running();
     let listed = list(shared, &shared.owner).await?;
+
     for instance in running {
         let found = listed
             .iter()
@@ -370,6 +388,8 @@ pub(super) async fn reconcile(shared: &Arc<Shared>) -> Result<(), CallError> {
             None => ended(shared, instance, None),
         }
     }
+
+    // Before adoption, the table lacks the containers of the previous daemon.
     if shared.adopted.load(Ordering::Acquire) {
         for stray in listed {
             end_stray(shared, &stray);
@@ -388,11 +408,13 @@ pub(super) fn end_stray(shared: &Arc<Shared>, stray: &ContainerSummary) {
     if is_dormant || matches!(stray.state, Some(State::REMOVING)) {
         return;
     }
+
     // An instance has an entry from before its start until after its exit, so this one is not in use.
     // The new entry keeps its next start waiting.
     let Some(entry) = shared.table.insert(&id) else {
         return;
     };
+
     tracing::info!(instance = %id, "stopping an orphaned container");
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-remove", async move {

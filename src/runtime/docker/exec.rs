@@ -31,12 +31,14 @@ pub(super) async fn start(
     let instance = shared.table.get(&spec.id).ok_or(ExecError::ContainerGone)?;
     let container = instance.container().ok_or(ExecError::ContainerGone)?;
     instance.wait_for_snapshot().await;
+
     if shared.client.is_local() {
         try_on_disk(static_supervisor).await?;
     } else {
         let copy = || copy_supervisor(shared, container);
         instance.has_supervisor.get_or_try_init(copy).await?;
     }
+
     let metadata = instance.image.get().cloned().unwrap_or_default();
     let (entrypoint, command) = command_line(&spec.component, &metadata);
     let env = exec
@@ -60,6 +62,7 @@ pub(super) async fn start(
         attach_stderr: Some(true),
         ..ExecConfig::default()
     };
+
     let started = shared.client.call("exec", SHORT_TIMEOUT, async |docker| {
         let created = docker.create_exec(container, config).await?;
         docker.start_exec(&created.id, None).await
@@ -94,6 +97,7 @@ async fn copy_supervisor(shared: &Shared, container: &str) -> Result<(), ExecErr
         std::fs::read(&path).map_err(|error| ExecError::SupervisorUnreadable(path, error))
     });
     let archive = archive(&read.await?)?;
+
     let options = UploadToContainerOptionsBuilder::new().path("/").build();
     let copied = shared.client.call("copy", LONG_TIMEOUT, async |docker| {
         let body = bollard::body_full(archive.into());
@@ -113,6 +117,7 @@ fn archive(program: &[u8]) -> io::Result<Vec<u8>> {
     header.set_gid(0);
     header.set_mtime(0);
     header.set_size(program.len() as u64);
+
     archive.append_data(
         &mut header,
         EXEC_SUPERVISOR.trim_start_matches('/'),

@@ -52,6 +52,7 @@ async fn install(program: &str, rules: &[String]) -> io::Result<()> {
     {
         return Ok(());
     }
+
     for rule in rules {
         if run(program, "--check", rule).await.is_err() {
             run(program, "--insert", rule).await?;
@@ -67,10 +68,12 @@ async fn run(program: &str, action: &str, rule: &str) -> io::Result<()> {
     let found = std::env::split_paths(&path)
         .map(|dir| dir.join(program))
         .find(|file| file.is_file());
+
     let mut command = Command::new(found.unwrap_or_else(|| program.into()));
     command.env("PATH", path);
     command.args(["--wait", "10", "-t", "mangle", action]);
     command.args(rule.split(' ')).args(["-j", "DROP"]);
+
     let output = command.stdin(Stdio::null()).output().await?;
     if output.status.success() {
         return Ok(());

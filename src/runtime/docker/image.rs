@@ -82,6 +82,7 @@ impl ImageCache {
         if is_fixed && let Some(metadata) = known(&self.0.lock()) {
             return Ok(metadata);
         }
+
         let metadata = read(&client.inspect_image(&name).await?);
         if is_fixed {
             let mut cache = self.0.lock();
@@ -120,11 +121,13 @@ fn read(found: &ImageInspect) -> ImageMetadata {
     let Some(config) = &found.config else {
         return ImageMetadata::default();
     };
+
     let ports = config
         .exposed_ports
         .iter()
         .flatten()
         .filter_map(|port| port.strip_suffix("/tcp")?.parse().ok());
+
     let check = config.healthcheck.as_ref().and_then(|check| {
         let (kind, words) = check.test.as_deref()?.split_first()?;
         let command = match kind.as_str() {
@@ -136,6 +139,7 @@ fn read(found: &ImageInspect) -> ImageMetadata {
                 .collect(),
             _ => return None,
         };
+
         // Zero selects the default.
         let positive = |value: Option<i64>| u64::try_from(value?).ok().filter(|value| *value > 0);
         let time = |nanos| positive(nanos).map(Duration::from_nanos);
@@ -149,6 +153,7 @@ fn read(found: &ImageInspect) -> ImageMetadata {
             patience: tries.saturating_add(time(check.start_period).unwrap_or_default()),
         })
     });
+
     ImageMetadata {
         id: found.id.clone().unwrap_or_default(),
         ports: ports.collect(),

@@ -39,12 +39,14 @@ pub(super) async fn load(
     else {
         return Err(failed("not pinned to a manifest digest".to_owned()));
     };
+
     blobs.fetch(Artifact::Image(digest), progress).await?;
     let store = blobs.store().clone();
     let manifest = on_disk(move || store.manifest(digest))
         .await
         .flatten()
         .ok_or_else(|| failed(format!("{digest} is not an image manifest")))?;
+
     let index = json!([{
         "Config": manifest.config.hex(),
         "RepoTags": [tag.to_string()],
@@ -55,6 +57,7 @@ pub(super) async fn load(
         .iter()
         .map(|digest| (digest.hex(), blobs.store().path(*digest)));
     let archive = archive(files.collect(), index.to_string().into());
+
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
     let call = client.call("load", LOAD_TIMEOUT, async |docker| {
         let docker = bollard::Docker::clone(&docker).with_timeout(LOAD_TIMEOUT);
@@ -64,11 +67,14 @@ pub(super) async fn load(
     let Err(error) = call.await else {
         return Ok(());
     };
+
     // With the containerd store, concurrent loads race to create the tag. It is derived from the
     // digest, so the winner has loaded the same image.
     if error.message.contains("AlreadyExists: image") {
         return Ok(());
     }
+
+    // Docker may have rejected a corrupt blob, which the next attempt would otherwise load again.
     if !error.unavailable {
         let store = blobs.store().clone();
         on_disk(move || {
@@ -114,6 +120,7 @@ fn entry<S: Stream<Item = io::Result<Bytes>>>(
         header.set_cksum();
         Bytes::copy_from_slice(header.as_bytes())
     });
+
     let padding = zeros(size.next_multiple_of(BLOCK) - size);
     let head = stream::iter([head]);
     let padding = stream::iter([Ok(padding)]);

@@ -54,6 +54,7 @@ impl ProjectNetworks {
     pub async fn inventory(&self) -> Result<Inventory, RuntimeError> {
         let shared = &self.0;
         let mut inventory = Inventory::default();
+
         let mut routes = host_routes(shared);
         for network in list(shared).await? {
             routes.retain(|route| subnets::<Ipv4Net>(&network).all(|subnet| subnet != *route));
@@ -64,12 +65,14 @@ impl ProjectNetworks {
             });
         }
         inventory.routes = routes.into_iter().map(IpNet::V4).collect();
+
         let cluster = shared.owner.cluster.to_string();
         for container in shared.client.list_labelled(Vec::new()).await? {
             let label = |key: &str| container.labels.as_ref()?.get(key);
             if label(LABEL_CLUSTER) == Some(&cluster) && instance_of(&container).is_some() {
                 continue;
             }
+
             let attached = if is_running(&container) {
                 container.network_settings.as_ref()
             } else {

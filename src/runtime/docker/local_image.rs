@@ -16,6 +16,7 @@ pub(super) async fn find(client: &Client, image: &Image) -> Option<Image> {
         named.id.filter(|id| id == digest)?;
         keep(client, image, digest, digest).await;
     }
+
     Some(Image {
         reference: kept,
         pinned: None,
@@ -29,6 +30,7 @@ pub(super) async fn keep(client: &Client, image: &Image, digest: &str, found: &s
     let Some(kept) = kept(image, digest) else {
         return;
     };
+
     let tag = kept.tag.clone().unwrap_or_default();
     let repository = ImageRef { tag: None, ..kept }.to_string();
     let options = TagImageOptionsBuilder::new()

@@ -83,12 +83,14 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
     let file = dir.join("config.json");
     // A read error is not reported, because most nodes have no Docker `config.json`.
     let text = on_disk(move || std::fs::read(file).ok()).await??;
+
     let permits = Arc::clone(
         LOOKUPS
             .lock()
             .entry(registry.to_owned())
             .or_insert_with(|| Arc::new(Semaphore::new(LOOKUPS_MAX))),
     );
+
     let lookup = async {
         let permit = permits.acquire_owned().await.ok()?;
         let registry = registry.to_owned();
@@ -102,6 +104,7 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
         thread.ok()?;
         response.await.ok()?
     };
+
     let found = tokio::time::timeout(HELPER_TIMEOUT, lookup).await;
     found
         .inspect_err(|_| tracing::warn!(registry, "the Docker credential helper timed out"))
@@ -115,6 +118,7 @@ fn stored(config: &[u8], registry: &str) -> Option<DockerCredentials> {
     } else {
         registry
     };
+
     let normalized = normalize(config);
     match docker_credential::get_credential_from_reader(
         normalized.as_deref().unwrap_or(config),
@@ -139,6 +143,7 @@ fn normalize(config: &[u8]) -> Option<Vec<u8>> {
         .as_str()
         .is_some_and(|name| !name.is_empty());
     let logins = config.get_mut("auths")?.as_object_mut()?;
+
     if has_store {
         logins.clear();
     }

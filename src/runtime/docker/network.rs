@@ -72,6 +72,7 @@ impl PrivateNetwork {
                 docker.inspect_network(name, None).await
             })
         };
+
         let mut found = find().await;
         if found.as_ref().is_err_and(CallError::is_missing) {
             let _guard = self.creation_lock.lock().await;
@@ -92,6 +93,7 @@ impl PrivateNetwork {
                 found = found.map_err(|error| created.err().unwrap_or(error));
             }
         }
+
         let has_ipv6 = found
             .as_ref()
             .is_ok_and(|network| network.enable_ipv6 == Some(true));
@@ -114,6 +116,7 @@ impl PrivateNetwork {
             Err(error) if error.unavailable => return Err(error),
             Err(error) => error.to_string(),
         };
+
         if is_internal {
             return Err(CallError::other(why));
         }
@@ -147,6 +150,7 @@ impl PrivateNetwork {
             }
             return Ok(());
         }
+
         let blocked = firewall::filter(&format!("{BRIDGE_PREFIX}+"), has_ipv6).await;
         blocked.map_err(|error| {
             CallError::other(format!(
@@ -187,6 +191,7 @@ async fn make(client: &Client, name: &str, is_internal: bool) -> Result<(), Call
         options: Some(options.into_iter().collect()),
         ..NetworkCreateRequest::default()
     };
+
     let call = client.call("create network", LONG_TIMEOUT, async |docker| {
         docker.create_network(request).await
     });

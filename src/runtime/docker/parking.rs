@@ -76,6 +76,7 @@ impl ParkedContainers {
         let Workload::Image(image) = &component.workload else {
             return false;
         };
+
         let mut volumes = component.volumes.iter();
         component.kind != Kind::Worker
             && component.named_volumes().next().is_none()
@@ -102,6 +103,7 @@ impl ParkedContainers {
                 .table
                 .insert(&spec.id)
                 .ok_or_else(|| failed("the instance already exists"))?;
+
             let created = Box::pin(create_parked(&shared, spec, &instance)).await;
             let added = created.and_then(|parked| {
                 let mut state = shared.pool.state.lock();
@@ -174,6 +176,7 @@ pub(super) async fn claim(
             None => return Ok(None),
         }
     };
+
     if parked.matches(spec) && parked.revalidate(shared).await && !is_canceled() {
         let mut state = shared.pool.state.lock();
         if state.parked.contains_key(&spec.id) && parked.unpark(shared).is_ok() {
@@ -181,6 +184,7 @@ pub(super) async fn claim(
             return Ok(Some((Arc::clone(&parked.instance), parked.address)));
         }
     }
+
     discard(shared, &spec.id);
     Err(unusable())
 }
@@ -191,6 +195,7 @@ pub(super) fn discard(shared: &Arc<Shared>, id: &InstanceId) -> bool {
     let Some(parked) = state.parked.remove(id) else {
         return false;
     };
+
     state.discarded.truncate(DISCARDED_MAX - 1);
     state.discarded.push_front(id.clone());
     remove(shared, Arc::clone(&parked.instance));
@@ -270,9 +275,11 @@ async fn create_parked(
     {
         return Err(failed("the image is not present on this node"));
     }
+
     let progress: ProgressCallback = Arc::new(drop);
     let (mut reply, _never_canceled) = oneshot::channel();
     let mut plan = start::prepare(shared, &spec, instance, None, &progress, &mut reply).await?;
+
     let dir = shared.files.create_parking_dir(&spec.id).map_err(failed)?;
     let listener = listen(&dir).map_err(failed)?;
     create::add_parking_socket(
@@ -282,6 +289,7 @@ async fn create_parked(
         &spec.component,
         &plan.metadata,
     );
+
     let host_config = plan.body.host_config.get_or_insert_default();
     let is_on_shared_network = host_config.network_mode.as_deref() == Some(SHARED_NETWORK);
     let sources: Vec<PathBuf> = spec
@@ -301,6 +309,7 @@ async fn create_parked(
         .map(PathBuf::from)
         .collect();
     let inodes = inodes(&sources).await;
+
     let (inspected, address) =
         start::launch(shared, &spec, instance, plan, &progress, &mut reply).await?;
     let accepted = timeout(
@@ -311,6 +320,7 @@ async fn create_parked(
     let Ok(Some(Ok((connection, _)))) = accepted else {
         return Err(failed("maelstrom-supervisor did not connect to maelstromd"));
     };
+
     Ok(Parked {
         spec,
         instance: Arc::clone(instance),
@@ -360,6 +370,7 @@ fn remove(shared: &Arc<Shared>, instance: Arc<Instance>) {
         if let Some(container) = instance.container() {
             release_with_retries(&shared, container).await;
         }
+
         // No exit event is emitted, because the instance never started.
         let _: bool = instance.set_ended(None);
         shared.files.remove(&instance.id);

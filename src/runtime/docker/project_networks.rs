@@ -130,6 +130,7 @@ impl Endpoints {
         let Locality::Direct(project) = component.locality() else {
             return Ok(endpoints);
         };
+
         for endpoint in component.endpoints() {
             let owner = NetworkOwner {
                 node: shared.owner.node,
@@ -138,6 +139,7 @@ impl Endpoints {
             };
             endpoints.start = Some(Arc::clone(&shared.network.starts));
             let (id, subnet) = ensure(shared, &owner).await?;
+
             let mut settings = EndpointSettings::default();
             // A temporary container runs next to the instance that has the address and the names.
             if !spec.is_temporary() {
@@ -155,9 +157,11 @@ impl Endpoints {
                             ..EndpointIpamConfig::default()
                         });
             }
+
             endpoints.settings.push((id, settings));
             endpoints.subnets.insert(owner.network.name, subnet);
         }
+
         if let Some((id, settings)) = endpoints.settings.first().cloned() {
             body.host_config.get_or_insert_default().network_mode = Some(id.clone());
             body.networking_config = Some(NetworkingConfig {
@@ -217,6 +221,7 @@ async fn ensure(shared: &Shared, owner: &NetworkOwner) -> Result<(String, Ipv4Ad
                 return Ok((network.id.clone().unwrap_or_default(), subnet.network()));
             }
         }
+
         if attempts.next().is_none() {
             return Err(failure);
         }
@@ -258,6 +263,7 @@ async fn pools(shared: &Shared) -> Result<Vec<Ipv4Net>, CallError> {
     if let Some(pool) = shared.network.pool.get() {
         return Ok(vec![*pool]);
     }
+
     let call = shared
         .client
         .call("info", LONG_TIMEOUT, async |docker| docker.info().await);
@@ -334,6 +340,7 @@ async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> 
     // The release has stopped their services. If another container keeps one, that matters only
     // if the subnets overlap.
     _ = remove_all(shared, is_replaced).await;
+
     // The plan checks this too, but a project can fail over to another node.
     let mut routes = host_routes(shared).into_iter().map(IpNet::V4);
     if let Some(route) = routes.find(|route| wanted.overlaps(route)) {
@@ -342,6 +349,7 @@ async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> 
             wanted.name
         )));
     }
+
     let existing = list(shared).await?;
     let given = wanted.subnets.iter();
     let mut config: Vec<_> = given.map(|it| ipam_config(it.subnet, it.gateway)).collect();
@@ -352,6 +360,7 @@ async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> 
         config.push(ipam_config(subnet.into(), None));
         subnet
     };
+
     let bridges: Vec<_> = existing.iter().filter_map(bridge).collect();
     let suffix = free_suffix(subnet, &bridges)
         .ok_or_else(|| CallError::other("this node has too many networks".to_owned()))?;
@@ -361,6 +370,7 @@ async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> 
         BRIDGE_NAME_OPTION.into(),
         format!("{BRIDGE_PREFIX}{suffix}"),
     );
+
     // Labels for a project's own proxy refer to a network by name.
     let is_free = !wanted.name.starts_with(SHARED_NETWORK)
         && existing
@@ -389,6 +399,7 @@ async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> 
         labels: Some(labels.map(|(key, value)| (key.to_owned(), value)).into()),
         ..NetworkCreateRequest::default()
     };
+
     let call = shared
         .client
         .call("create network", LONG_TIMEOUT, async |docker| {

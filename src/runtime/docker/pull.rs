@@ -57,6 +57,7 @@ impl ImagePuller {
             .map(|login| (login.username.clone(), login.password.clone()));
         let key = (image.resolved_reference(), login);
         let mut state = self.join(client, image, key);
+
         loop {
             let now = state.borrow_and_update().clone();
             if let Some(result) = now.result {
@@ -98,9 +99,11 @@ impl ImagePuller {
         {
             return state.clone();
         }
+
         let (sender, state) = watch::channel(PullState::default());
         pulls.insert(key.clone(), state.clone());
         drop(pulls);
+
         let all = Arc::clone(&self.running);
         let client = Arc::clone(client);
         let image = image.clone();
@@ -119,6 +122,7 @@ impl ImagePuller {
                 (PullPolicy::Cluster, Err(error)) => Err(error),
                 _ => fetch(&client, &image, &sender).await,
             };
+
             // Remove the entry before publishing the result, so that later callers start a new
             // pull.
             all.lock().remove(&key);
@@ -163,6 +167,7 @@ async fn fetch_with(
     let credentials = login.map(|login| login.credentials.clone());
     let docker = client.docker();
     let mut lines = docker.create_image(Some(options), None, credentials);
+
     let mut layers = LayerProgress::default();
     let mut lost = std::pin::pin!(client.lost());
     loop {
@@ -226,6 +231,7 @@ fn explain(
     if call.unavailable {
         return call.at(Phase::Pull);
     }
+
     let text = if let Error::DockerStreamError { error } = error {
         error
     } else {
@@ -242,6 +248,7 @@ fn explain(
 fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str) -> String {
     let lowercase = text.to_lowercase();
     let has = |words: &[&str]| words.iter().any(|word| lowercase.contains(word));
+
     if is_unreachable(text) {
         return format!(
             "cannot pull image {image}: registry {registry} is unreachable; check the network, or \
@@ -372,6 +379,7 @@ impl LayerProgress {
         let (Some(layer), Some(status)) = (&line.id, &line.status) else {
             return;
         };
+
         let number = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok());
         let detail = line.progress_detail.as_ref();
         let entry = self.0.entry(layer.clone()).or_default();

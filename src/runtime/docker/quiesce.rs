@@ -50,8 +50,10 @@ pub fn run_thaw_watchdog(budget: Duration, controls: &[PathBuf]) {
         _ = io::copy(&mut io::stdin(), &mut io::sink());
         drop(sender);
     });
+
     // Report readiness. If that fails, the daemon is gone and stdin is closed too.
     _ = writeln!(io::stdout());
+
     let mut delay = budget.saturating_add(WATCHDOG_GRACE);
     loop {
         let is_daemon_alive = closed.recv_timeout(delay) == Err(RecvTimeoutError::Timeout);
@@ -164,6 +166,7 @@ impl Quiescence {
         let path = shared.freeze_locks.file.clone();
         let file = try_on_disk(move || File::create(path)).await?;
         let file = flock(file, File::try_lock_shared).await?;
+
         let mut starts = Vec::new();
         for lock in shared.freeze_locks.of(names) {
             starts.push(lock.write_owned().await);
@@ -175,6 +178,7 @@ impl Quiescence {
             instances: Vec::new(),
             _starts: starts,
         };
+
         for instance in instances(shared, &this.writers) {
             let guard = Arc::clone(&instance.frozen).lock_owned().await;
             instance
@@ -182,6 +186,7 @@ impl Quiescence {
                 .send_modify(|sequence| *sequence += 1);
             this.instances.push((instance, guard));
         }
+
         let freezers = this.writers.iter().map(|writer| &writer.freezer);
         let running: Vec<_> = freezers
             .filter(|freezer| !freezer.is_frozen())
@@ -210,6 +215,7 @@ impl Quiescence {
     pub(super) async fn finish(mut self, shared: &Shared, names: &[String]) -> io::Result<()> {
         self.check_frozen()?;
         self.thaw();
+
         let current = writers(shared, names).await?;
         match current.iter().find(|writer| !self.writers.contains(writer)) {
             Some(new) => Err(io::Error::other(format!(
@@ -239,10 +245,12 @@ impl Quiescence {
                 tracing::warn!(%error, ?freezer, "cannot unpause a frozen container after a snapshot");
             }
         }
+
         if let Some(mut watchdog) = self.watchdog.take() {
             // Kill it before its stdin closes, or it could thaw an instance that is frozen next.
             _ = watchdog.start_kill();
         }
+
         for (instance, _guard) in self.instances.drain(..) {
             instance
                 .snapshot_sequence
@@ -271,12 +279,14 @@ async fn writers(shared: &Shared, names: &[String]) -> io::Result<Vec<Writer>> {
         .await
         .map_err(io::Error::other)?;
     let containers: BTreeSet<_> = listed.into_iter().map(|writer| writer.container).collect();
+
     let mut writers = Vec::new();
     for name in containers {
         let container = match shared.client.inspect(&name).await {
             Err(error) if error.is_missing() => continue,
             result => result.map_err(io::Error::other)?,
         };
+
         // A container that has exited or waits for its restart has no process.
         let Some(pid @ 1..) = container.state.and_then(|state| state.pid) else {
             continue;
@@ -319,6 +329,7 @@ async fn spawn_watchdog(freezers: &[Freezer], budget: Duration, lock: File) -> i
         .stderr(lock)
         .kill_on_drop(true)
         .spawn()?;
+
     let ready = child
         .stdout
         .as_mut()

@@ -55,6 +55,7 @@ fn find_listeners(init_pid: i64, signal: &str) -> SignalTargets {
     if !SignalDisposition::read(init_pid, signal).is_some_and(drops_signal) {
         return SignalTargets::Init;
     }
+
     let mut found = Vec::new();
     let mut next = tree::children(init_pid);
     for _ in 0..PROCESSES_MAX {
@@ -66,6 +67,7 @@ fn find_listeners(init_pid: i64, signal: &str) -> SignalTargets {
             None => {}
         }
     }
+
     if found.is_empty() {
         SignalTargets::Unhandled
     } else {
@@ -83,6 +85,7 @@ pub(super) async fn end(pids: &[i32], signal: &str) {
             tracing::debug!(?pid, %error, "cannot signal a container process");
         }
     }
+
     let is_running = |pid: &i32| tree::stat(*pid).is_some_and(|stat| stat.state != 'Z');
     while pids.iter().any(is_running) {
         tokio::time::sleep(POLL_INTERVAL).await;

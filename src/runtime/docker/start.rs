@@ -62,6 +62,7 @@ pub(super) async fn start(
         }
         Err(error) => return drop(reply.send(Err(error))),
     };
+
     let undelivered = match result {
         Ok(address) => {
             let started = RunningInstance {
@@ -79,6 +80,7 @@ pub(super) async fn start(
         }
         Err(error) => Some((reply, error)),
     };
+
     // No exit event is emitted, because the instance never started.
     let _: bool = instance.set_ended(None);
     // Search for it if Docker has not returned an ID, since the create call may still be in
@@ -87,6 +89,7 @@ pub(super) async fn start(
         Some(container) => Some(container.to_owned()),
         None => find_own(&shared, &spec.id).await.ok().flatten(),
     };
+
     let mut may_run = false;
     let removed = match &container {
         Some(container) => {
@@ -97,6 +100,7 @@ pub(super) async fn start(
         }
         None => true,
     };
+
     if let Some((reply, error)) = undelivered {
         // The receiver may have been dropped; cleanup proceeds regardless.
         drop(reply.send(Err(error)));
@@ -106,6 +110,7 @@ pub(super) async fn start(
     {
         release_with_retries(&shared, &container).await;
     }
+
     // Docker may yet complete the start, so a watchdog needs the record until the next adoption.
     if !may_run {
         shared.files.remove(&spec.id);
@@ -141,10 +146,12 @@ async fn restart_or_create(
         .map_err(failed)?
         .unwrap_or_default();
     let plan = prepare(shared, spec, instance, found.image, progress, reply).await?;
+
     if let Some(container) = found.id {
         if found.state.and_then(|state| state.running) == Some(true) {
             kill_unknown(shared, &container).await.map_err(failed)?;
         }
+
         let attachments = found
             .config
             .and_then(|it| it.labels?.remove(create::LABEL_RETAINED));
@@ -157,12 +164,14 @@ async fn restart_or_create(
             {
                 apply_name(shared, spec, &container).await;
             }
+
             let inspected = start_container(shared, spec, instance, &container, reply).await?;
             shared.capture(instance, &inspected, false);
             return Ok(create::address(&inspected, plan.port));
         }
         remove(shared, &container).await.map_err(failed)?;
     }
+
     let (_, address) = launch(shared, spec, instance, plan, progress, reply).await?;
     Ok(address)
 }
@@ -181,6 +190,7 @@ fn write_instance_files(
         names
     });
     let settings_files = shared.files.write_files(spec, FileAccess::Anyone, names)?;
+
     let has_files = settings_files.dir.is_some() || !settings_files.files.is_empty();
     if has_files && !shared.client.is_local() {
         let reason = format!(
@@ -316,6 +326,7 @@ async fn add_files(
         mount.read_only = Some(volume.read_only);
         create::mounts_of(body).push(mount);
     }
+
     let volumes = spec.component.volumes.iter();
     for volume in volumes.filter(|volume| volume.kind == VolumeKind::Files) {
         let failed = |reason: String| {
@@ -330,6 +341,7 @@ async fn add_files(
         if !shared.client.is_local() {
             return Err(failed("not supported with a remote Docker host".to_owned()));
         }
+
         let digest = volume
             .source
             .parse::<Digest>()
@@ -337,6 +349,7 @@ async fn add_files(
         let blobs = shared.pulls.blobs()?;
         let fetched = blobs.fetch(Artifact::Archive(digest), Arc::clone(progress));
         fetched.await.map_err(|error| failed(error.reason))?;
+
         let path = on_disk(move || blobs.store().unpacked(digest))
             .await
             .ok_or_else(super::panicked)?
@@ -374,6 +387,7 @@ pub(super) async fn prepare(
         );
         return Err(RuntimeError::new(Phase::Start, reason));
     };
+
     let (image, metadata, fetched) = if let Some(id) = image_id
         && let Ok(metadata) = shared.images.metadata_of(&shared.client, id).await
     {
@@ -382,6 +396,7 @@ pub(super) async fn prepare(
         unless_cancelled(spec, reply, provide(shared, image, progress)).await?
     };
     _ = instance.has_tty.set(image.container.tty);
+
     let undeclared = volumes::undeclared(shared.owner.cluster, &spec.component, &metadata.volumes);
     if !undeclared.is_empty() {
         let reason = format!(
@@ -393,6 +408,7 @@ pub(super) async fn prepare(
             ..RuntimeError::new(Phase::Start, reason)
         });
     }
+
     _ = instance.image.set(metadata.clone());
     let is_supervised = spec.component.kind.is_supervised() && !spec.is_temporary();
     let port = listen_port(spec, &metadata, is_supervised);
@@ -402,6 +418,7 @@ pub(super) async fn prepare(
         // This is the only writer, so `set` cannot fail.
         _ = instance.check.set(check);
     }
+
     // Record an architecture mismatch for the exit message, but do not fail: the image may run
     // under emulation.
     if let Some(processor) = &metadata.processor
@@ -411,17 +428,20 @@ pub(super) async fn prepare(
             .architectures
             .set((processor.clone(), shared.processor.to_owned()));
     }
+
     let mut body = create::body(spec, &image, &shared.owner, &shared.log_driver, port)?;
     let warnings = former_volumes::unmount_hiding(shared, &spec.component, &metadata, &mut body);
     let warnings = warnings.await.map_err(|error| error.at(Phase::Start))?;
     _ = instance.warnings.set(warnings);
     add_files(shared, spec, &mut body, progress).await?;
+
     if spec.component.network.as_deref() == Some(create::HOST)
         && spec.component.kind != Kind::Worker
         && !spec.is_temporary()
     {
         claim_port(shared, instance, port)?;
     }
+
     let endpoints = Endpoints::prepare(shared, spec, &mut body)
         .await
         .map_err(|error| error.at(Phase::Start))?;
@@ -433,6 +453,7 @@ pub(super) async fn prepare(
             .map_err(|error| error.at(Phase::Start))?;
         body.host_config.get_or_insert_default().network_mode = network;
     }
+
     let own_ports = match spec.component.kind {
         Kind::Service => [&metadata.ports[..], &[port]].concat(),
         Kind::Job | Kind::Function => vec![port],
@@ -445,6 +466,7 @@ pub(super) async fn prepare(
         .take_if(|_| spec.component.uses.is_empty() && find_supervisor(shared, spec).is_err());
     create::add_settings(&mut body, &settings_files);
     let mesh_config = create::add_mesh_names(&mut body, spec, &settings_files, port);
+
     if is_supervised || mesh_config.is_some() {
         let binary = find_supervisor(shared, spec)?;
         let host_config = body.host_config.get_or_insert_default();
@@ -467,9 +489,11 @@ pub(super) async fn prepare(
             mesh_config,
         );
     }
+
     if let Ok(binary) = find_supervisor(shared, spec) {
         create::add_exec_supervisor(&mut body, &binary);
     }
+
     Ok(ContainerPlan {
         body,
         metadata,
@@ -523,11 +547,13 @@ pub(super) async fn launch(
         port,
         ..
     } = plan;
+
     if spec.keeps_container() {
         let attachments = retention::attachments(&body, &endpoints);
         let labels = body.labels.get_or_insert_default();
         labels.insert(create::LABEL_RETAINED.to_owned(), attachments);
     }
+
     progress(Progress::Creating);
     let container = loop {
         match create_container(shared, spec, &body).await {
@@ -543,11 +569,14 @@ pub(super) async fn launch(
         }
     };
     _ = instance.container.set(container.clone());
+
     apply_name(shared, spec, &container).await;
     let connected = endpoints.connect(shared, &container).await;
     connected.map_err(|error| error.at(Phase::Start))?;
+
     let inspected = start_container(shared, spec, instance, &container, reply).await?;
     shared.capture(instance, &inspected, true);
+
     if spec.keeps_container() {
         shared.retained.insert(RetainedContainer {
             id: spec.id.clone(),
@@ -606,14 +635,17 @@ async fn start_container(
     if reply.is_closed() {
         return Err(cancelled(spec));
     }
+
     // Until the start, Docker would confirm a late event about the end of the previous run.
     let _starting = instance.frozen.lock().await;
     _ = instance.container.set(container.to_owned());
     shared.files.record(&spec.id, Some(container))?;
+
     let call = shared.client.call("start", LONG_TIMEOUT, async |docker| {
         docker.start_container(container, None).await
     });
     call.await.map_err(|error| error.at(Phase::Start))?;
+
     let inspected = shared
         .client
         .inspect(container)

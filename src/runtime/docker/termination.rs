@@ -53,9 +53,11 @@ pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
         {
             find_out_of_memory(&shared, &instance).await;
         }
+
         // On timeout, report the exit without the remaining output.
         drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
         shared.files.remove(&instance.id);
+
         let exit = instance.exit();
         if shared
             .events
@@ -66,6 +68,7 @@ pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
             // The daemon is stopping. Its next start finds and removes the container.
             return;
         }
+
         if !instance.is_stopping()
             && let Some(container) = instance.container()
         {
@@ -99,6 +102,7 @@ pub(super) async fn stop(
     if parking::discard(shared, id) {
         return Ok(());
     }
+
     let Some(instance) = shared.table.get(id) else {
         return stop_unknown(shared, id, signal, grace).await;
     };
@@ -107,6 +111,7 @@ pub(super) async fn stop(
         let reason = format!("instance {id} is being created and cannot be stopped yet");
         return Err(RuntimeError::new(Phase::Start, reason));
     };
+
     instance.set_stopping();
     // The instance can no longer be frozen, because `freeze` checks `is_stopping` under this lock.
     let mut frozen = instance.frozen.lock().await;
@@ -115,9 +120,11 @@ pub(super) async fn stop(
     {
         return Err(error.into());
     }
+
     if !instance.is_ended() {
         end(shared, Some(&instance), container, signal, grace).await?;
     }
+
     drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
     release_or_retry(shared, container).await?;
     // The container has exited, whether or not Docker reported it.
@@ -194,6 +201,7 @@ async fn end(
     if !grace.is_zero() && stop_gracefully(shared, instance, container, signal, grace).await? {
         return Ok(());
     }
+
     if kill(shared, container, "SIGKILL").await? {
         // If the container is still running after this, the removal reports the error.
         drop(tokio::time::timeout(KILL_TIMEOUT, wait(shared, instance, container)).await);
@@ -217,6 +225,7 @@ async fn stop_gracefully(
         Some(own) if signal == STOP_SIGNAL => own,
         _ => signal.to_owned(),
     };
+
     let init_pid = match found.state {
         Some(state) if shared.client.is_local() => state.pid.unwrap_or(0),
         _ => 0,
@@ -239,6 +248,7 @@ async fn stop_gracefully(
             }
         },
     };
+
     let ended = async {
         tokio::select! {
             () = wait(shared, instance, container) => true,
@@ -283,6 +293,7 @@ async fn wait(shared: &Arc<Shared>, instance: Option<&Arc<Instance>>, container:
             Some(Err(_)) | None => std::future::pending().await,
         }
     };
+
     tokio::select! {
         () = reported => {}
         code = waited => {

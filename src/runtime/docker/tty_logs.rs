@@ -38,6 +38,7 @@ pub(super) async fn open(
         hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
     // The connection ends when the response body is dropped, and reports its errors there.
     maelstrom_io::telemetry::spawn("docker-tty-logs", async move { drop(connection.await) });
+
     let uri = format!(
         "/containers/{container}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}"
     );
@@ -52,6 +53,7 @@ pub(super) async fn open(
             message: status.to_string(),
         });
     }
+
     let body = response
         .into_body()
         .map_err(io::Error::other)
@@ -77,6 +79,7 @@ impl Decoder for MessageDecoder {
             None if buffer.len() >= MESSAGE_MAX => buffer.split_to(MESSAGE_MAX),
             None => return Ok(None),
         };
+
         if message.ends_with(b"\r\n") {
             message.truncate(message.len() - 2);
             message.extend_from_slice(b"\n");

@@ -47,11 +47,13 @@ pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, Call
         docker.list_containers(Some(options)).await
     });
     let containers = call.await?;
+
     let mounts = containers
         .iter()
         .filter(|container| !is_import_helper(container) && !is_dormant(container))
         .flat_map(|container| container.mounts.iter().flatten());
     let used: BTreeSet<&str> = mounts.filter_map(|mount| mount.name.as_deref()).collect();
+
     let names = volumes.into_iter().map(|volume| volume.name);
     Ok(names
         .map(|name| (name.clone(), used.contains(&*name)))
@@ -68,6 +70,7 @@ pub(super) async fn writers(
     if names.is_empty() {
         return Ok(Vec::new());
     }
+
     let filters = [("volume".to_owned(), names.to_vec())]
         .into_iter()
         .collect();
@@ -77,6 +80,7 @@ pub(super) async fn writers(
     let call = client.call("list", LONG_TIMEOUT, async |docker| {
         docker.list_containers(Some(options)).await
     });
+
     let cluster = cluster.to_string();
     let mut writers = Vec::new();
     for container in call.await? {
@@ -109,6 +113,7 @@ pub(super) async fn compose_mounts(
         format!("com.docker.compose.project={project}"),
         "com.docker.compose.oneoff=False".to_owned(),
     ];
+
     let mut found = Vec::new();
     for container in client.list_labelled(labels).await? {
         let name = name_of(&container);
@@ -118,6 +123,7 @@ pub(super) async fn compose_mounts(
         if labels.contains_key(LABEL_CLUSTER) {
             continue;
         }
+
         let label = |key: &str| labels.get(key).cloned().unwrap_or_default();
         for mount in container.mounts.into_iter().flatten() {
             let source = [mount.name, mount.source]
@@ -175,12 +181,14 @@ pub fn undeclared(
     if !component.keeps_image_volumes() {
         return BTreeMap::new();
     }
+
     let known: BTreeSet<&str> = component
         .volumes
         .iter()
         .chain(&component.image_volumes)
         .map(|volume| &*volume.target)
         .collect();
+
     let paths = paths.iter().map(|path| path.trim_end_matches('/'));
     let new = paths.filter(|path| is_kept(path) && !known.contains(path));
     new.map(|path| (path.to_owned(), volume_name(cluster, &component.name, path)))
@@ -198,12 +206,15 @@ fn volume_name(cluster: ClusterId, component: &ComponentName, path: &str) -> Str
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     let plain = |c: char| if is_plain(c) { c } else { '.' };
     let short: String = path.chars().take(PATH_MAX).map(plain).collect();
+
+    // Different paths can shorten to the same text, so a hash tells them apart.
     let is_exact = path.len() <= PATH_MAX && path.chars().all(|c| c == '/' || is_plain(c));
     let mark = if is_exact {
         String::new()
     } else {
         format!(".{:016x}", hash64(path.as_bytes()))
     };
+
     let cluster: String = cluster.to_string().chars().take(6).collect();
     format!("maelstrom-{cluster}-{component}{short}{mark}")
 }

@@ -51,6 +51,7 @@ fn query(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
     let protocol = Some(netlink::SOCK_DIAG);
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, protocol)?;
     send(&socket, &bytes, SendFlags::empty())?;
+
     let mut found = Vec::new();
     let mut buffer = vec![0; BUFFER];
     loop {
@@ -65,6 +66,7 @@ fn query(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
             if let NetlinkPayload::Error(error) = message.payload {
                 return Err(error.to_io());
             }
+
             if let NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(socket)) =
                 message.payload
             {
@@ -78,6 +80,7 @@ fn query(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
                     is_on_loopback: id.interface_id == LOOPBACK,
                 });
             }
+
             // Each message begins at a multiple of four bytes.
             let length = (message.header.length as usize).next_multiple_of(4).max(4);
             rest = rest.get(length..).unwrap_or_default();

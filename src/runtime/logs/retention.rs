@@ -116,6 +116,7 @@ impl LogStore {
         let before = *shared.running.lock();
         let uptime = before.saturating_add(passed);
         *shared.running.lock() = uptime;
+
         // Overwrite in place, which also works on a full disk.
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
@@ -129,27 +130,32 @@ impl LogStore {
         // of the sweep before they were sealed, up to one period early.
         let is_old =
             |sealed: &SealedSegment| before.saturating_sub(sealed.sealed_at) >= retention.age;
+
         let mut logs = Vec::new();
         let mut current = 0;
         for name in segments::list(&shared.dir)? {
             let log = self.log(&name);
             let segments = &mut log.stored().segments;
+
             if part(before) != part(uptime) {
                 // If the disk is full, the lines stay in the active segment.
                 _ = segments.seal(uptime);
             }
+
             let sealed = segments.trim(retention.bytes, is_old);
             let bytes = segments.current_bytes();
             let is_removed = name.kind != LogKind::Events && !known.contains(&name.name);
             if is_removed && sealed.is_empty() && bytes == 0 {
                 segments.delete();
             }
+
             current += bytes;
             logs.push((
                 sealed.iter().map(|file| file.bytes).sum(),
                 VecDeque::from(sealed),
             ));
         }
+
         let all = current + logs.iter().map(|(bytes, _)| *bytes).sum::<u64>();
         let excess = |space: DiskSpace| {
             space
@@ -175,6 +181,7 @@ fn prune(mut logs: Vec<(u64, VecDeque<SealedSegment>)>, wanted: u64) -> Option<P
         let Some(oldest) = files.pop_front() else {
             break;
         };
+
         *bytes -= oldest.bytes;
         if fs::remove_file(&oldest.path).is_ok() {
             pruned.bytes += oldest.bytes;

@@ -124,6 +124,7 @@ impl Window {
             };
             return std::mem::take(&mut self.held);
         }
+
         while self.held.len() > leading
             || self.held.iter().map(|line| line.text.len()).sum::<usize>() > FOLLOW_LAG_BYTES
         {
@@ -219,6 +220,7 @@ impl LogSubscription {
             if let Some(line) = self.selected.pop_front() {
                 return Some(FollowEvent::Line(line));
             }
+
             let next = {
                 let mut backlog = self.backlog.lock();
                 if backlog.dropped > 0 {
@@ -233,11 +235,13 @@ impl LogSubscription {
                 self.wakeups.recv().await?;
                 continue;
             };
+
             scanned += line.text.len() + 1;
             let cursor = self.cursors.entry(line.instance.component()).or_default();
             if cursor.seen.is_none_or(|seen| write > seen) {
                 self.selected = self.search.advance(&mut cursor.window, line);
             }
+
             if scanned >= YIELD_BYTES {
                 scanned = 0;
                 tokio::task::yield_now().await;
@@ -292,6 +296,7 @@ impl Search {
             .filter(|grep| !is_plain(grep))
             .map(Regex::new)
             .transpose()?;
+
         let instance = match selection.spans.as_slice() {
             [span] => span.instance.as_ref(),
             _ => selection.instance.as_ref(),
@@ -301,6 +306,7 @@ impl Search {
             .filter(|grep| is_plain(grep) && selection.context() == 0)
             .or_else(|| instance.map(InstanceId::as_str))
             .map(|needle| Finder::new(needle).into_owned());
+
         Ok(Self {
             selection,
             needle,
@@ -354,6 +360,7 @@ impl Search {
         {
             return;
         }
+
         let is_selected =
             |line: &RawLine<'_>| line.at >= floor && self.selection.matches_line(line);
         let lines: Vec<RawLine<'_>> = segments::decode(text).filter(is_selected).collect();
@@ -362,6 +369,7 @@ impl Search {
             if self.is_complete(scan) {
                 break;
             }
+
             let is_match = self.matches(line.text);
             if (is_match || selection.context() > 0)
                 && let Ok(instance) = line.instance.parse()
@@ -375,6 +383,7 @@ impl Search {
                 if scan.newest.len() < selection.context() {
                     scan.newest.push(Arc::clone(&line));
                 }
+
                 let selected = scan
                     .window
                     .push(line, is_match, selection.after, selection.before);
@@ -382,6 +391,7 @@ impl Search {
                     .extend(selected.into_iter().map(Arc::unwrap_or_clone));
             }
         }
+
         scan.lines.truncate(selection.tail);
     }
 
@@ -417,11 +427,13 @@ impl LogStore {
                 .map(|name| LogName { kind, name })
                 .collect()
         };
+
         // Include new logs that have not been flushed yet.
         logs.extend(self.logs.lock().logs.keys().cloned());
         logs.retain(|log| selection.matches_log(log));
         logs.sort();
         logs.dedup();
+
         for log in logs {
             let is_full = found.is_too_large || found.lines.len() >= selection.tail;
             // A match that is too old may have context that is not.
@@ -432,6 +444,7 @@ impl LogStore {
             };
             let floor = oldest.map_or(Wall(0), |oldest| oldest.at);
             let lines = self.search_log(&log, search, floor, &mut should_continue, &mut found);
+
             // Sort by timestamp only when merging several logs, so that a single log keeps its
             // write order even if the clock jumped.
             let is_mixed = !found.lines.is_empty() && !lines.is_empty();
@@ -439,6 +452,7 @@ impl LogStore {
             if is_mixed {
                 found.lines.sort_by_key(|line| line.at);
             }
+
             let wanted = found.lines.len().min(selection.tail);
             let kept = search.fitting(found.lines.iter().rev().take(wanted));
             found.is_too_large |= kept < wanted;
@@ -484,6 +498,7 @@ impl LogStore {
                 Err(error) => found.damaged = Some(format!("{}: {error}", file.path.display())),
             }
         }
+
         let oldest = sealed
             .first()
             .map(|oldest| oldest.times.0)
@@ -498,6 +513,7 @@ impl LogStore {
         if is_truncated && needs_older_lines {
             found.begins = found.begins.take().max(Some((oldest, log.name.clone())));
         }
+
         let mut window = Window::default();
         for line in scan.newest.into_iter().rev() {
             search.advance(&mut window, line);
@@ -524,6 +540,7 @@ impl LogStore {
             wakeups: sender,
         });
         drop(followers);
+
         let mut found = self.search(search, should_continue);
         let search = search.clone();
         let cursors = std::mem::take(&mut found.cursors);

@@ -90,6 +90,7 @@ impl Segments {
         for line in lines {
             encode(line, &mut bytes);
         }
+
         let mut file = match self.open.take() {
             Some(open) => open,
             None => self.open_current()?,
@@ -100,6 +101,7 @@ impl Segments {
             self.trim(max_bytes, |_| false);
             size = 0;
         }
+
         let written = file.write_all(&bytes);
         // Truncate after a failed write, since a partial line would merge with the next line. If
         // truncation also fails, the file is repaired when it is reopened.
@@ -114,6 +116,7 @@ impl Segments {
         let mut options = OpenOptions::new();
         options.read(true).append(true).create(true).mode(0o600);
         let file = options.open(&self.current)?;
+
         let mut last = [b'\n'];
         if let Some(at) = file.metadata()?.len().checked_sub(1) {
             file.read_exact_at(&mut last, at)?;
@@ -140,6 +143,7 @@ impl Segments {
         let Some((first, last)) = times.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
             return Ok(());
         };
+
         // If all earlier segments were deleted, number this segment 2: readers detect a truncated
         // log by the absence of segment 1.
         let before = u64::from(self.sealed_dir.exists());
@@ -150,6 +154,7 @@ impl Segments {
             last.0,
             uptime.as_millis()
         );
+
         let unfinished = self.current.with_extension("tmp");
         let write = || {
             let mut options = OpenOptions::new();
@@ -159,6 +164,7 @@ impl Segments {
                 whole_lines(&text),
                 COMPRESSION_LEVEL,
             )?)?;
+
             // Sync first, or a power failure could lose previously durable lines.
             file.sync_data()?;
             fs::DirBuilder::new()

@@ -88,6 +88,7 @@ impl OutputCapture {
             .truncate(false)
             .mode(0o600)
             .open(instance_dir.0.join("position"))?;
+
         let mut kept = [0; 16];
         // Start at offset 0 if the read fails, as it does for a new instance's empty offsets file.
         let kept = positions
@@ -96,6 +97,7 @@ impl OutputCapture {
             .unwrap_or_default();
         let (out, err) = kept.split_at(8);
         let position = |bytes: &[u8]| bytes.try_into().map_or(0, u64::from_le_bytes);
+
         let outputs = [
             OutputFile::open(
                 &instance_dir.log().join("out"),
@@ -108,6 +110,7 @@ impl OutputCapture {
                 position(err),
             )?,
         ];
+
         Ok(Self {
             component: instance.component(),
             instance: instance.clone(),
@@ -154,6 +157,7 @@ impl OutputCapture {
                 }
             }
         }
+
         let now = [self.outputs[0].position, self.outputs[1].position];
         if now != before {
             let bytes: Vec<u8> = now
@@ -188,6 +192,7 @@ impl OutputFile {
     ) -> io::Result<bool> {
         // Skip the backlog first: if it has filled the disk, no log lines can be written.
         self.skip_backlog(sink)?;
+
         let mut chunk = vec![0; CHUNK];
         let mut total = 0;
         self.partial = 0;
@@ -201,9 +206,11 @@ impl OutputFile {
                 chunk = vec![0; LINE_MAX + 1];
                 continue;
             }
+
             self.position += used as u64;
             total += used;
             self.free();
+
             if used == 0 || (is_at_end && !last) {
                 self.partial = (count - used) as u64;
                 return Ok(false);
@@ -241,6 +248,7 @@ impl OutputFile {
         if end < self.freed + HOLE_PUNCH_STEP {
             return;
         }
+
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         if fallocate(&self.file, flags, self.freed, end - self.freed).is_err() {
             // The file system does not support holes. The file is truncated once everything was
@@ -256,6 +264,7 @@ impl OutputFile {
             }
             return;
         }
+
         self.freed = end;
     }
 }
@@ -272,6 +281,7 @@ fn lines_in(bytes: &[u8], last: bool, sink: impl FnOnce(Vec<String>)) -> usize {
         None if last => bytes.len(),
         None => return 0,
     };
+
     let whole = bytes[..end].strip_suffix(b"\n").unwrap_or(&bytes[..end]);
     if end > 0 {
         sink(

@@ -74,6 +74,7 @@ pub(super) fn listen(
             ))),
         };
     }
+
     for _ in 0..PORT_TRIES {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
         let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
@@ -83,6 +84,7 @@ pub(super) fn listen(
             return Ok((listener, address));
         }
     }
+
     Err(failed(
         "no free port on this node: all candidate ports are assigned to running instances"
             .to_owned(),
@@ -118,6 +120,7 @@ pub(super) fn build(
         )));
     };
     let program = program(name, &search_path(component), &cwd)?;
+
     let is_supervised = component.kind.is_supervised();
     let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
     let hosts = if has_hosts {
@@ -132,6 +135,7 @@ pub(super) fn build(
         let dir = (role == CommandRole::Instance).then_some(dir.as_path());
         supervisor::calls(names, dir, hosts.as_deref())
     });
+
     let mut command = if is_supervised || mesh_config.is_some() {
         let mut command = Command::new(supervisor::host_binary());
         command.arg0("maelstrom-supervisor").arg(program);
@@ -148,6 +152,7 @@ pub(super) fn build(
         .process_group(0)
         .env_clear()
         .envs(user::variables().iter().cloned());
+
     for name in INHERITED_ENV_VARS {
         if let Some(value) = std::env::var_os(name) {
             command.env(name, value);
@@ -156,6 +161,7 @@ pub(super) fn build(
     // Use a per-instance PID file; Rails and others refuse to start if they share one.
     command.env("PIDFILE", home.pid_file());
     command.envs(spec.variables());
+
     // Set Maelstrom's variables after the component's so that they cannot be overridden: they
     // identify our processes.
     if is_supervised {
@@ -174,6 +180,7 @@ pub(super) fn build(
         let config = supervisor::exec_config(mesh_config, Some(name));
         command.env(supervisor::VARIABLE, config);
     }
+
     if !is_supervised && !component.env.contains_key(PORT_VARIABLE) {
         command.env(PORT_VARIABLE, address.port().to_string());
     }
@@ -181,6 +188,7 @@ pub(super) fn build(
         command.envs(names.variables(spec, address.port()));
     }
     add_settings(&mut command, settings_files);
+
     command
         .env("MAELSTROM_COMPONENT", component.name.as_str())
         .env("MAELSTROM_INSTANCE_ID", spec.id.as_str())
@@ -238,11 +246,13 @@ pub(super) async fn run(mut command: Command, limit: Duration) -> Result<(), Che
     let group = child
         .id()
         .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+
     let ended = tokio::time::timeout(limit, child.wait()).await;
     if let (Err(_), Some(group)) = (&ended, group) {
         _ = rustix::process::kill_process_group(group, Signal::KILL);
         _ = child.wait().await;
     }
+
     match ended {
         Ok(Ok(status)) if status.success() => Ok(()),
         Ok(Ok(status)) => Err(CheckError::ProcessFailed(program, status)),
@@ -256,6 +266,7 @@ fn program(name: &str, path: &OsString, cwd: &Path) -> Result<PathBuf, RuntimeEr
     let executable = |file: &Path| {
         file.is_file() && rustix::fs::access(file, rustix::fs::Access::EXEC_OK).is_ok()
     };
+
     if name.contains('/') {
         let file = cwd.join(name);
         return match file.try_exists() {
@@ -271,6 +282,7 @@ fn program(name: &str, path: &OsString, cwd: &Path) -> Result<PathBuf, RuntimeEr
             ))),
         };
     }
+
     let files = std::env::split_paths(path).map(|directory| directory.join(name));
     let mut non_executable = None;
     for file in files {
@@ -281,6 +293,7 @@ fn program(name: &str, path: &OsString, cwd: &Path) -> Result<PathBuf, RuntimeEr
             non_executable = Some(file);
         }
     }
+
     let local = PROGRAM_DIRS
         .iter()
         .map(|dir| format!("{dir}/{name}"))

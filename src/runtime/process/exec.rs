@@ -24,10 +24,12 @@ pub(super) async fn start(
     if exec.user.is_some() {
         return Err(ExecError::UserOfProcess);
     }
+
     let inner = Arc::clone(inner);
     let spec = spec.clone();
     let exec = exec.clone();
     let ours = try_on_disk(move || spawn(&inner, &spec, address, &exec)).await?;
+
     ours.set_nonblocking(true)?;
     let (receive, send) = tokio::net::UnixStream::from_std(ours)?.into_split();
     Ok(Pipes {
@@ -44,6 +46,7 @@ fn spawn(
     exec: &Exec,
 ) -> Result<UnixStream, ExecError> {
     inner.get(&spec.id).ok_or(ExecError::ProcessGone)?;
+
     let program = supervisor::host_binary().display().to_string();
     let argv = match &spec.component.workload {
         Workload::Command(command) => command.argv.as_slice(),
@@ -54,17 +57,21 @@ fn spawn(
     if let Some(dir) = &exec.workdir {
         command.current_dir(dir);
     }
+
     let (ours, input) = UnixStream::pair()?;
     let output = input.try_clone()?;
     let newest = u64::try_from(output.as_raw_fd()).unwrap_or(u64::MAX);
     command.stdin(OwnedFd::from(input));
     command.stdout(OwnedFd::from(output)).stderr(Stdio::null());
+
     let mut child = file_limit::spawn(&mut command, newest)
         .map_err(|error| command::explain(&command, &error))?;
+
     let pid = rustix::process::Pid::from_child(&child);
     tree::set_mark(pid, &spec.id);
     // The daemon may be protected from the OOM killer; the command must not be.
     _ = std::fs::write(format!("/proc/{}/oom_score_adj", child.id()), "0");
+
     // Use a plain thread, since shutdown would wait for a tokio blocking thread.
     let reap = std::thread::Builder::new().spawn(move || child.wait());
     Ok(reap.map(|_| ours)?)

@@ -36,6 +36,7 @@ pub(super) fn spawn(command: &mut Command, newest: u64) -> io::Result<Child> {
         change(-1, *old);
         return started;
     }
+
     let child = command.spawn()?;
     if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw)
         && let Err(error) = prlimit(Some(pid), Resource::Nofile, soft(*old))
@@ -55,6 +56,7 @@ fn change(by: i32, old: Option<u64>) {
         (_, 0) => soft(getrlimit(Resource::Nofile).maximum),
         _ => return,
     };
+
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
         tracing::debug!(%error, "cannot change the open file limit");
     }

@@ -60,6 +60,7 @@ impl Inner {
         let Some(running) = self.get(id) else {
             return Ok(());
         };
+
         let members = self.tree_of(&running).members();
         let stopped = tokio::time::timeout(freezer::FREEZE_TIMEOUT, async {
             for pid in members {
@@ -70,6 +71,7 @@ impl Inner {
                 }
             }
         });
+
         let result = stopped.await.map_err(io::Error::from);
         result.or_else(|error| {
             self.set_frozen(id, false)?;
@@ -82,6 +84,7 @@ impl Inner {
         let running = self
             .get(id)
             .ok_or_else(|| ready(format!("instance {id} is not running")))?;
+
         let signal = if frozen { Signal::STOP } else { Signal::CONT };
         for pid in self.tree_of(&running).members() {
             let sent = rustix::process::kill_process(pid, signal);
@@ -94,6 +97,7 @@ impl Inner {
                 )));
             }
         }
+
         running.frozen.store(frozen, Ordering::Release);
         Ok(())
     }
@@ -108,11 +112,13 @@ impl Inner {
         let Some(running) = self.get(id) else {
             return Ok(());
         };
+
         if running.frozen.load(Ordering::Acquire)
             && let Err(error) = self.set_frozen(id, false)
         {
             tracing::warn!(instance = %id, %error, "cannot unpause a frozen instance before stopping it");
         }
+
         let signal = tree::signal(signal).unwrap_or(Signal::TERM);
         if leader_only {
             running.leader.signal_alone(signal);
@@ -125,6 +131,7 @@ impl Inner {
         {
             return Ok(());
         }
+
         if signal != Signal::KILL {
             self.note(
                 id,

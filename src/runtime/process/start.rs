@@ -30,12 +30,14 @@ impl Inner {
         let Some(digest) = command::command_of(component)?.files else {
             return Ok(None);
         };
+
         let blobs = self.blobs.get().and_then(Weak::upgrade).ok_or_else(|| {
             failed("storage for uploaded images and files is not available on this node".to_owned())
         })?;
         blobs
             .fetch(Artifact::Archive(digest), Arc::clone(progress))
             .await?;
+
         let path = on_disk(move || blobs.store().unpacked(digest))
             .await
             .ok_or_else(|| {
@@ -55,6 +57,7 @@ impl Inner {
     ) -> Result<RunningInstance, RuntimeError> {
         let component = &spec.component;
         let wanted = command::command_of(component)?;
+
         let used_ports = self
             .running
             .lock()
@@ -64,6 +67,7 @@ impl Inner {
         let (listener, address) = command::listen(component, &used_ports)?;
         // Only jobs inherit the listener; other kinds bind the port themselves.
         let listener = (component.kind == Kind::Job).then_some(listener);
+
         let instance_dir = InstanceDir::of(&self.instances, &spec.id);
         let io = |error: io::Error| {
             failed(format!(
@@ -77,6 +81,7 @@ impl Inner {
             .create(wanted.cwd.is_none(), files)
             .inspect_err(|_| instance_dir.clear())
             .map_err(io)?;
+
         let settings_files = self
             .files
             .write_files(spec, FileAccess::Daemon, MeshNames::of(spec));
@@ -92,6 +97,7 @@ impl Inner {
             instance_dir.clear();
             return started;
         }
+
         if !component.uses.is_empty()
             && let Err(why) = supervisor::may_mount()
         {
@@ -126,6 +132,7 @@ impl Inner {
         if let Some(listener) = listener {
             command.stdin(OwnedFd::from(listener));
         }
+
         let io = |error: io::Error| {
             failed(format!(
                 "cannot prepare {}: {error}",
@@ -136,6 +143,7 @@ impl Inner {
         let newest = u64::try_from(err.as_raw_fd()).unwrap_or(u64::MAX);
         let child = file_limit::spawn(command.stdout(out).stderr(err), newest)
             .map_err(|error| command::explain(&command, &error))?;
+
         // Do not reap here: the PID must not be reused before the watcher reads the exit status.
         let raw = i32::try_from(child.id()).unwrap_or_default();
         drop(child);
@@ -144,9 +152,11 @@ impl Inner {
                 "cannot get the PID of the started process".to_owned(),
             ));
         };
+
         tree::set_mark(pid, &spec.id);
         // The daemon may be protected from the OOM killer; its components must not be.
         _ = fs::write(format!("/proc/{raw}/oom_score_adj"), "0");
+
         let started = self.watch_new(spec, address, instance_dir, pid);
         if started.is_err() {
             _ = rustix::process::kill_process_group(pid, Signal::KILL);
@@ -173,6 +183,7 @@ impl Inner {
             component: Arc::new(beside),
             ..spec.clone()
         };
+
         let instance_dir = InstanceDir::of(&self.instances, &spec.id);
         let owner = &self.owner;
         let settings_files = self.files.placed(&spec);
@@ -208,12 +219,14 @@ impl Inner {
             boot: tree::boot_id(),
             started_at: Some(Clock::wall()),
         };
+
         instance_dir.write(&record).map_err(|error| {
             failed(format!(
                 "cannot write to {}: {error}",
                 instance_dir.0.display()
             ))
         })?;
+
         let handle = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK)
             .map_err(|error| failed(format!("cannot monitor process {raw}: {error}")))?;
         self.watch(record, pid, handle, instance_dir.clone(), false)?;

@@ -104,6 +104,7 @@ pub(super) fn instance_env(pid: i32) -> Option<(InstanceId, InstanceOwner)> {
             .find_map(|entry| entry.strip_prefix(name))?;
         std::str::from_utf8(value).ok()
     };
+
     let owner = InstanceOwner {
         node: get(b"MAELSTROM_NODE_ID=")?.parse().ok()?,
         cluster: get(b"MAELSTROM_CLUSTER_ID=")?.parse().ok()?,
@@ -201,11 +202,13 @@ impl ProcessTree<'_> {
                 break;
             }
             was_empty = members.is_empty();
+
             for pid in &members {
                 // Ignore errors: a missing process is the goal, and a permission error shows up in
                 // the next round.
                 _ = rustix::process::kill_process(*pid, Signal::KILL);
             }
+
             std::thread::sleep(Duration::from_millis(round));
             for pid in &members {
                 // Reap orphans in case the daemon is PID 1 of a container. Fails harmlessly

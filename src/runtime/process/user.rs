@@ -34,12 +34,14 @@ fn of(
         };
         (number.parse() == Ok(id)).then_some((name, home))
     });
+
     let listed_home = user.map(|(_, home)| home).filter(|home| !home.is_empty());
     let home = inherited("HOME").unwrap_or_else(|| listed_home.unwrap_or("/").into());
     let name = user
         .map(|(name, _)| name.into())
         .or_else(|| inherited("USER").or_else(|| inherited("LOGNAME")));
     let names = ["USER", "LOGNAME"].map(|variable| Some((variable, name.clone()?)));
+
     let mut variables = vec![("HOME", home), ("SHELL", SHELL.into())];
     variables.extend(names.into_iter().flatten());
     variables

@@ -39,6 +39,7 @@ impl Inner {
         for (id, instance_dir) in record::instance_dirs(&self.instances).map_err(io)? {
             self.adopt_one(&id, instance_dir)?;
         }
+
         // Clean up after starts that were interrupted between spawning the process and writing its
         // record.
         for id in tree::of_owner(&self.owner) {
@@ -47,6 +48,7 @@ impl Inner {
             }
         }
         self.files.sweep(|id| self.get(id).is_some());
+
         let running = self.running.lock();
         Ok(running
             .values()
@@ -64,6 +66,7 @@ impl Inner {
         if self.get(id).is_some() {
             return Ok(());
         }
+
         let record = instance_dir.read();
         if record
             .as_ref()
@@ -72,6 +75,7 @@ impl Inner {
             tracing::warn!(dir = %instance_dir.0.display(), "ignoring an instance that belongs to another node");
             return Ok(());
         }
+
         let handle = record
             .as_ref()
             .filter(|record| record.runs())
@@ -106,6 +110,7 @@ impl Inner {
                 },
             );
         }
+
         let tree = ProcessTree {
             id,
             owner: &self.owner,
@@ -135,6 +140,7 @@ impl Inner {
             reason = "its successor is an unsafe function; an owned descriptor keeps the promise it asks for"
         )]
         let handle = AsyncFd::new(handle).map_err(io)?;
+
         let running = Arc::new(RunningProcess {
             record,
             leader: GroupLeader(Mutex::new(Some(pid))),
@@ -158,6 +164,7 @@ impl Inner {
             let capture = Arc::clone(&capture);
             on_disk(move || capture.lock().drain(last))
         };
+
         let mut interval = POLL_BUSY;
         loop {
             let copied = async {
@@ -180,9 +187,11 @@ impl Inner {
                 POLL_QUIET.min(interval * 2)
             };
         }
+
         let this = Arc::clone(&self);
         let ended = Arc::clone(&running);
         let exit = tokio::task::spawn_blocking(move || this.end(&ended, &handle)).await;
+
         let ended = Arc::clone(&running);
         let clear = on_disk(move || {
             while capture.lock().drain(true) {}
@@ -190,6 +199,7 @@ impl Inner {
         });
         // During a disk stall, report the exit without waiting for the remaining output.
         let _ = tokio::time::timeout(LAST_OUTPUT_TIMEOUT, clear).await;
+
         let id = running.record.id.clone();
         self.running.lock().remove(&id);
         running.gone.cancel();
@@ -208,6 +218,7 @@ impl Inner {
                 "cannot kill a leftover process of an exited instance"
             );
         }
+
         let status = running.leader.wait(handle.get_ref().as_fd());
         let code = status
             .and_then(|status| {
@@ -217,6 +228,7 @@ impl Inner {
             })
             .or_else(|| running.instance_dir.exit_code());
         self.files.remove(id);
+
         let kills = tree::out_of_memory_kills();
         let is_host_oom = kills > self.out_of_memory_kills.swap(kills, Ordering::AcqRel);
         InstanceExit {

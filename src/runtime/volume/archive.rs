@@ -28,6 +28,7 @@ pub(crate) fn write(tree: &Path, output: &mut dyn Write) -> Result<(), CopyError
         if entry.stat.kind == FileType::Socket {
             continue;
         }
+
         let failed = |error| CopyError::at(&entry.path, error);
         let inode = walk
             .open(&entry)
@@ -36,6 +37,7 @@ pub(crate) fn write(tree: &Path, output: &mut dyn Write) -> Result<(), CopyError
         write_entry(&entry, &inode, output).map_err(failed)?;
         walk.has_raced |= inode.current_stat()?.ctime != entry.stat.ctime;
     }
+
     if walk.has_raced {
         return Err(CopyError::Changed);
     }
@@ -64,6 +66,7 @@ fn write_entry(entry: &Entry, inode: &Inode, output: &mut dyn Write) -> io::Resu
         headers.set_target(target);
         return headers.write(path, EntryType::Link, 0, output);
     }
+
     match inode.kind()? {
         Kind::File => write_file(headers, path, inode, output),
         Kind::Directory => {
@@ -102,6 +105,7 @@ fn write_file(
     let size = inode.stat.size;
     let extents = reader::extents(&file, size)?;
     let stored: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
+
     if stored == size {
         headers.write(path, EntryType::Regular, size, output)?;
     } else {
@@ -112,10 +116,12 @@ fn write_file(
             writeln!(map, "{}\n{}", extent.start, extent.end - extent.start)?;
         }
         map.resize(map.len().next_multiple_of(BLOCK), 0);
+
         headers.add(b"GNU.sparse.major", b"1");
         headers.add(b"GNU.sparse.minor", b"0");
         headers.add(b"GNU.sparse.name", path.as_os_str().as_bytes());
         headers.add(b"GNU.sparse.realsize", size.to_string().as_bytes());
+
         // A reader without sparse support must not mistake the map for the file's content.
         let alias = format!("GNUSparseFile.0/{}", inode.stat.id.1);
         headers.write(
@@ -126,6 +132,7 @@ fn write_file(
         )?;
         output.write_all(&map)?;
     }
+
     let mut buffer = reader::chunk_buffer(size);
     for (offset, length) in reader::chunks(&extents) {
         file.read_exact_at(&mut buffer[..length], offset)?;
@@ -150,6 +157,7 @@ impl Headers {
         ustar.set_gid(attributes.owner.1.into());
         ustar.set_mode(attributes.mode);
         ustar.set_mtime(seconds.try_into().unwrap_or(0));
+
         let mut headers = Self {
             ustar,
             records: Vec::new(),
@@ -159,6 +167,7 @@ impl Headers {
             b"mtime",
             format!("{sign}{}.{:09}", seconds.abs(), nanos.abs()).as_bytes(),
         );
+
         for (name, value) in &attributes.xattrs {
             let mut keyword = XATTR_PREFIX.to_vec();
             for byte in name {
@@ -207,6 +216,7 @@ impl Headers {
         output: &mut dyn Write,
     ) -> io::Result<()> {
         self.ustar.as_old_mut().name = self.name_field(b"path", path);
+
         let mut pax = self.ustar.clone();
         pax.as_old_mut().name = self.name_field(b"path", Path::new("PaxHeader"));
         pax.set_entry_type(EntryType::XHeader);
@@ -214,9 +224,11 @@ impl Headers {
         pax.set_cksum();
         self.records
             .resize(self.records.len().next_multiple_of(BLOCK), 0);
+
         self.ustar.set_entry_type(kind);
         self.ustar.set_size(size);
         self.ustar.set_cksum();
+
         output.write_all(pax.as_bytes())?;
         output.write_all(&self.records)?;
         output.write_all(self.ustar.as_bytes())

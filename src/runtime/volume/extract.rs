@@ -47,6 +47,7 @@ pub(crate) fn extract(
     if matches!(origin, Origin::Seed(_)) {
         writer.use_reserve();
     }
+
     let mut has_root = false;
     let mut derived_root = None;
     while let Some(member) = Member::read(input).map_err(|error| explain(None, error))? {
@@ -57,6 +58,7 @@ pub(crate) fn extract(
         member
             .extract(&path, &attributes, origin, input, &mut writer)
             .map_err(failed)?;
+
         has_root |= path.as_os_str().is_empty();
         // The root is only as readable as its content, because PostgreSQL requires that.
         let root = derived_root.get_or_insert_with(|| implied_directory(&attributes, 0o700));
@@ -65,6 +67,7 @@ pub(crate) fn extract(
             root.mode |= readable | (readable >> 2);
         }
     }
+
     let root = derived_root.ok_or_else(|| explain(None, invalid("the archive is empty")))?;
     read_trailer(input, origin).map_err(|error| explain(None, error))?;
     if !has_root {
@@ -105,20 +108,24 @@ impl Member {
             if *header.as_bytes() == [0; BLOCK] && records.is_empty() {
                 return Ok(None);
             }
+
             let checksum = header.cksum().ok();
             header.set_cksum();
             if checksum != header.cksum().ok() {
                 return Err(invalid("a tar header is corrupt"));
             }
+
             let flag = header.entry_type().as_byte();
             if !b"xLK".contains(&flag) {
                 return Ok(Some(Self { header, records }));
             }
+
             let size = header.entry_size().map_err(malformed)?;
             total = total.saturating_add(size.max(BLOCK as u64));
             if total > METADATA_MAX {
                 return Err(invalid("an extension header is too large"));
             }
+
             let mut data = vec![0; size as usize + padding(size)];
             input.read_exact(&mut data)?;
             let data = &data[..size as usize];
@@ -167,11 +174,13 @@ impl Member {
             }
         }
         xattrs.remove(SELINUX_LABEL);
+
         let header = &self.header;
         let mtime = match self.record("mtime") {
             Some(text) => parse_time(text).ok_or_else(|| malformed(()))?,
             None => i128::from(header.mtime().map_err(malformed)?.cast_signed()) * NANOS_PER_SECOND,
         };
+
         Ok(Attributes {
             owner: (
                 self.number("uid", header.uid())?,
@@ -192,6 +201,7 @@ impl Member {
         writer: &mut Writer<'_>,
     ) -> io::Result<()> {
         create_parents(path, attributes, writer)?;
+
         let device = |kind| {
             if origin != Origin::Move {
                 return Err(invalid("device files are not allowed"));
@@ -214,10 +224,12 @@ impl Member {
             }
             _ => return Err(invalid("the file type is not supported")),
         };
+
         let inode = match if_present(writer.tree.pin(path))? {
             Some(inode) if kind == Kind::Directory && inode.kind()? == kind => inode,
             Some(_) | None => writer.create(path, &kind)?,
         };
+
         if kind == Kind::File {
             let stored = self.number("size", self.header.entry_size())?;
             let (size, extents) = self.read_extents(stored, input)?;
@@ -243,6 +255,7 @@ impl Member {
         } else {
             (stored, vec![(0, stored)])
         };
+
         let mut extents = Vec::new();
         let mut end = 0;
         let mut total = 0;
@@ -254,6 +267,7 @@ impl Member {
             total += length;
             extents.push(offset..end);
         }
+
         if total != stored {
             return Err(malformed(()));
         }
@@ -275,6 +289,7 @@ fn read_pax_map(input: &mut dyn Read) -> io::Result<SparseMap> {
         }
         Err(malformed(()))
     };
+
     let count = number()?;
     // The map ends with an empty extent.
     if count > EXTENTS_MAX as u64 + 1 {
@@ -288,6 +303,7 @@ fn create_parents(path: &Path, child: &Attributes, writer: &mut Writer<'_>) -> i
     if if_present(writer.tree.locate(path))?.is_some() {
         return Ok(());
     }
+
     let mut parent = PathBuf::new();
     for name in path.parent().into_iter().flatten() {
         parent.push(name);
@@ -321,6 +337,7 @@ fn relative(mut name: &Path, origin: Origin<'_>) -> io::Result<PathBuf> {
     if let Origin::Seed(prefix) = origin {
         name = name.strip_prefix(prefix).map_err(|_| outside())?;
     }
+
     let mut path = PathBuf::new();
     for component in name.components() {
         match component {
@@ -331,6 +348,7 @@ fn relative(mut name: &Path, origin: Origin<'_>) -> io::Result<PathBuf> {
             }
         }
     }
+
     if path.as_os_str().len() > PATH_MAX {
         return Err(invalid("the path is too long"));
     }

@@ -28,6 +28,7 @@ pub fn archive(data: &[u8]) -> io::Result<()> {
     ] {
         _ = extract(&mut archive.as_slice(), &root.join(name), origin, &cancel);
     }
+
     let copy = root.join("copy").display().to_string();
     let destination = Destination {
         path: &copy,
@@ -50,6 +51,7 @@ fn build(data: &[u8]) -> io::Result<Vec<u8>> {
         let (Some([kind, name @ ..]), Some(mut content)) = (words.next(), words.next()) else {
             continue;
         };
+
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(tar::EntryType::new(*kind));
         // Truncates what does not fit, and allows `..` unlike `set_path`.
@@ -58,6 +60,7 @@ fn build(data: &[u8]) -> io::Result<Vec<u8>> {
             _ = header.set_link_name_literal(content);
             content = &[];
         }
+
         // Without root, any other owner would end the extraction at the first entry.
         header.set_uid(rustix::process::geteuid().as_raw().into());
         header.set_gid(rustix::process::getegid().as_raw().into());

@@ -58,12 +58,14 @@ pub(crate) fn link_file(volume: &Path, link: &Path) -> io::Result<()> {
             "cannot mount a single-file volume: its content is not a regular file",
         ));
     }
+
     if link
         .symlink_metadata()
         .is_ok_and(|old| old.ino() == inode.stat.id.1)
     {
         return Ok(());
     }
+
     let new = link.with_extension(fastrand::u64(..).to_string());
     fs::linkat(CWD, inode.proc_path(), CWD, &new, AtFlags::SYMLINK_FOLLOW)?;
     std::fs::rename(&new, link)?;
@@ -109,6 +111,7 @@ impl Comparison {
             .and_then(|digest| read(digest).ok())
             .unwrap_or_default();
         let local = read(index)?;
+
         let mut live = Index::default();
         let mut stats = BTreeMap::new();
         let mut walk = Walk::new(volume, Path::new(""))?;
@@ -125,12 +128,14 @@ impl Comparison {
             }
             live.entries.insert(entry.path.into(), found);
         }
+
         let undo = journal.and_then(|path| {
             let (from, to, paths) =
                 wire::decode::<Journal, INDEX_MAX>(&std::fs::read(path).ok()?).ok()?;
             (from == Some(index) && Some(to) == digest).then_some(paths)
         });
         let merge = Merge::new(&base, &local, &live, undo.as_ref());
+
         // A restore replaces the root, and must not be overwritten because of an earlier answer.
         let root = volume.metadata()?.ino();
         let fingerprint = hash64(format!("{root}{digest:?}{:?}", merge.conflicts).as_bytes());
@@ -153,6 +158,7 @@ impl Comparison {
         if is_replaced || self.pin_unchanged(path, volume)?.is_none() {
             return Ok(());
         }
+
         let (dir, name) = volume.locate(Path::new(path))?;
         match fs::unlinkat(
             dir,
@@ -181,6 +187,7 @@ impl Comparison {
             attributes.owner = old.stat.owner;
             attributes.mode = old.stat.mode;
         }
+
         match old {
             None if new.stat.kind == FileType::Directory => {
                 let created = volume.create(path, &Kind::Directory)?;
@@ -294,6 +301,7 @@ pub(crate) fn apply(
         // A restore of another volume has replaced the content on purpose.
         return Ok(record(volume, &[BASE, SEEN], seed.index)?);
     }
+
     let mut paths = merge.updates.clone();
     if is_expected && answer == Some(OnConflict::Overwrite) {
         for path in &merge.conflicts {
@@ -311,9 +319,11 @@ pub(crate) fn apply(
         let cause = "a container changed the file during the release; run `maelctl deploy` again";
         return Err(CopyError::at(Path::new(path), io::Error::other(cause)));
     }
+
     if merge.obstacle.is_some() {
         return Ok(record(volume, &[SEEN], seed.index)?);
     }
+
     let mut archive = BufReader::new(File::open(store.path(seed.archive))?);
     extract(
         &mut archive,
@@ -323,28 +333,33 @@ pub(crate) fn apply(
     )?;
     let flush = || io::Result::Ok(fs::syncfs(File::open(volume)?)?);
     flush()?;
+
     // A rollback could not tell half a merge from the writes of a container, so finish it.
     let uncanceled = CancellationToken::new();
     let mut extracted = Tree::open(scratch)?;
     let mut writer = Writer::open(volume, &uncanceled)?;
     writer.use_reserve();
+
     let failed = |path: &OsString, error| CopyError::at(Path::new(path), error);
     for path in &paths {
         found
             .pin_unchanged(path, &mut writer.tree)
             .map_err(|error| failed(path, error))?;
     }
+
     for path in paths.iter().rev() {
         found
             .remove(path, &mut writer.tree)
             .map_err(|error| failed(path, error))?;
     }
+
     for (path, &Entry { owner, mode, .. }) in &local.entries {
         if paths.contains(path) {
             found
                 .install(path, &mut extracted, &mut writer)
                 .map_err(|error| failed(path, error))?;
         }
+
         // If Docker has created the volume, its root does not have the local owner yet.
         let is_new_root = path.is_empty() && base.entries.is_empty() && live.is_empty();
         if (is_new_root || merge.permissions.contains(path))
@@ -360,9 +375,11 @@ pub(crate) fn apply(
             )?;
         }
     }
+
     let entry: Journal = (recorded(volume, BASE), seed.index, paths);
     std::fs::write(journal, wire::encode(&entry).map_err(io::Error::other)?)?;
     flush()?;
+
     let keeps_base = !found.is_undo && local.is_empty() && !base.is_empty();
     let attributes: &[&str] = if keeps_base { &[SEEN] } else { &[BASE, SEEN] };
     Ok(record(volume, attributes, seed.index)?)

@@ -136,6 +136,7 @@ impl Inode {
             Ok(_) | Err(Errno::NOTSUP) => {}
             Err(error) => return Err(error.into()),
         }
+
         let mut xattrs = BTreeMap::new();
         let names = names.split(|byte| *byte == 0);
         for name in names.filter(|name| !name.is_empty() && *name != SELINUX_LABEL) {
@@ -147,6 +148,7 @@ impl Inode {
                 Err(error) => return Err(error.into()),
             }
         }
+
         Ok(Attributes {
             owner: stat.owner,
             mode: stat.mode,
@@ -186,6 +188,7 @@ impl Tree {
         if path.as_os_str().len() > PATH_MAX {
             return Err(Errno::NAMETOOLONG.into());
         }
+
         let parent = path.parent().unwrap_or(path);
         if self.cached.0 != parent.as_os_str() {
             let (mut dir, rest) = match parent.strip_prefix(&self.cached.0) {
@@ -200,6 +203,7 @@ impl Tree {
             }
             self.cached = (parent.into(), dir);
         }
+
         let name = path.file_name().unwrap_or_else(|| OsStr::new("."));
         Ok((Rc::clone(&self.cached.1), name))
     }
@@ -220,6 +224,7 @@ impl Tree {
         if stat.kind != FileType::Directory {
             return Ok((stat, Vec::new()));
         }
+
         let dir = open_dir(&parent, name)?;
         let mut names = list(&dir)?;
         names.sort_unstable();
@@ -272,6 +277,7 @@ impl Walk {
                 self.has_raced = true;
                 continue;
             };
+
             let mut first_link = None;
             if stat.kind == FileType::Directory {
                 self.stack.push((path.clone(), names.into_iter()));
@@ -281,6 +287,7 @@ impl Walk {
                     .entry(stat.id)
                     .or_insert_with(|| path.clone());
             }
+
             let usage = &mut self.usage;
             if stat.kind == FileType::RegularFile {
                 usage.expanded_bytes = usage.expanded_bytes.saturating_add(stat.size);
@@ -292,6 +299,7 @@ impl Walk {
                     usage.apparent_bytes = usage.apparent_bytes.saturating_add(stat.size);
                 }
             }
+
             return Ok(Some(Entry {
                 path,
                 stat,

@@ -141,6 +141,7 @@ impl Staging {
     ) -> Result<Self, CopyError> {
         create_private_dir(private)?;
         let lock = lock(private, cancel)?;
+
         let dir = private.join(DIR);
         let file = dir.with_extension("index");
         let saved = if dir.join("data").exists() {
@@ -148,6 +149,7 @@ impl Staging {
         } else {
             None
         };
+
         // Without the file, the next daemon distrusts the copy if this one dies before `save`.
         remove_tree(&file)?;
         let (version, index) = saved.unwrap_or_else(|| (fastrand::u64(..), Index::new()));
@@ -170,6 +172,7 @@ impl Staging {
             let present = usage(&self.dir, cancel)?.bytes;
             needed = usage(&self.live, cancel)?.bytes.saturating_sub(present);
         }
+
         if disk_space(&self.dir)?.spare <= needed {
             return Err(CopyError::NoSpace);
         }
@@ -186,6 +189,7 @@ impl Staging {
         cancel: &CancellationToken,
     ) -> Result<bool, CopyError> {
         self.check_space(cancel)?;
+
         let tree = self.dir.join("data");
         let disk = rustix::fs::statfs(&self.live).map_err(io::Error::from)?;
         let mut mirror = Mirror {
@@ -200,6 +204,7 @@ impl Staging {
             flushes: 0,
             flushed_until: i128::MIN,
         };
+
         let pass = mirror.run(cancel);
         if mirror.writer.has_changed {
             self.version = fastrand::u64(..);
@@ -217,6 +222,7 @@ impl Staging {
         if self.method == StagingMethod::Copy || !tree.exists() {
             return Ok(());
         }
+
         let mut walk = Walk::new(&tree, Path::new(""))?;
         let mut writer = Writer::open(&tree, &cancel)?;
         writer.use_reserve();
@@ -247,6 +253,7 @@ impl Staging {
             file.write_all(record.map(u64::to_le_bytes).as_flattened())?;
         }
         file.flush()?;
+
         Ok(Staged {
             dir: self.dir,
             usage: self.usage,
@@ -289,17 +296,20 @@ impl Mirror<'_> {
             let failed = |error| CopyError::at(&entry.path, error);
             let key = key(&entry.path);
             let source = Source::of(&entry);
+
             if let Some(first) = &entry.first_link {
                 let was_linked = self.link(&entry, first).map_err(failed)?;
                 is_consistent &= was_linked || writers != Writers::Running;
                 continue;
             }
+
             if self.index.get(&key) == Some(&source) {
                 continue;
             }
             let Some(inode) = self.walk.open(&entry).map_err(failed)? else {
                 continue;
             };
+
             // A ctime in the future, after the clock was set back, changes with a write as well.
             let is_settled = !(read_at - SLACK..now() + SLACK).contains(&entry.stat.ctime);
             // Flushing would prolong a freeze.
@@ -311,6 +321,7 @@ impl Mirror<'_> {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => is_consistent = false,
                 Err(error) => return Err(failed(error)),
             }
+
             is_consistent &= match writers {
                 Writers::Running => false,
                 // This detects writers that Docker does not list, such as processes on the host.
@@ -327,6 +338,7 @@ impl Mirror<'_> {
         let path = &entry.path;
         let kind = inode.kind()?;
         let source = Source::of(entry).dirty();
+
         // A copy with other hard links may only be overwritten with the inode that they mirror.
         let is_same_inode = self.mirrors(path, source);
         let may_overwrite =
@@ -340,6 +352,7 @@ impl Mirror<'_> {
             None => self.writer.create(path, &kind)?,
         };
         self.index.insert(key(path), source);
+
         if kind == Kind::Directory {
             for name in self.writer.tree.read(path)?.1 {
                 if self.walk.children().binary_search(&name).is_err() {
@@ -368,6 +381,7 @@ impl Mirror<'_> {
                 }
             }
         }
+
         self.writer.set_attributes(&copy, &inode.attributes()?)
     }
 
@@ -397,6 +411,7 @@ impl Mirror<'_> {
             self.walk.has_raced = true;
             return Ok(false);
         }
+
         let old = if_present(self.writer.tree.pin(&entry.path))?.map(|old| old.stat.id);
         let was_linked = old == Some(self.writer.tree.pin(first)?.stat.id);
         if !was_linked {

@@ -96,6 +96,7 @@ impl<'a> Writer<'a> {
             self.has_changed = true;
             file.set_len(size)?;
         }
+
         let mut new = reader::chunk_buffer(size);
         let mut old = reader::chunk_buffer(size);
         let mut position = 0;
@@ -103,6 +104,7 @@ impl<'a> Writer<'a> {
             check_canceled(self.cancel)?;
             self.ensure_hole(&file, position..offset.min(old_size))?;
             position = offset + length as u64;
+
             let new = &mut new[..length];
             let old = &mut old[..length];
             read(new, offset)?;
@@ -112,9 +114,11 @@ impl<'a> Writer<'a> {
                     continue;
                 }
             }
+
             self.begin_write(length)?;
             file.write_all_at(new, offset)?;
         }
+
         self.ensure_hole(&file, position..size.min(old_size))
     }
 
@@ -130,6 +134,7 @@ impl<'a> Writer<'a> {
         if old == *new {
             return Ok(());
         }
+
         self.begin_write(new.xattrs.values().map(Vec::len).sum())?;
         // This includes ACLs that were inherited from the parent directory.
         for name in old
@@ -215,6 +220,7 @@ fn remove_at(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
             }
             continue;
         };
+
         let removed = match fs::unlinkat(&dir, name, AtFlags::empty()) {
             Err(Errno::ISDIR) => fs::unlinkat(&dir, name, AtFlags::REMOVEDIR),
             result => result,
@@ -240,6 +246,7 @@ pub(super) fn sparsify(inode: &Inode) -> io::Result<()> {
     let attributes = inode.attributes()?;
     let file = inode.open(OFlags::RDWR)?;
     let mut buffer = reader::chunk_buffer(inode.stat.size);
+
     // The end of the last block with data. The gaps between extents are punched too, because restic
     // preallocates them.
     let mut position = 0;
@@ -255,6 +262,7 @@ pub(super) fn sparsify(inode: &Inode) -> io::Result<()> {
             }
         }
     }
+
     punch(&file, position..inode.stat.size)?;
     if inode.attributes()? != attributes {
         apply(inode, &attributes)?;
@@ -275,12 +283,14 @@ fn apply(inode: &Inode, attributes: &Attributes) -> io::Result<()> {
     let (user, group) = attributes.owner;
     // The owner comes first, because changing it clears capabilities and the set-user-ID bit.
     std::os::unix::fs::chown(&path, Some(user), Some(group))?;
+
     for (name, value) in &attributes.xattrs {
         fs::setxattr(&path, &name[..], value, XattrFlags::empty()).map_err(|error| {
             let name = name[..name.len().min(255)].escape_ascii();
             io::Error::other(format!("cannot set extended attribute {name}: {error}"))
         })?;
     }
+
     if inode.stat.kind != FileType::Symlink {
         fs::chmod(&path, Mode::from_raw_mode(attributes.mode))?;
     }

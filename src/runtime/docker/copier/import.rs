@@ -76,6 +76,7 @@ impl Target {
         let imports = private.join(imports);
         let dir = imports.join(format!("{:016x}", fastrand::u64(..)));
         let target = Self { live, dir };
+
         for dir in [&private, &imports, &target.dir, &target.sentinel()] {
             create_private_dir(dir)?;
         }
@@ -95,6 +96,7 @@ impl Target {
                 "the temporary files of the volume import are missing; try again",
             ));
         }
+
         Ok(rustix::fs::renameat_with(
             CWD,
             &tree,
@@ -114,6 +116,7 @@ impl VolumeCopier {
     pub async fn begin_import(&self, names: &[String]) -> Result<PendingImport, CopyError> {
         self.check_access()?;
         self.clear().await?;
+
         let mut missing = Vec::new();
         for name in names {
             if !self.has(name).await? {
@@ -127,6 +130,7 @@ impl VolumeCopier {
             };
             self.create_helper(&missing, options).await?;
         }
+
         self.create_targets(names).await
     }
 
@@ -169,13 +173,16 @@ impl VolumeCopier {
         if !self.0.client.is_local() {
             return Err(CopyError::RemoteEngine);
         }
+
         let names = [name.to_owned()];
         let helper = self.create_helper(&names, marker::label(false)).await?;
+
         // Docker has to write the files if this daemon cannot, or if Docker remaps their owners.
         let live = self.data_dir(name).await.ok();
         if on_disk(move || Some(live?.metadata().ok()?.uid())).await != Some(Some(0)) {
             return self.upload(&helper, archive).await;
         }
+
         let import = self.create_targets(&names).await?;
         let tree = import.dir(name).join("data");
         let prefix = Path::new(VOLUMES).join(name);
@@ -203,6 +210,7 @@ impl VolumeCopier {
                 container: writer.container,
             });
         }
+
         blocking(move |cancel| commit(&targets, cancel)).await
     }
 
@@ -213,11 +221,13 @@ impl VolumeCopier {
     /// Docker fails to remove a helper container or a volume.
     pub async fn clear(&self) -> Result<(), CopyError> {
         self.remove_import_dirs().await;
+
         let filter = vec![format!("{LABEL_IMPORT}={}", self.0.owner.node)];
         for helper in self.0.client.list_labelled(filter).await? {
             if !volumes::is_import_helper(&helper) {
                 continue;
             }
+
             // If a concurrent upload already removed the helper, this call fails and the volumes
             // are preserved.
             self.remove_helper(&helper.id.unwrap_or_default()).await?;
@@ -260,6 +270,7 @@ impl VolumeCopier {
         let Ok(volumes) = self.volumes_dir().map(Path::to_owned) else {
             return;
         };
+
         let imports = self.imports_name();
         let removed = blocking(move |cancel| {
             for volume in fs::read_dir(volumes)? {
@@ -291,6 +302,7 @@ impl VolumeCopier {
                     .await
             });
         call.await?;
+
         on_disk(rustix::fs::sync).await;
         self.remove_helper(helper).await?;
         // A helper that reappeared after a power failure would cause the volume to be deleted.
@@ -305,6 +317,7 @@ impl VolumeCopier {
         options: MountVolumeOptions,
     ) -> Result<String, CallError> {
         self.create_image().await?;
+
         let mount = |name: &String| Mount {
             target: Some(format!("/{VOLUMES}/{name}")),
             source: Some(name.clone()),
@@ -322,6 +335,7 @@ impl VolumeCopier {
             }),
             ..ContainerCreateBody::default()
         };
+
         let name = format!("{HELPER_PREFIX}{:016x}", fastrand::u64(..));
         let options = CreateContainerOptionsBuilder::new().name(&name).build();
         let call = self.0.client.call("create", LONG_TIMEOUT, async |docker| {
@@ -337,6 +351,7 @@ impl VolumeCopier {
         if client.inspect_image(EMPTY_IMAGE).await.is_ok() {
             return Ok(());
         }
+
         let options = CreateImageOptionsBuilder::new()
             .from_src("-")
             .repo(EMPTY_IMAGE);
@@ -363,6 +378,7 @@ fn commit(targets: &[Target], cancel: &CancellationToken) -> Result<(), CopyErro
         let flushed = rustix::fs::syncfs(File::open(&target.dir)?);
         flushed.map_err(|error| CopyError::Flush(error.into()))?;
     }
+
     let _guard = EXCHANGE.lock();
     check_canceled(cancel)?;
     for (index, target) in targets.iter().enumerate() {
@@ -371,6 +387,7 @@ fn commit(targets: &[Target], cancel: &CancellationToken) -> Result<(), CopyErro
             return Err(error.into());
         }
     }
+
     // This also flushes the directory that contains `_data`.
     let marked = targets
         .iter()

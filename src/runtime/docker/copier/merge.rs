@@ -58,6 +58,7 @@ impl VolumeCopier {
         let dir = self.data_dir(name).await?;
         let names = [name.to_owned()];
         let no_freeze = self.0.freeze_locks.for_start(&names).await;
+
         let scratch = private_dir(&dir).join(format!("merge-{}", self.0.owner.node));
         blocking(move |cancel| {
             let _guards = (MERGE.lock(), no_freeze);

@@ -62,8 +62,10 @@ impl VolumeCopier {
         for set in sets {
             groups.push(self.open_group(set).await);
         }
+
         let began = Clock::wall();
         let shared = self.converge(&mut groups, &copied).await.unwrap_or(began);
+
         let has_others = groups.len() > 1;
         let mut results = Vec::new();
         for mut group in groups {
@@ -155,6 +157,7 @@ impl VolumeCopier {
                 Err(error) => state = State::Failed(error),
             }
         }
+
         let copies = Arc::new(Mutex::new(copies));
         Group { set, copies, state }
     }
@@ -165,16 +168,19 @@ impl VolumeCopier {
         if precopy(groups, copied).await {
             return None;
         }
+
         let mut attempt = 1;
         loop {
             let began = Clock::wall();
             if precopy(groups, &ByteCounter::default()).await {
                 return Some(began);
             }
+
             let instant = self.update_frozen(groups).await;
             if attempt == ATTEMPTS || !groups.iter().any(Group::may_retry) {
                 return Some(instant);
             }
+
             tracing::debug!(attempt, "retrying the freeze of a snapshot");
             attempt += 1;
             tokio::time::sleep(RETRY_DELAY).await;
@@ -191,6 +197,7 @@ impl VolumeCopier {
                 State::Deferred | State::Captured { .. } | State::Failed(_) => {}
             }
         }
+
         for group in &members {
             Quiescence::await_stops(&self.0, &group.set.names).await;
         }
@@ -198,6 +205,7 @@ impl VolumeCopier {
             .iter()
             .map(|group| Quiescence::prepare(&self.0, &group.set.names, group.set.max_freeze));
         let prepared = join_all(prepared).await;
+
         let start = Stopwatch::start();
         let freezes = members
             .iter()
@@ -205,11 +213,13 @@ impl VolumeCopier {
             .map(|(group, it)| group.freeze(it, start));
         let frozen = join_all(freezes).await;
         let instant = Clock::wall();
+
         let passes = members
             .iter()
             .zip(frozen)
             .map(|(group, it)| self.capture(group, it, start));
         let results = join_all(passes).await;
+
         for (group, result) in members.into_iter().zip(results) {
             group.state = result.unwrap_or_else(State::Failed);
         }
@@ -226,6 +236,7 @@ impl VolumeCopier {
         let quiescence = frozen?;
         let pass = group.update(Writers::Frozen(staging::now()), ByteCounter::default());
         let is_consistent = group.within_budget(start, pass).await??;
+
         let freeze = quiescence.has_running_writers().then(|| start.elapsed());
         let thawed = quiescence.finish(&self.0, &group.set.names).await;
         thawed.map_err(|cause| group.freeze_error(cause))?;
@@ -253,6 +264,7 @@ async fn precopy(groups: &mut [Group], copied: &ByteCounter) -> bool {
             Err(error) => State::Failed(error),
         };
     }
+
     !groups
         .iter()
         .any(|group| matches!(group.state, State::Changed))
@@ -346,6 +358,7 @@ impl Group {
             State::Failed(error) => Err(error),
         };
         let freeze = *result.as_ref().unwrap_or(&None);
+
         let mut volumes = BTreeMap::new();
         for (name, mut staging) in std::mem::take(&mut *self.copies.lock()) {
             if matches!(result, Err(CopyError::NoStagingSpace(_))) {
