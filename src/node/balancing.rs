@@ -24,6 +24,7 @@ impl Node {
         else {
             return;
         };
+
         let free = self
             .view
             .free_peer_permits(activation.component(), now.mono);
@@ -37,6 +38,7 @@ impl Node {
         if now < self.next_outlier_check {
             return;
         }
+
         self.next_outlier_check = now.after(OUTLIER_CHECK_INTERVAL);
         let routed = self.view.status().routes.expire(now);
         for name in self.reported.keys().chain(&routed).collect::<BTreeSet<_>>() {
@@ -47,12 +49,14 @@ impl Node {
     fn detect_outliers(&self, name: &ComponentName, now: Mono) {
         let status = self.view.status();
         let placement = self.view.placement();
+
         let endpoints = self.instances.endpoint_sets().get(name);
         let live = endpoints.live();
         let local: Vec<_> = live
             .iter()
             .filter(|endpoint| !endpoint.is_retiring())
             .collect();
+
         let mut peers = status.routes.of(name);
         peers.retain(|(node, _)| {
             placement.is_schedulable(*node)
@@ -65,6 +69,7 @@ impl Node {
             .map(|endpoint| &endpoint.health)
             .chain(peers.iter().map(|(_, route)| &route.health))
             .collect();
+
         let mut ready = status
             .instance_reports(name)
             .filter(|report| report.state == InstanceState::Ready);
@@ -73,6 +78,7 @@ impl Node {
             // Ejecting a bad revision would starve the rollout analysis that rolls it back.
             backends.iter().for_each(|health| health.reset());
         }
+
         let mut confirmed = Vec::new();
         for index in outliers::detect(&backends, now) {
             let (node, instances) = match local.get(index) {

@@ -44,12 +44,14 @@ impl NodeDirectory<'_> {
             // The data of a direct service is created on the node of its project.
             return Some(self.binding_for(component, binding.node));
         }
+
         if component.home.is_some() || component.named_node().is_some() {
             return self.initial_binding(component);
         }
         if !component.is_stateful() {
             return None;
         }
+
         // Bind to the node that serves the component. Existing volumes indicate the right node only
         // before the first start, because starting an instance creates them.
         let serving = self.serving(component).next();
@@ -92,10 +94,12 @@ impl NodeDirectory<'_> {
             .kept_volumes()
             .into_iter()
             .chain(mounted.filter(had));
+
         let paths = component.data_mounts().filter(|mount| {
             let mut bindings = component.home.iter();
             !mount.read_only || bindings.any(|binding| binding.paths.contains(&mount.source))
         });
+
         NodeBinding {
             node,
             name: self.name(node).unwrap_or_else(|| node.to_string()),
@@ -123,6 +127,7 @@ impl NodeDirectory<'_> {
             .iter()
             .filter(|(node, _)| !self.status.nodes.contains_key(node))
             .map(|(node, name)| (*node, name.as_str()));
+
         let all = live
             .chain(known)
             .filter(|(node, _)| !self.removed.contains(node));

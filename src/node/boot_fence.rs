@@ -50,6 +50,7 @@ impl Node {
         if !is_planned || self.view.boot_fence() == BootFence::Open {
             return false;
         }
+
         if is_majority(&self.synced, &self.known.members(self.me)) {
             return self.set_boot_fence(BootFence::Open, now);
         }
@@ -61,8 +62,10 @@ impl Node {
         if self.view.boot_fence() == fence {
             return false;
         }
+
         self.view.set_boot_fence(fence);
         self.outputs.push_back(Output::BootFence(fence));
+
         let fenced: Vec<_> = self
             .instances
             .iter()

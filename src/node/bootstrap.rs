@@ -43,6 +43,7 @@ impl BootstrapTracker {
             };
             all_seeds.extend(seeds);
         }
+
         if all_seeds.is_subset(known) {
             all_seeds.first().copied()
         } else {

@@ -142,6 +142,7 @@ impl InstanceManager {
                 self.run(name.clone(), ActivationInput::Drain, now);
             }
         }
+
         self.run(name, input, now);
         self.handle_timeout(now);
     }
@@ -220,6 +221,7 @@ impl InstanceManager {
                 | ActivationInput::Define(..)
                 | ActivationInput::Tick
         ) || !self.short_of_memory.contains(&name);
+
         let has_exited = matches!(
             input,
             ActivationInput::Stopped(..)
@@ -227,6 +229,7 @@ impl InstanceManager {
                 | ActivationInput::Completed(_)
                 | ActivationInput::StartFailed { .. }
         );
+
         let mut next = Vec::new();
         // A start that pulls or waits is not CPU-bound, so it releases its slot.
         if let ActivationInput::Pulling(id)
@@ -241,6 +244,7 @@ impl InstanceManager {
         {
             next.push(WorkItem::OfferStart);
         }
+
         self.starting
             .retain(|_, since| now.mono.since(*since) < START_SLOT_DURATION);
         let headroom = Headroom {
@@ -248,16 +252,19 @@ impl InstanceManager {
             memory,
             starts: self.start_slots(&name),
         };
+
         let Some(activation) = self.activations.get_mut(&name) else {
             self.reject_unknown(name, input);
             return next;
         };
+
         let before = ResourceTotals::of(activation);
         activation.handle(input, now, headroom, &mut self.rng, &mut self.scratch);
         let after = ResourceTotals::of(activation);
         let short = activation.missing_memory();
         self.totals.replace(before, after);
         self.record(&name, now);
+
         if after.reserved < before.reserved || has_exited {
             // Memory was freed. Retry this component too, because its last attempt did not account
             // for that memory. Retry the other waiting components even if a replacement instance
@@ -277,6 +284,7 @@ impl InstanceManager {
         let Some(activation) = self.activations.get_mut(name) else {
             return;
         };
+
         for effect in &self.scratch {
             if let Effect::Start(id, ..) = effect {
                 self.starting.insert(id.clone(), now.mono);
@@ -290,10 +298,12 @@ impl InstanceManager {
         if !activation.is_starved() {
             self.claims.remove(name);
         }
+
         let is_gone = activation.is_gone();
         if activation.take_changed() || is_gone {
             self.changed.insert(name.clone());
         }
+
         // Defer past deadlines to the next tick, so that each tick handles a component once.
         let due = if is_gone {
             None
@@ -302,6 +312,7 @@ impl InstanceManager {
         };
         self.timers
             .set(name, due.map(|due| due.max(Mono(now.mono.0 + 1))));
+
         if is_gone {
             self.activations.remove(name);
         }

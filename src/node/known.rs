@@ -73,6 +73,7 @@ impl KnownNodes {
                 self.voters.insert(node);
                 continue;
             }
+
             self.others.remove(&node);
             self.stopped.insert(node);
             if expires < now {
@@ -81,6 +82,7 @@ impl KnownNodes {
                 next = Some(next.unwrap_or(expires).min(expires));
             }
         }
+
         self.others.retain(|node| !membership.is_banned(*node));
         self.stopped.retain(|node| !membership.is_banned(*node));
         self.voters.retain(|node| !membership.is_banned(*node));
@@ -100,6 +102,7 @@ impl KnownNodes {
         let is_sure = |member: &&Member| member.since.after(COEXISTENCE_MIN) < now;
         let live = membership.live_members().filter(is_sure);
         met.extend(live.map(|member| member.peer.node));
+
         if met.len() > COEXISTING_NODES_MAX {
             met.retain(|node| self.others.contains(node));
         }

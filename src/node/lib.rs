@@ -284,6 +284,7 @@ impl Node {
             endpoint_sets,
             mut rng,
         } = start;
+
         // If no other voter is known, this node cannot have granted a lease vote to a peer before
         // it restarted.
         let has_voted = known.voters.iter().any(|node| *node != me.node);
@@ -296,10 +297,12 @@ impl Node {
             leases = leases.joining(has_left, now.mono);
         }
         leases.handle_known(known.voters.clone());
+
         let membership = Membership::new(me, rng.child("membership"), now.mono);
         let instances = InstanceManager::new(rng.child("instances"), endpoint_sets)
             .with_capacity(info.memory)
             .with_starts(starts_max);
+
         let mut node = Self {
             me: me.node,
             started: now.mono,
@@ -338,6 +341,7 @@ impl Node {
             changes: DirtyFlags::default(),
             outputs: VecDeque::new(),
         };
+
         node.set_info(NodeInfo {
             abstains: node.known.is_newcomer,
             ..info
@@ -445,6 +449,7 @@ impl Node {
         if mutants::is(Mutant::ReturnsAsVoter) {
             return is_new;
         }
+
         if is_new {
             self.known.is_newcomer = true;
             self.outputs
@@ -472,6 +477,7 @@ impl Node {
             let member = live.find(|member| member.peer.node == from);
             member.map(|member| member.peer)
         };
+
         Some(match (request, peer) {
             (Request::StatusDelta(_), None) => return None,
             // Ignore a delayed delta from an earlier process of the sender, and request a full sync
@@ -540,12 +546,14 @@ impl Node {
         if !self.known.is_joining {
             return;
         }
+
         if state == JoinState::Member {
             self.known.is_joining = false;
             self.outputs
                 .push_back(Output::SaveKnown(self.known.clone()));
             return;
         }
+
         self.bootstrap.handle_state(from, state);
         let known = self.known.others.iter().copied().chain([self.me]).collect();
         if self.bootstrap.founder(&known) == Some(self.me) {
@@ -570,6 +578,7 @@ impl Node {
                 && (membership.has_synced() || known.members(self.me).len() == 1);
             self.leases.set_only_one_away(is_informed && !is_any_away);
         }
+
         let result = step(&mut self.leases);
         if was_joining && !self.leases.is_joining() {
             self.become_voter(now);
@@ -591,6 +600,7 @@ impl Node {
             Request::RefreshStatus => PendingRpc::Refresh,
             Request::LeaseVotes(votes) => PendingRpc::Votes(votes.number.1),
         };
+
         self.last_call += 1;
         let number = self.last_call;
         self.calls.insert(number, (to.node, pending));
@@ -631,10 +641,12 @@ impl Node {
         if access != component.overrides.access {
             Arc::make_mut(&mut component).overrides.access = access;
         }
+
         let lease_fence = self.lease_fence(&component);
         if lease_fence != LeaseFence::Open {
             Arc::make_mut(&mut component).overrides.lease_fence = lease_fence;
         }
+
         let fence = self.view.boot_fence();
         if fence != BootFence::Open && component.has_pinned_volume() {
             Arc::make_mut(&mut component).overrides.boot_fence = fence;
@@ -671,6 +683,7 @@ impl Node {
         if self.instances.get(name).is_none() {
             self.define(name, now);
         }
+
         let is_new_event = matches!(input, ActivationInput::Wait(_));
         if is_new_event {
             self.touch_project(name);
@@ -681,11 +694,13 @@ impl Node {
                 | ActivationInput::ForwardEnded
                 | ActivationInput::SetTarget(_)
         );
+
         self.explain_failure(&input, now);
         self.instances.handle(name.clone(), input, now);
         if may_free_peer {
             self.offer_peer_capacity(name, now);
         }
+
         // Notify the component's owner immediately when the first event is queued, and whenever the
         // queue length doubles.
         let waiting = self
@@ -731,6 +746,7 @@ impl Node {
         if std::mem::replace(&mut self.mode, (mode, keeps_bound)) == (mode, keeps_bound) {
             return false;
         }
+
         let is_drained = mode == NodeMode::Draining;
         self.must_empty = is_drained && !keeps_bound;
         self.projects.touch_all();
@@ -865,6 +881,7 @@ impl Node {
                 _ => {}
             }
         }
+
         if !events.is_empty() {
             self.outputs.push_back(Output::EventRows(owner, events));
         }

@@ -43,6 +43,7 @@ impl ReportedLoad {
         if known.differs(load) {
             return true;
         }
+
         let rises = load.min_events > known.min_events || load.connected > known.connected;
         // Debounce only with a ready local instance. Otherwise queued events may need a peer to
         // start an instance.
@@ -103,6 +104,7 @@ impl Node {
             }
             return;
         };
+
         let status = self.view.status();
         let known = status.load(name, self.me);
         let has_new_events = known.is_none_or(|known| known.differs(&load))
@@ -111,6 +113,7 @@ impl Node {
             (Some(known), Some(bake_report)) => known.differs(bake_report),
             (known, bake_report) => known != bake_report.as_ref(),
         };
+
         let is_broadcast = {
             let reported = self.reported.entry(name.clone()).or_default();
             if is_job {
@@ -125,6 +128,7 @@ impl Node {
             }
         };
         drop(status);
+
         if has_new_events || has_new_bake_report {
             self.view
                 .status_mut()
@@ -134,6 +138,7 @@ impl Node {
         if is_broadcast {
             self.broadcast_load(name, Some(load));
         }
+
         // Update the unicast rows even if the load is unchanged, because the set of recipients may
         // have changed.
         self.unicast_load(name, now);
@@ -150,6 +155,7 @@ impl Node {
         let Some(reported) = self.reported.get_mut(name) else {
             return;
         };
+
         let status = self.view.status();
         let is_peer = |node: &NodeId| *node != self.me;
         // While membership views diverge, any node that publishes a desired count is treated as an
@@ -177,6 +183,7 @@ impl Node {
         if events > 0 {
             counts.extend(owners.iter().map(|owner| (*owner, events)));
         }
+
         let bake_report = status.bake_report(name, self.me);
         let bake_reports = owners
             .iter()

@@ -141,6 +141,7 @@ impl Node {
         if !self.has_planned {
             return false;
         }
+
         let names: Vec<_> = self.projects.active.iter().cloned().collect();
         for name in &names {
             self.advance_gate(name, now);
@@ -162,6 +163,7 @@ impl Node {
         let left = gate
             .idle_since()
             .map(|since| since.after(idle).since(now.mono));
+
         Some(LastUse {
             by: gate.used_by.as_ref().map(|(by, at)| (by.to_string(), *at)),
             sleeps_at: left.map(|left| now.wall.after(left)),
@@ -188,6 +190,7 @@ impl Node {
             let seen: &mut Observation = seen.get_or_insert_default();
             let component = member.component();
             seen.idle = seen.idle.max(component.sleep_after.unwrap_or_default());
+
             let usage = member.endpoints().usage.sample();
             if usage > seen.usage {
                 seen.usage = usage;
@@ -197,11 +200,13 @@ impl Node {
             // A successor adopts the instances, and would restart those that had stopped.
             seen.is_busy |= member.postpones_sleep() || self.keeps_instances;
             seen.has_instances |= member.instance_count() > 0;
+
             let state = member.start_state(now);
             if member.awake_count() > 0 && !matches!(state, StartState::Ready(_)) {
                 seen.unready.insert(component.name.clone(), state);
             }
         }
+
         let mut seen = seen?;
         if seen.cause.is_none() && self.definitions.is_releasing(name) {
             seen.cause = Some("a release".into());
@@ -216,6 +221,7 @@ impl Node {
                 activation.is_some_and(|it| it.component().sleeps_with() == Some(name))
             });
         }
+
         let seen = self.observe(name, now.mono);
         let Some(project) = self.projects.all.get_mut(name) else {
             return;
@@ -224,6 +230,7 @@ impl Node {
             project.gate = None;
             return;
         };
+
         let gate = project
             .gate
             .get_or_insert_with(|| Gate::new(seen.has_instances, now));
@@ -242,6 +249,7 @@ impl Node {
         for member in self.members(name) {
             member.endpoints().usage.set_open(false);
         }
+
         let seen = self.observe(name, now.mono);
         if let Some((seen, gate)) = seen.zip(self.projects.gate(name)) {
             gate.handle(&seen, now);
@@ -275,10 +283,12 @@ impl Node {
                 }
             }
         }
+
         if made_progress || self.projects.next_pressure_check <= now.mono {
             self.projects.next_pressure_check = now.mono.after(PRESSURE_INTERVAL);
             self.relieve_pressure(now);
         }
+
         let has_idle = self
             .projects
             .gates()
@@ -295,6 +305,7 @@ impl Node {
                 _ = self.make_room(bytes, component.name.as_str(), own, now);
             }
         }
+
         let gates = self.projects.gates();
         let leaving = gates.filter(|(_, gate)| !gate.runs() || gate.idle_since().is_some());
         let members = leaving.flat_map(|(name, _)| self.members(name));
@@ -311,6 +322,7 @@ impl Node {
             .gates()
             .filter(|(_, gate)| gate.runs())
             .count();
+
         let mut idle = self.projects.idle();
         idle.truncate(awake.saturating_sub(1));
         for (since, name) in idle {
@@ -332,6 +344,7 @@ impl Node {
                 pressure.used += other.size();
             }
         }
+
         for (name, project) in &self.projects.all {
             let reserved = |it| self.committed_memory(it, now).max(minimum_memory(it));
             let size = u64::max(
@@ -372,10 +385,12 @@ impl Node {
         let committed = |activation| self.committed_memory(activation, now.mono);
         let capacity = self.instances.capacity();
         let mut taken: u64 = self.instances.iter().map(committed).sum();
+
         let mut idle = self.projects.idle();
         idle.retain(|(_, name)| Some(name) != own);
         let size = |name| self.members(name).map(committed).sum::<u64>();
         taken -= idle.iter().map(|(_, name)| size(name)).sum::<u64>();
+
         if taken + bytes <= capacity {
             // Spare each project that still fits, beginning with the one that was used last.
             let mut victims = Vec::new();
@@ -386,6 +401,7 @@ impl Node {
                     victims.push(name.clone());
                 }
             }
+
             for name in &victims {
                 self.put_to_sleep(name, format!("its memory was needed for {user}"), now);
             }
@@ -394,6 +410,7 @@ impl Node {
                 return Ok(());
             }
         }
+
         let [bytes, taken, capacity] = [bytes, taken, capacity].map(round_bytes);
         Err(format!(
             "it needs {bytes} of memory, but what is in use reserves {taken} of the node's {capacity}"
@@ -407,6 +424,7 @@ impl Node {
         if services().any(|it| it.wake_cause().is_some() || it.waiting() > 0) {
             return BTreeSet::new();
         }
+
         // The definitions show a change before the node is told of it.
         let is_stale = |member: &Activation| {
             let current = self.definitions.component(&member.component().name);
@@ -429,6 +447,7 @@ impl Node {
             .map(|it| it.component().name.clone())
             .collect();
         let clients = self.definitions.stop_order(&leaving);
+
         let waking = gate.and_then(|gate| gate.waking_for(now.mono));
         let outgoing = waking.map(|_| self.outgoing(name)).unwrap_or_default();
         // These start only after a job, which therefore waits for just the others.
@@ -442,6 +461,7 @@ impl Node {
                 || self.members(name).all(|it| {
                     follows_job(it) || !is_awaited(it.start_state(now.mono), Duration::ZERO)
                 }));
+
         let mut inputs = Vec::new();
         for member in self.members(name) {
             let component = member.component().name.clone();
@@ -454,6 +474,7 @@ impl Node {
                 false if is_needed && !mutants::is(Mutant::SleepsOutOfOrder) => GateOrder::Keep,
                 false => GateOrder::Stop,
             };
+
             member.endpoints().usage.set_open(order == GateOrder::Open);
             let failure = gate.and_then(Gate::failure).cloned();
             let state = GateState { order, failure };
@@ -468,6 +489,7 @@ impl Node {
                 inputs.push((component, ActivationInput::RejectHeld(Some(failure))));
             }
         }
+
         let is_quiet = leaving.is_empty() && inputs.is_empty() && gate.is_none_or(Gate::is_asleep);
         self.publish_sleep(name, gate.map(Gate::status));
         if self.members(name).next().is_none() {
@@ -476,6 +498,7 @@ impl Node {
         if is_quiet {
             self.projects.active.remove(name);
         }
+
         let has_orders = !inputs.is_empty();
         for (member, input) in inputs {
             self.instances.handle(member.clone(), input, now);
@@ -491,6 +514,7 @@ impl Node {
         let known = view.sleep.get(name).and_then(|nodes| nodes.get(&self.me));
         let is_new = known != status.as_ref();
         drop(view);
+
         if is_new {
             let row = status.as_ref().and_then(status::row);
             self.publish(Kind::SLEEP, name.as_str(), row);

@@ -42,6 +42,7 @@ impl Node {
     pub fn unready_dependency(&self, id: &InstanceId, now: Mono) -> Option<UnreadyDependency> {
         let name = id.component();
         let since = self.instances.get(&name)?.starting_since(id, now)?;
+
         let mut found = None;
         for (other, is_declared) in self.definitions.possible_dependencies(&name) {
             let Some(service) = self.instances.get(&other) else {

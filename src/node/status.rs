@@ -230,6 +230,7 @@ impl LoadSample {
         if activation.instance_count() == 0 && waiting == 0 && is_quiet {
             return None;
         }
+
         let mut events = waiting;
         let mut load = ComponentLoad {
             used_memory: activation.used_memory(),
@@ -238,6 +239,7 @@ impl LoadSample {
             is_baking: bake_report.is_some(),
             ..ComponentLoad::default()
         };
+
         for instance in activation.instances() {
             match instance.state {
                 InstanceState::Ready => {
@@ -263,6 +265,7 @@ impl LoadSample {
                 });
             }
         }
+
         load.failure = activation.problem().map(|problem| StartFailure {
             version: activation.fingerprint().to_owned(),
             failures: activation.failures(),
@@ -271,6 +274,7 @@ impl LoadSample {
             at: problem.at.0,
             has_run: activation.has_run(),
         });
+
         Some(Self {
             load,
             events,
@@ -545,6 +549,7 @@ impl StatusView {
             .map(|member| (member.peer.node, member.state))
             .chain([(me, State::Alive)])
             .collect();
+
         let known: BTreeSet<NodeId> = before.keys().chain(self.nodes.keys()).copied().collect();
         let node = |id: NodeId| -> Option<(NodeId, Node)> {
             let state = *states.get(&id)?;
@@ -585,6 +590,7 @@ impl StatusView {
         let serves = |id: &NodeId| self.nodes.get(id).is_none_or(|info| info.serves_sources);
         let lacks_disk = |id: &NodeId| self.nodes.get(id).is_some_and(|info| info.lacks_disk);
         let has_disk = active(&nodes).any(|(id, _)| serves(&id));
+
         for (id, node) in &mut nodes {
             let is_ready = serves(id) || (!has_disk && lacks_disk(id));
             if node.mode == NodeMode::Active && !is_ready {
@@ -650,6 +656,7 @@ impl StatusView {
         let Some(peers) = self.peers(me, component, placement, avoid, now) else {
             return Destination::Local;
         };
+
         let local = self
             .load(&component.name, me)
             .map_or(0, |load| load.ready + load.starting);
@@ -661,6 +668,7 @@ impl StatusView {
             let has_image = |node| follows_plan || has_image(node);
             placement.first(&component.name, &needs(component), avoid, has_image)
         };
+
         choose(me, local, &peers, random, first)
     }
 
@@ -728,6 +736,7 @@ impl StatusView {
                 });
             }
         }
+
         for peer in &mut peers {
             *peer = self.routes.refine(&component.name, *peer, now);
         }
@@ -908,6 +917,7 @@ pub(super) fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
     } else {
         Engine::Process
     };
+
     Some(Node {
         name: node_info.name.parse().ok()?,
         presence: NodeLiveness::Alive,

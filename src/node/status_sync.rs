@@ -117,6 +117,7 @@ impl StatusSync {
             // backup may reuse their version numbers.
             self.replica.drop_owner(owner);
         }
+
         let (ack, changed) = self.replica.apply(owner, delta)?;
         if ack == DeltaAck::Applied && self.stale.remove(&owner) {
             return Ok((ack, self.replica.keys_of(owner)));
@@ -160,10 +161,12 @@ impl StatusSync {
                 refresh_failures: 0,
             }
         });
+
         if state.peer.start != peer.start {
             state.cursor = Cursor::default();
             state.failures = 0;
         }
+
         // Stop waiting for any in-flight delta, since the peer may have closed its connection.
         state.peer = peer;
         state.pending = None;
@@ -199,11 +202,13 @@ impl StatusSync {
                 state.notify(&mut self.deltas, now);
             }
         }
+
         if let Some(node) = self.refreshes.pop_due(now) {
             let state = self.peers.get_mut(&node)?;
             state.pending_refresh = Some(number);
             return Some((state.peer, Request::RefreshStatus));
         }
+
         let node = self.deltas.pop_due(now)?;
         let state = self.peers.get_mut(&node)?;
         let (delta, cursor) = self.replica.delta(node, state.cursor);
@@ -226,6 +231,7 @@ impl StatusSync {
         let Some((_, cursor)) = state.pending.take_if(|(pending, _)| *pending == number) else {
             return;
         };
+
         match ack {
             Some(DeltaAck::Applied) => {
                 state.cursor = cursor;

@@ -46,6 +46,7 @@ impl Node {
         self.detect_stall(now);
         self.run_project_leases(now);
         self.handle_timeouts(now);
+
         for _ in 0..ROUNDS_MAX {
             let made_progress = [
                 self.run_membership(now),
@@ -62,6 +63,7 @@ impl Node {
                 return self.run_status_sync(now);
             }
         }
+
         self.outputs.push_back(Output::Livelock);
     }
 
@@ -102,6 +104,7 @@ impl Node {
             assignments.listen(now.mono);
             self.outputs.push_back(Output::Stalled(gap));
         }
+
         // It is safe to mark the view as up to date here: the previous tick's outputs have been
         // executed, so workers of lost partitions were already told to stop.
         let assignments = self.assignments.as_ref();
@@ -121,6 +124,7 @@ impl Node {
         if is_due(self.next_voter_check) {
             self.update_known(now.mono);
         }
+
         self.check_outliers(now.mono);
         if is_due(self.next_load_check) {
             self.next_load_check = None;
@@ -129,6 +133,7 @@ impl Node {
                 self.publish_load(&name, now.mono);
             }
         }
+
         if self.next_load_check.is_none() && !self.reported.is_empty() {
             self.next_load_check = Some(now.mono.after(LOAD_POLL_INTERVAL));
         }
@@ -192,6 +197,7 @@ impl Node {
             let state = self.membership.state(node);
             state.is_some_and(|state| state != State::Left) && !self.membership.is_banned(node)
         });
+
         let members = self.membership.members().map(|member| member.peer.node);
         let known = members.chain(self.known.others.iter().copied()).collect();
         let alive = self
@@ -228,6 +234,7 @@ impl Node {
 
     fn run_instances(&mut self, now: Now) -> bool {
         let mut made_progress = false;
+
         self.retry_deferred(now);
         while let Some((name, effect)) = self.instances.poll_effect() {
             made_progress = true;
@@ -241,6 +248,7 @@ impl Node {
             }
             self.outputs.push_back(Output::Component(name, effect));
         }
+
         for name in self.instances.take_changed() {
             self.publish_load(&name, now.mono);
         }
@@ -257,6 +265,7 @@ impl Node {
         if !is_due && !self.changes.nodes && self.changes.components.is_empty() {
             return false;
         }
+
         if std::mem::take(&mut self.changes.nodes) {
             let members = self.membership.members();
             let is_frozen = self.membership.is_frozen();
@@ -268,6 +277,7 @@ impl Node {
                 .handle_nodes(self.nodes.clone(), has_majority);
             self.changes.source_nodes = true;
         }
+
         for name in std::mem::take(&mut self.changes.components) {
             if !self.is_in_use(&name) {
                 continue;
@@ -282,10 +292,12 @@ impl Node {
             let observed = self.view.status().observe(self.me, &name, definition);
             self.scheduler.handle_component(&name, observed);
         }
+
         self.scheduler.settle(now.mono);
         if let Some(placement) = self.scheduler.take_summary() {
             self.view.set_placement(placement);
         }
+
         while let Some(output) = self.scheduler.poll_output() {
             match output {
                 Plan::AnnounceDesired(name, desired) => {
@@ -303,6 +315,7 @@ impl Node {
                 }
             }
         }
+
         if !std::mem::replace(&mut self.has_planned, true) {
             self.outputs.push_back(Output::Planned);
         }
@@ -318,6 +331,7 @@ impl Node {
         if !self.must_empty || !is_planned || !self.instances.iter().all(is_last) {
             return false;
         }
+
         self.must_empty = false;
         self.projects.touch_all();
         self.update_info(|info| info.keeps_bound = false);
@@ -341,6 +355,7 @@ impl Node {
         if self.has_planned || self.plans_at() <= now {
             return true;
         }
+
         let status = self.view.status();
         let mut alive = self
             .membership
@@ -379,6 +394,7 @@ impl Node {
         if !self.has_planned || must_wait {
             return false;
         }
+
         let me = self.me;
         let assignments = self
             .assignments
@@ -394,6 +410,7 @@ impl Node {
             assignments.handle_claims(&self.view.status().partitions);
         }
         assignments.settle(now.mono);
+
         let mut made_progress = false;
         while let Some(output) = self.assignments.as_mut().and_then(Assignments::poll_output) {
             made_progress = true;
@@ -432,6 +449,7 @@ impl Node {
                 self.call(peer, Request::LeaseVotes(request.clone()), VOTE_TIMEOUT);
             }
         }
+
         while let Some((name, until)) = self.leases.poll_lease() {
             made_progress = true;
             self.outputs

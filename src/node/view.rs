@@ -183,6 +183,7 @@ impl ClusterView {
             latency: local.health.latency(now),
             is_suspect: local.health.is_suspect(),
         };
+
         // An ejected instance is a candidate only if its probe is due.
         if load.is_negligible() || local.health.is_ejected() {
             return None;

@@ -69,6 +69,7 @@ impl NodeChoice<'_> {
                 rejections.push(reason);
                 continue;
             }
+
             let host = self.hosts.get(&node).cloned().unwrap_or_default();
             let memory = needs.reserve.saturating_add(host.promised_memory);
             let class = (
@@ -79,6 +80,7 @@ impl NodeChoice<'_> {
             );
             classes.entry(class).or_default().push(node);
         }
+
         let best = classes.values().find_map(|class| {
             let Some(key) = key.or_else(|| Some(&self.members.first()?.name)) else {
                 return class.first().copied();
@@ -88,6 +90,7 @@ impl NodeChoice<'_> {
             self.placement
                 .first(key, &needs, &avoid, |node| self.has_images(node))
         });
+
         rejections.truncate(REJECTIONS_SHOWN);
         best.ok_or(NoNode(rejections))
     }
@@ -103,6 +106,7 @@ impl NodeChoice<'_> {
                 reason.as_deref().unwrap_or("is unavailable")
             ));
         }
+
         for member in self.members {
             let has_image = self.status.has_image(member);
             if matches!(&member.workload, Workload::Image(image) if image.pull == PullPolicy::Never)
@@ -112,6 +116,7 @@ impl NodeChoice<'_> {
                 return Some(format!("node {name} lacks the image of {}", member.name));
             }
         }
+
         let host = self.hosts.get(&node)?;
         if let Some(spare) = host.spare_disk.filter(|spare| *spare < self.data) {
             let [spare, data] = [spare, self.data].map(round_bytes);

@@ -26,6 +26,7 @@ pub fn relocate(
         status,
         ..
     } = choice;
+
     if members.iter().any(|member| member.anchors_project()) {
         let anchored = members.iter().filter(|member| member.anchors_project());
         let nodes: Vec<_> = anchored
@@ -38,6 +39,7 @@ pub fn relocate(
             None
         };
     }
+
     let needs = combined_needs(members);
     // A node that has just come up is not in the placement summary until its status arrives.
     let stays = |node| {
@@ -50,6 +52,7 @@ pub fn relocate(
     if current.is_some_and(stays) {
         return None;
     }
+
     let chosen = choice.choose(
         Some(&members.first()?.name),
         status.nodes.keys().copied(),

@@ -96,6 +96,7 @@ impl NodeDirectory<'_> {
                 }));
             }
         }
+
         // Groups with the least choice go first, so that the others can follow them.
         groups.sort_by_key(|group| {
             (
@@ -104,6 +105,7 @@ impl NodeDirectory<'_> {
                 group.anchors.len(),
             )
         });
+
         let mut result = ProjectPlacement::default();
         let mut assigned: BTreeMap<NodeId, Vec<&Component>> = BTreeMap::new();
         let everywhere: BTreeSet<_> = self.status.nodes.keys().copied().collect();
@@ -129,6 +131,7 @@ impl NodeDirectory<'_> {
                 placement.fits(*node, &needs) == Some(true) && choice.misfit(*node).is_none()
             };
             let eligible: BTreeSet<_> = allowed.iter().copied().filter(fits).collect();
+
             let mut used: Vec<_> = assigned.keys().copied().collect();
             used.sort_by_key(|node| Reverse(assigned[node].len()));
             // Clients know the address of a node that publishes ports.
@@ -148,6 +151,7 @@ impl NodeDirectory<'_> {
                 .chain(used)
                 .chain(result.default_node)
                 .chain(preferred);
+
             let best_for = |members: &[&Component], hosts: &Hosts| {
                 let key = group
                     .data_key()
@@ -173,6 +177,7 @@ impl NodeDirectory<'_> {
                 .or_else(|| best_for(&group.components, choice.hosts))
                 .or_else(|| group.anchors.first().copied());
             let Some(node) = node else { continue };
+
             if group.anchors.len() != 1 {
                 result.default_node.get_or_insert(node);
             }
@@ -182,6 +187,7 @@ impl NodeDirectory<'_> {
             if group.is_pinned() {
                 assigned.entry(node).or_default().extend(&group.components);
             }
+
             for component in &group.components {
                 let binding = self
                     .planned_binding(component, group, node)
@@ -215,6 +221,7 @@ impl NodeDirectory<'_> {
         let mut anchors: BTreeSet<_> = components()
             .filter_map(|component| self.fixed_node(component))
             .collect();
+
         if components().any(|component| component.named_node().is_some()) {
             return Ok(anchors);
         }
@@ -230,6 +237,7 @@ impl NodeDirectory<'_> {
                 None => Ok(anchors),
             };
         }
+
         let needs = combined_needs(&group.components);
         for source in &group.sources {
             let Some(nodes) = data.nodes.get(*source) else {
@@ -247,6 +255,7 @@ impl NodeDirectory<'_> {
             }
             anchors.retain(|node| nodes.contains(node));
         }
+
         let running = components()
             .filter_map(|component| self.running(component))
             .find(|node| anchors.contains(node));
@@ -266,6 +275,7 @@ impl NodeDirectory<'_> {
         if let Some(current) = &component.home {
             binding.name = self.name_of(current);
         }
+
         let pinning = component
             .data_sources()
             .filter(|source| group.sources.contains(source));
@@ -288,6 +298,7 @@ pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
             .clamp(1, component.max_per_node.get());
         component.memory_reserve.saturating_mul(count.into())
     });
+
     NodeRequirements {
         engine: components
             .first()
@@ -326,6 +337,7 @@ fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a
             }));
         }
     }
+
     let mut groups: Vec<Group<'a>> = Vec::new();
     for component in components {
         let touches = |sources: &BTreeSet<&str>, source: &str| {
@@ -340,6 +352,7 @@ fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a
         {
             continue;
         }
+
         let (joined, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(|group| {
             (component.locality().is_colocated() && group.has_colocated_services())
                 || sources.iter().any(|source| touches(&group.sources, source))

@@ -41,6 +41,7 @@ impl NodeDirectory<'_> {
         if component.is_pinned_by_ports() && sharers.volumes.is_empty() {
             return Ok(self.port_binding(component, placement));
         }
+
         let mut volumes = component.kept_volumes();
         let binds_early = component.kind == Kind::Job || component.max_instances.get() > 1;
         let is_per_node =
@@ -50,10 +51,12 @@ impl NodeDirectory<'_> {
         if !is_needed || component.named_node().is_some() {
             return Ok(None);
         }
+
         volumes.extend(sharers.volumes.iter().map(String::as_str));
         let others = sharers.components.iter().map(|sharer| &**sharer);
         let mut all: Vec<&Component> = others.chain([component]).collect();
         all.sort_by_key(|member| &member.name);
+
         let bindings: BTreeSet<NodeId> = all
             .iter()
             .filter_map(|member| Some(member.home.as_ref()?.node))
@@ -61,6 +64,7 @@ impl NodeDirectory<'_> {
         if bindings.len() > 1 {
             return Err(VolumeNodeConflict(bindings));
         }
+
         let node = bindings
             .first()
             .copied()
@@ -87,6 +91,7 @@ impl NodeDirectory<'_> {
         {
             return None;
         }
+
         let mut unbound = component.clone();
         unbound.home = None;
         let running = self
@@ -114,6 +119,7 @@ impl NodeDirectory<'_> {
             let constraints = together.constraints.to_mut();
             constraints.extend(other.constraints.iter().cloned());
         }
+
         let has_images = |node| all.iter().all(|member| self.status.has_image(member)(node));
         placement.first(&first.name, &together, &[], has_images)
     }

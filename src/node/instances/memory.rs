@@ -49,6 +49,7 @@ impl InstanceManager {
         let Some(claim) = self.claims.get(name) else {
             return left.saturating_sub(self.claimed());
         };
+
         let overdue = self.sum(|activation| activation.overdue_memory(now));
         let committed = self.totals.reserved.saturating_sub(overdue);
         let taken = committed.max(self.sum(Activation::measured_memory));
@@ -84,11 +85,13 @@ impl InstanceManager {
             )
         };
         let mut steps: Vec<_> = evicted.iter().map(evict).collect();
+
         let is_starved = self.get(&name).is_some_and(Activation::is_starved);
         let preempts = missing > 0 && (is_starved || self.is_urgent(&name));
         if preempts {
             steps.extend(self.preempt_for(&name, &evicted, &mut missing, now));
         }
+
         if missing > 0 {
             return vec![insufficient];
         }
@@ -121,6 +124,7 @@ impl InstanceManager {
                 idle.filter(|(_, id, _)| !(is_scaling_out && other.is_last_in_use(id, now))),
             );
         }
+
         candidates.sort();
         candidates
             .into_iter()
@@ -152,6 +156,7 @@ impl InstanceManager {
                 steps.push(WorkItem::Apply(other, ActivationInput::SampleUsage));
             }
         }
+
         candidates.sort();
         let candidates = candidates
             .into_iter()

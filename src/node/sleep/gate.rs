@@ -150,6 +150,7 @@ impl Gate {
             self.used_by = Some((Arc::clone(by), now.wall));
         }
         self.is_idle = seen.usage != UsageSample::InUse && seen.cause.is_none() && !seen.is_busy;
+
         match (&mut self.state, &seen.cause) {
             (State::Asleep(_) | State::Stopping(_), Some(cause)) => {
                 self.state = State::Waiting(Wake {
@@ -180,6 +181,7 @@ impl Gate {
         let State::Waiting(wake) = &self.state else {
             return false;
         };
+
         match found {
             Ok(()) => self.state = State::Waking(wake.clone()),
             Err(reason) if now.mono.since(wake.since) >= MEMORY_TIMEOUT => {
@@ -225,6 +227,7 @@ impl Wake {
         if unready.values().any(|state| is_awaited(*state, elapsed)) {
             return None;
         }
+
         let mut ready: Vec<_> = self.ready.iter().collect();
         ready.sort_by_key(|(_, time)| time.unwrap_or(Duration::MAX));
         let mut text = format!("woken by {} in {} ms", self.cause, elapsed.as_millis());
@@ -235,6 +238,7 @@ impl Wake {
                 None => format!("{name} not ready"),
             };
         }
+
         let kind = if unready.is_empty() {
             EventKind::Awake
         } else {
