@@ -22,6 +22,7 @@ impl Activation {
                 out.push(Effect::Forward(ticket));
                 continue;
             };
+
             let endpoint = instance.endpoint.as_ref();
             if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.try_acquire_sticky()) {
                 self.queue.serve(ticket);
@@ -41,6 +42,7 @@ impl Activation {
             .filter(|instance| instance.state == State::Ready);
         let (unhealthy, ready): (Vec<_>, Vec<_>) =
             ready.partition(|instance| instance.is_failing());
+
         let has_other = !ready.is_empty() || self.target.serving_elsewhere > 0;
         for endpoint in unhealthy
             .into_iter()
@@ -48,6 +50,7 @@ impl Activation {
         {
             endpoint.set_retiring(has_other);
         }
+
         let ready = ready.into_iter();
         let mut endpoints: Vec<_> = ready
             .filter_map(|instance| instance.endpoint.as_ref())

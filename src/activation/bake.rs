@@ -55,6 +55,7 @@ impl BakeState {
         if elapsed < CHECKPOINT_INTERVAL {
             return;
         }
+
         let counts = self.meter.request_counts();
         // An idle component has no ticks, so the last checkpoint can be arbitrarily old.
         let is_recent = elapsed < 2 * CHECKPOINT_INTERVAL;
@@ -77,6 +78,7 @@ impl BakeState {
             new.requests += hang_ups;
             new.failed += hang_ups;
         }
+
         (new.requests > 0 || self.baseline.requests > 0).then(|| BakeReport {
             version: self.meter.fingerprint.clone(),
             new,

@@ -62,12 +62,14 @@ impl Activation {
             self.container = None;
             return;
         }
+
         let running = self.instances.values().filter(|instance| {
             self.is_current(instance) && !instance.is_terminating() && instance.address.is_some()
         });
         let Some(instance) = running.max_by_key(|instance| instance.timings.asked) else {
             return;
         };
+
         let is_starting = instance.endpoint.is_none();
         let cause = match &self.container {
             Some(kept) if kept.id == instance.id && kept.handle == instance.handle => return,
@@ -83,6 +85,7 @@ impl Activation {
             Some(kept) if kept.fingerprint != self.fingerprint && is_starting => return,
             Some(_) | None => None,
         };
+
         out.extend(cause.map(|cause| {
             let text = format!(
                 "created a new container, because the previous one {cause}; its files outside volumes are lost"
@@ -104,6 +107,7 @@ impl Activation {
         if !instance.has_container || instance.unready_dependency.is_some() {
             return;
         }
+
         if kept.id == *id {
             kept.failures += 1;
         } else if kept.failures >= kept.limit {
@@ -125,6 +129,7 @@ impl Activation {
                 Some(false) => {}
             }
         }
+
         Some(match self.reserved_id.take() {
             Some((id, fingerprint)) if fingerprint == self.fingerprint => id,
             Some(_) | None => InstanceId::new(&self.component.name, rng.next_u64()),

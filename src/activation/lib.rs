@@ -334,6 +334,7 @@ impl Activation {
             };
             self.instances.values().filter(is_match).count()
         };
+
         if self.is_rollout_held() && ready(true) > 0 {
             return Some("this node's turn in the rollout".to_owned());
         }
@@ -349,6 +350,7 @@ impl Activation {
                 "a quorum (a majority of the nodes), which a strict singleton requires".to_owned(),
             );
         }
+
         if let Some(what) = self
             .memory
             .waits_for()
@@ -361,6 +363,7 @@ impl Activation {
                 "clients to disconnect from instances on other nodes before those instances move to this node".to_owned(),
             );
         }
+
         let count = self.target.count as usize;
         let here = ready(false);
         let serving = here + ready(true) + self.target.serving_elsewhere as usize;
@@ -384,6 +387,7 @@ impl Activation {
         } else {
             self.target.count
         };
+
         let present = || {
             self.instances
                 .values()
@@ -398,11 +402,13 @@ impl Activation {
             is_last: false,
             last_used: i.last_used(),
         };
+
         let mut idle: Vec<_> = present()
             .filter(is_spare)
             .map(|i| (rank(i), i.id.clone(), i.component.memory_reserve))
             .collect();
         idle.sort();
+
         let count = present().count();
         if let Some((rank, ..)) = idle.get_mut(count.saturating_sub(1)) {
             rank.is_last = !self.target.is_last_elsewhere;
@@ -573,6 +579,7 @@ impl Activation {
         out: &mut Vec<Effect>,
     ) {
         self.removed = false;
+
         if fingerprint != self.fingerprint {
             self.starts = StartBackoff::default();
             self.memory.used = 0;
@@ -586,6 +593,7 @@ impl Activation {
                 ));
             }
         }
+
         for instance in self
             .instances
             .values_mut()
@@ -593,6 +601,7 @@ impl Activation {
         {
             instance.component = Arc::clone(&component);
         }
+
         let before = self.component.overrides;
         let overrides = component.overrides;
         let is_started =
@@ -600,6 +609,7 @@ impl Activation {
         if is_started || component.is_completed() {
             self.starts.redefined();
         }
+
         if !component.sleeps_with_project() {
             // A component that no longer sleeps keeps its minimum until the plan includes it. That
             // plan may also have come first, and is not sent again.
@@ -609,8 +619,10 @@ impl Activation {
             }
             self.gate = GateState::default();
         }
+
         self.component = component;
         self.fingerprint = fingerprint;
+
         if overrides.access == VolumeAccess::Stale {
             // These events were queued during a volume move; forward them to the volume's new node.
             while let Some(waiter) = self.queue.pop().or_else(|| self.held.pop()) {
@@ -618,6 +630,7 @@ impl Activation {
                 out.push(Effect::Forward(waiter.ticket));
             }
         }
+
         if let Some(failure) = self.forbidden() {
             self.reject_all(&failure, out);
         }
@@ -661,9 +674,11 @@ impl Activation {
         if self.draining {
             return out.push(Effect::Reject(waiter.ticket, Failure::Draining));
         }
+
         let Some(waiter) = self.pass_gate(waiter, out) else {
             return;
         };
+
         let is_gone = |id: &InstanceId| {
             !self
                 .instances
@@ -678,9 +693,11 @@ impl Activation {
             self.forwarded = self.forwarded.saturating_add(1);
             return out.push(Effect::Forward(waiter.ticket));
         }
+
         if let Some(failure) = self.backoff_failure(now.mono) {
             return out.push(Effect::Reject(waiter.ticket, failure));
         }
+
         let ticket = waiter.ticket;
         if let Err(full) = self.queue.push(waiter, component.queue_limit) {
             let open = self.instances.values().map(Instance::connections);
@@ -700,6 +717,7 @@ impl Activation {
             };
             return out.push(Effect::Reject(ticket, failure));
         }
+
         // Publish the queue length before the next acquire attempt, so that the data plane reports
         // every later permit release.
         self.endpoints.set_waiting(self.queue.len());
@@ -709,6 +727,7 @@ impl Activation {
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };
+
         let closed = instance.state == State::Frozen
             || (instance.state == State::Ready
                 && instance
@@ -734,6 +753,7 @@ impl Activation {
         let Some(reserve) = self.missing_memory() else {
             return;
         };
+
         let is_moving = |i: &Instance| i.is_terminating() || matches!(i.state, State::Starting(_));
         if !self.instances.values().any(is_moving) {
             let old = self
@@ -752,6 +772,7 @@ impl Activation {
                 );
             }
         }
+
         if self.instances.is_empty() {
             let failure = Failure::NoRoom {
                 component: self.component.name.clone(),

@@ -48,6 +48,7 @@ impl Activation {
         let State::Starting(before) = instance.state else {
             return;
         };
+
         instance.state = State::Starting(phase);
         instance.has_container = phase != Phase::Pull;
         match phase {
@@ -89,6 +90,7 @@ impl Activation {
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };
+
         if instance.component.kind == Kind::Job
             && let Some(endpoint) = &instance.endpoint
         {
@@ -99,15 +101,18 @@ impl Activation {
         let (State::Starting(_), Some(address)) = (instance.state, instance.address) else {
             return;
         };
+
         instance.state = State::Ready;
         instance.is_unreachable = false;
         instance.timings.ready = now.mono;
         instance.next_check = now.mono.after(instance.component.health.interval);
         instance.has_health_checks = instance.component.kind != Kind::Job;
+
         let mut limit = instance.component.max_concurrency().get();
         if mutants::is(Mutant::JobReused) {
             limit += 1;
         }
+
         let timings = instance.timings;
         let meter = self.endpoints.meter(&instance.fingerprint);
         let phases = [
@@ -118,6 +123,7 @@ impl Activation {
         if !self.queue.is_empty() && !instance.is_adopted {
             meter.count_cold_start(phases);
         }
+
         let mut endpoint =
             Endpoint::with_timings(id.clone(), address, limit, timings).with_meter(meter);
         endpoint.is_supervised = instance.component.kind.is_supervised();
@@ -126,8 +132,10 @@ impl Activation {
         }
         endpoint.use_until(instance.used_until);
         instance.endpoint = Some(Arc::new(endpoint));
+
         self.starts.succeeded();
         self.starts.has_run |= instance.fingerprint == self.fingerprint;
+
         // For jobs, only start and exit go to the event log.
         let event = (instance.component.kind != Kind::Job).then_some(EventKind::Ready);
         let all = timings.ready.since(timings.asked).as_millis();
@@ -144,6 +152,7 @@ impl Activation {
         if self.too_large_at.is_some_and(is_known) {
             return;
         }
+
         self.too_large_at = Some(now);
         let limit = self.component.max_body.map(round_bytes).unwrap_or_default();
         let text = format!(
@@ -165,11 +174,13 @@ impl Activation {
         let Some(instance) = self.instances.get_mut(&id) else {
             return false;
         };
+
         let text = format!(
             "start failed in phase `{}`: {}",
             problem.phase, problem.reason
         );
         out.push(Effect::Log(Some(id.clone()), Some(EventKind::Failed), text));
+
         if instance.is_terminating() && problem.phase != Phase::Ready {
             // The start was already abandoned; the failure confirms that there is nothing to clean
             // up.
@@ -177,6 +188,7 @@ impl Activation {
             out.push(Effect::Forget(id));
             return false;
         }
+
         if problem.phase == Phase::Ready {
             // The instance is running, so stop it. Queued events are rejected without waiting for
             // the stop.
@@ -228,10 +240,12 @@ impl Activation {
         let Some(instance) = self.instances.remove(&id) else {
             return;
         };
+
         if let Some(endpoint) = &instance.endpoint {
             endpoint.close();
         }
         out.push(Effect::Log(Some(id.clone()), None, exit_status.clone()));
+
         let is_ended_job = instance.component.kind == Kind::Job && instance.endpoint.is_some();
         self.reset_failures(&instance, now.mono);
         if is_ended_job && !instance.is_stopped_by_operator() {
@@ -239,6 +253,7 @@ impl Activation {
             out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
             return out.push(Effect::Forget(id));
         }
+
         if let Some(UnreadyDependency::Starting(name)) = &instance.unready_dependency
             && !instance.is_terminating()
         {
@@ -250,6 +265,7 @@ impl Activation {
             self.starts.defer(now.mono);
             return out.extend([Effect::Abandon(id.clone()), Effect::Forget(id)]);
         }
+
         self.report_ended(&instance, &exit_status, &log, out);
         match instance.state {
             State::Starting(phase) => {
@@ -297,6 +313,7 @@ impl Activation {
             }
             State::Stopping => {}
         }
+
         out.push(Effect::Forget(id));
     }
 
@@ -307,11 +324,13 @@ impl Activation {
         if let Some(endpoint) = &instance.endpoint {
             endpoint.close();
         }
+
         if self.is_current(&instance) {
             self.starts.completed(now);
         }
         let text = "completed: exited, and its restart policy does not replace it".to_owned();
         out.push(instance.log(Some(EventKind::Stopped), text));
+
         if matches!(instance.state, State::Starting(_)) {
             out.push(Effect::Abandon(id.clone()));
         } else if instance.state != State::Stopping {
@@ -338,6 +357,7 @@ impl Activation {
         if worked && instance.fingerprint == self.fingerprint {
             self.starts.reset_failures();
         }
+
         // A project may always fall asleep before the minimum uptime.
         let was_stopped = instance.endpoint.is_some() && instance.is_terminating();
         if let Some(kept) = &mut self.container
@@ -359,6 +379,7 @@ impl Activation {
         let State::Freezing { wake } = instance.state else {
             return;
         };
+
         match result {
             Ok(()) if wake => {
                 instance.state = State::Thawing;
@@ -395,6 +416,7 @@ impl Activation {
         let State::Thawing = instance.state else {
             return;
         };
+
         match result {
             Ok(()) => {
                 instance.state = State::Ready;
@@ -432,11 +454,13 @@ impl Activation {
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };
+
         instance.add_memory(usage.memory);
         // A job's usage depends on its event, so it does not predict the next instance's.
         if instance.fingerprint == self.fingerprint && self.component.kind != Kind::Job {
             self.memory.used = instance.used_memory();
         }
+
         let known = instance.processor.replace((now, time));
         let (since, before) = known.unwrap_or((instance.timings.ready, Duration::ZERO));
         // Skip the first sample of an adopted instance: the previous daemon already recorded that
@@ -445,15 +469,18 @@ impl Activation {
             let meter = self.endpoints.meter(&instance.fingerprint);
             meter.record_cpu_time(time.saturating_sub(before));
         }
+
         if self.component.kind == Kind::Worker {
             // Skip idle detection for workers, which their minimum instance count keeps running.
             return;
         }
+
         let unused = now.since(instance.last_request());
         if time.saturating_sub(before) * BUSY_CPU_DIVISOR <= now.since(since) || unused >= BUSY_MAX
         {
             return;
         }
+
         let was_logged = instance.last_busy.since(instance.last_request()) >= idle_timeout;
         if unused >= idle_timeout && !was_logged {
             let text = "no recent requests, but still using CPU; the instance will stop when \
@@ -475,10 +502,12 @@ impl Activation {
         let Some(instance) = self.instances.get_mut(&id) else {
             return;
         };
+
         instance.checking = false;
         if instance.state != State::Ready {
             return;
         }
+
         instance.next_check = now.mono.after(instance.component.health.interval);
         match result {
             Ok(()) => {
@@ -492,6 +521,7 @@ impl Activation {
                 let count = instance.failures;
                 let of = instance.component.health.failures;
                 instance.check_failure.clone_from(&reason.0);
+
                 // Log failures only up to the threshold, at which the instance is unhealthy.
                 if count <= of.get() {
                     let text = format!(
@@ -500,6 +530,7 @@ impl Activation {
                     let event = (count == of.get()).then_some(EventKind::Unhealthy);
                     out.push(Effect::Log(Some(id), event, text));
                 }
+
                 // A crash closes the port first, and a replacement can be ready before the runtime
                 // reports the exit.
                 if count == of.get()
@@ -533,6 +564,7 @@ impl Activation {
         if self.instances.contains_key(&id) {
             return;
         }
+
         let mut instance =
             Instance::starting(id.clone(), Arc::clone(&self.component), fingerprint, now);
         instance.address = Some(address);
@@ -540,6 +572,7 @@ impl Activation {
         instance.used_until = used_until;
         instance.started_at = started_at.unwrap_or(now.wall);
         instance.is_adopted = true;
+
         let meter = self.endpoints.meter(&instance.fingerprint);
         if self.component.kind == Kind::Job {
             instance.state = State::Ready;
@@ -571,6 +604,7 @@ impl Activation {
                 address,
             ));
         }
+
         let text = "adopted: already running when the daemon started".to_owned();
         out.push(instance.log(Some(EventKind::Adopted), text));
         self.instances.insert(id, instance);

@@ -49,6 +49,7 @@ impl Activation {
         if self.component.kind == Kind::Job {
             return;
         }
+
         let max = self.component.max_concurrency().get();
         for instance in self.instances.values() {
             let Some(endpoint) = &instance.endpoint else {
@@ -88,6 +89,7 @@ impl Activation {
             self.at_scale_since = None;
             return;
         }
+
         let at_scale_since = *self.at_scale_since.get_or_insert(now);
         let timeout = self.component.queue_timeout;
         while let Some(oldest) = self.queue.oldest_client()

@@ -78,6 +78,7 @@ impl Activation {
         let (draining, mut live): (Vec<_>, Vec<_>) = remaining.partition(|i| i.is_terminating());
         live.retain(|i| self.is_current(i) && !i.is_unhealthy());
         live.sort_by_key(|i| (i.connections(), i.in_flight(), i.state == State::Ready));
+
         let min = self.component.min_instances.max(1);
         let kept = min.saturating_sub(self.target.serving_elsewhere);
         let spare = live
@@ -90,6 +91,7 @@ impl Activation {
         } else {
             unplanned.min(unconnected)
         }));
+
         let candidate = |instance: &Instance| PreemptionCandidate {
             connections: instance.connections(),
             is_draining: instance.is_terminating(),
@@ -136,6 +138,7 @@ impl Activation {
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };
+
         instance.preempted_at = Some(now);
         // A job exits after its only event, and must count toward the maximum until then.
         if self.component.kind != Kind::Job {
@@ -152,6 +155,7 @@ impl Activation {
         if now < self.next_usage_sample {
             return;
         }
+
         self.next_usage_sample = now.after(SAMPLE_INTERVAL);
         let running = self.instances.values().filter(|i| i.endpoint.is_some());
         out.extend(running.map(|i| Effect::SampleUsage(i.id.clone())));

@@ -114,12 +114,14 @@ impl Queue {
                 self.bytes
             )));
         }
+
         let arrival = self.next;
         self.next += 1;
         self.bytes += waiter.bytes;
         if !waiter.is_internal {
             self.clients.insert(arrival);
         }
+
         self.arrivals.insert(waiter.ticket, arrival);
         self.deadlines.insert((waiter.deadline, arrival));
         if let Some(instance) = &waiter.instance {
@@ -150,6 +152,7 @@ impl Queue {
     pub(crate) fn bound(&self) -> Vec<(Mono, WaiterId, InstanceId)> {
         let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
         let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();
+
         let mut counts = BTreeMap::<_, usize>::new();
         for (waiter, instance) in &all {
             *counts.entry((waiter.client, *instance)).or_default() += 1;
@@ -161,6 +164,7 @@ impl Queue {
                 .count();
             all[patient..].reverse();
         }
+
         all.sort_by_cached_key(|(waiter, instance)| counts.get(&(waiter.client, *instance)));
         let all = all.into_iter();
         all.map(|(waiter, instance)| (waiter.since, waiter.ticket, instance.clone()))
@@ -203,6 +207,7 @@ impl Queue {
         } else {
             oldest
         };
+
         let next = if self.was_internal {
             client.or(internal)
         } else {

@@ -36,11 +36,13 @@ impl Activation {
         self.expire(now.mono, out);
         self.memory.forget_missing();
         self.next_start = None;
+
         self.stop_without_lease(now.mono, out);
         self.set_limits(now.mono);
         self.publish();
         self.grant_permits(now.mono, rng, out);
         self.shed(now.mono, out);
+
         if self.removed {
             self.drain_where(now.mono, &StopReason::Removed, out, |_| true);
         } else if self.component.is_completed() {
@@ -68,6 +70,7 @@ impl Activation {
             self.reap_idle(now.mono, out);
             self.check(now.mono, out);
         }
+
         self.bake.advance(now.mono);
         self.finish_drains(now.mono, out);
         self.update_lease_request(out);
@@ -103,6 +106,7 @@ impl Activation {
             |deadline: Mono| next = Some(next.map_or(deadline, |earliest| earliest.min(deadline)));
         self.queue.next_unbound().into_iter().for_each(&mut at);
         self.held.next_deadline().into_iter().for_each(&mut at);
+
         // Skip deadlines that were due at the last tick but not actionable (instance in use or part
         // of the minimum, or maximum reached), or the caller would busy-loop. They are retried at
         // the next load check or input.
@@ -125,6 +129,7 @@ impl Activation {
         {
             at(self.starts.next_try());
         }
+
         let is_last = !self.target.is_last_elsewhere
             && self.count(|instance| !instance.is_terminating()) == 1;
         for instance in self.instances.values() {
@@ -188,6 +193,7 @@ impl Activation {
         {
             return Phase::Queue;
         }
+
         let phases = self
             .instances
             .values()
@@ -208,6 +214,7 @@ impl Activation {
             self.queue.begin_lifo();
         }
         self.queue.patient_before = self.endpoints.losses.patient_before(now);
+
         // Sticky sessions go first, because they have no alternative. They must not starve
         // internal events, though.
         if self.queue.is_internal_next() {
@@ -274,6 +281,7 @@ impl Activation {
             .filter(is_published)
             .filter_map(|instance| instance.endpoint.clone())
             .collect();
+
         let shown = self.endpoints.live();
         if shown.len() != live.len()
             || !shown
@@ -284,6 +292,7 @@ impl Activation {
             self.endpoints.set_live(live);
         }
         self.endpoints.set_waiting(self.queue.len());
+
         let mut ready = self
             .instances
             .values()
@@ -291,6 +300,7 @@ impl Activation {
         let kept = ready.find(|instance| instance.is_failing() && !instance.is_unhealthy());
         *self.endpoints.failed_check.lock() = kept.map(|instance| instance.check_failure.clone());
         *self.endpoints.starting.lock() = self.reachable_before_ready();
+
         let mut sum = Hash64::default();
         for instance in self.instances.values() {
             sum.bytes(instance.id.as_str().as_bytes());
@@ -320,6 +330,7 @@ impl Activation {
         if now < self.next_load_check {
             return;
         }
+
         let endpoints = || {
             self.instances
                 .values()
@@ -329,6 +340,7 @@ impl Activation {
         let busy =
             served != self.last_served || endpoints().any(|endpoint| endpoint.in_flight() > 0);
         self.last_served = served;
+
         // `ForwardEnded` follows within milliseconds, but is dropped if the node task is overloaded.
         self.forwarded = 0;
         self.next_load_check = now.after(if busy {

@@ -47,17 +47,20 @@ impl Activation {
         if self.is_rollout_held() {
             return;
         }
+
         // Drain outdated instances immediately if they are frozen or starting: they serve no
         // traffic, and new events should go to the new revision.
         self.drain_where(now, &StopReason::Replaced, out, |candidate| {
             candidate.old && (candidate.frozen || candidate.starting)
         });
+
         let outdated = |instance: &&Instance| self.needs_replacement(instance);
         let replaced =
             u32::try_from(self.instances.values().filter(outdated).count()).unwrap_or(u32::MAX);
         if replaced == 0 {
             return;
         }
+
         let fresh =
             self.count(|instance| instance.state == State::Ready && !instance.is_unhealthy());
         let spare = if self.target.count == 0 && self.target.placed_total > 0 {
@@ -85,11 +88,13 @@ impl Activation {
             draining: leave,
             ..
         } = self.target;
+
         if leave && self.queue.is_empty() {
             self.drain_where(now, &StopReason::NodeDrained, out, |candidate| {
                 candidate.frozen
             });
         }
+
         if self.component.kind == Kind::Job {
             // Never scale down jobs: they run to completion, regardless of placement changes.
             return 0;
@@ -98,6 +103,7 @@ impl Activation {
         if placed == 0 && !leave && !self.is_unwanted_worker() {
             return 0;
         }
+
         if self.is_strict() && count == 0 && placed > 0 {
             // A strict singleton cannot start on its new node until the local instance has stopped.
             self.drain_where(now, &StopReason::Rescheduled, out, |_| true);
@@ -111,6 +117,7 @@ impl Activation {
             // The project has moved. A start that has waited here would be a second copy.
             self.drain_where(now, &StopReason::Rescheduled, out, |it| it.starting);
         }
+
         let ready = self.count(|instance| instance.state == State::Ready);
         let serving = self.serving().saturating_add(self.staying_elsewhere());
         let spare = ready
@@ -119,6 +126,7 @@ impl Activation {
         if spare == 0 || (!self.queue.is_empty() && !leave) {
             return 0;
         }
+
         let reason = match (leave, count) {
             (true, _) => StopReason::NodeDrained,
             (false, 0) => StopReason::Rescheduled,
@@ -132,6 +140,7 @@ impl Activation {
             let is_free = instance.connections() == 0 || reason == StopReason::NodeDrained;
             this.is_current(instance) && is_free && (!stays || reason != StopReason::Rescheduled)
         });
+
         let stopped = ready - self.count(|instance| instance.state == State::Ready);
         spare - stopped
     }
@@ -149,6 +158,7 @@ impl Activation {
         if limit == 0 {
             return;
         }
+
         let ready = self
             .instances
             .values()
@@ -165,6 +175,7 @@ impl Activation {
             .collect();
         order.sort();
         order.truncate(limit as usize);
+
         self.drain_where(now, reason, out, |candidate| {
             order.iter().any(|(.., id)| id == candidate.id)
         });
@@ -175,6 +186,7 @@ impl Activation {
         if !self.queue.is_empty() {
             return;
         }
+
         let component = Arc::clone(&self.component);
         let needed = self.needed_awake();
         let mut ready =
@@ -184,6 +196,7 @@ impl Activation {
             let Some(endpoint) = &instance.endpoint else {
                 continue;
             };
+
             // `ready` and `present` do not include instances of earlier definitions.
             let counts = u32::from(instance.fingerprint == self.fingerprint);
             let serves = counts * u32::from(!instance.is_unhealthy());
@@ -192,6 +205,7 @@ impl Activation {
             if !is_ready && instance.state != State::Frozen {
                 continue;
             }
+
             let is_last = present == 1 && !self.target.is_last_elsewhere;
             if unused >= component.stops_after(is_last) && present > self.target.count {
                 if is_ready && !endpoint.close_if_idle() {
@@ -220,6 +234,7 @@ impl Activation {
             let State::Draining { until, .. } = instance.state else {
                 continue;
             };
+
             let held = instance.in_flight().saturating_add(instance.connections());
             let endpoint = instance.endpoint.as_ref();
             let is_free = endpoint.is_none_or(|endpoint| {
@@ -227,11 +242,13 @@ impl Activation {
                     || (!endpoint.is_closed() && endpoint.close_if_idle())
             });
             let is_due = now >= instance.drain_end(until);
+
             // Nothing waits for a surplus instance, so an upload that still progresses may finish.
             let may_stay = instance.stop_reason == Some(StopReason::LowDemand)
                 && instance.in_flight() > 0
                 && instance.fingerprint == self.fingerprint
                 && !self.target.draining;
+
             if is_due
                 && may_stay
                 && let State::Draining { until, .. } = &mut instance.state
@@ -272,6 +289,7 @@ impl Activation {
         if reason.is_operator_initiated() {
             self.start_cooldown_until = now.after(START_COOLDOWN);
         }
+
         // A single-instance service usually shares state between its clients, so migrate them all
         // together.
         let is_single_instance = self.component.max_instances.get() == 1 && reason.is_graceful();
@@ -283,6 +301,7 @@ impl Activation {
                 StopReason::Replaced | StopReason::NoMemoryForReplacement
             ) && self.is_exclusive();
         let is_exclusive = self.is_exclusive();
+
         for instance in self.instances.values_mut() {
             let candidate = DrainCandidate {
                 id: &instance.id,
@@ -303,6 +322,7 @@ impl Activation {
             if (instance.is_terminating() && !is_overruled) || !chosen(&candidate) {
                 continue;
             }
+
             if let Some(endpoint) = &instance.endpoint
                 && reason.is_operator_initiated()
             {
@@ -317,6 +337,7 @@ impl Activation {
                 Some(endpoint) => endpoint.close(),
                 None => {}
             }
+
             let is_unhealthy =
                 *reason == StopReason::Replaced && candidate.unhealthy && !candidate.old;
             let reason = if is_unhealthy {
@@ -335,9 +356,11 @@ impl Activation {
             };
             out.push(instance.log(what, format!("draining: {reason}")));
             instance.stop_reason = Some(reason);
+
             if let State::Starting(_) = instance.state {
                 out.push(Effect::Abandon(instance.id.clone()));
             }
+
             let is_stuck = candidate.unhealthy && is_exclusive && !instance.was_busy(now);
             let until = if is_stuck {
                 until.min(now.after(STUCK_DRAIN_TIMEOUT))

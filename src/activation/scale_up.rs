@@ -36,6 +36,7 @@ impl Activation {
         if !self.has_lease(now.mono) {
             return;
         }
+
         if self.is_exclusive() {
             if !self.is_rollout_held() {
                 // Stop-first: replacements start only after outdated and unhealthy instances have
@@ -52,6 +53,7 @@ impl Activation {
                 return;
             }
         }
+
         self.thaw(out);
         self.start(now, headroom, rng, out);
     }
@@ -65,6 +67,7 @@ impl Activation {
         });
 
         let bound = self.queue.bound();
+
         for (id, instance) in &mut self.instances {
             let is_wanted = awake < want || bound.iter().any(|(_, _, bound)| bound == id);
             if !is_wanted || instance.fingerprint != self.fingerprint {
@@ -100,10 +103,12 @@ impl Activation {
         let has_demand = !self.queue.is_empty() || self.target.is_awaited;
         let is_cooling_down = now.mono < self.start_cooldown_until && !has_demand;
         let limit = self.surge_limit(want);
+
         while present < limit && now.mono >= self.starts.next_try() {
             if is_cooling_down && present >= self.min_awake() {
                 return;
             }
+
             let size = reserve.max(self.memory.used).max(self.target.used_memory);
             // The first instance in the cluster only needs its reservation to fit.
             let is_first = present + self.target.serving_elsewhere == 0;
@@ -111,6 +116,7 @@ impl Activation {
             if !self.memory.fits(reserve, needed, headroom) {
                 return;
             }
+
             let is_for_demand = self.component.kind != Kind::Job && present >= self.min_awake();
             let (kept, until) = self.head_start();
             let has_head_start = now.mono < until;
@@ -122,12 +128,14 @@ impl Activation {
                 self.next_start = Some(now.mono.after(START_SLOT_DURATION));
                 return;
             }
+
             let Some(id) = self.next_id(rng) else {
                 return;
             };
             if self.instances.contains_key(&id) {
                 continue;
             }
+
             let replaces = self
                 .instances
                 .values()
@@ -148,6 +156,7 @@ impl Activation {
                 Some(EventKind::Starting),
                 reason,
             ));
+
             let component = Arc::clone(&self.component);
             let fingerprint = self.fingerprint.clone();
             let started = Arc::clone(&component);
@@ -157,6 +166,7 @@ impl Activation {
             instance.expected_memory = size;
             instance.is_last_resort = is_served_elsewhere && self.queue.has_unforwardable();
             self.instances.insert(id, instance);
+
             self.memory.failure = None;
             headroom.memory -= reserve;
             headroom.unused = headroom.unused.saturating_sub(size);
@@ -175,6 +185,7 @@ impl Activation {
         {
             return want;
         }
+
         let instances = self.instances.values();
         let outdated = instances
             .filter(|instance| instance.state == State::Ready && !self.is_current(instance));
@@ -192,6 +203,7 @@ impl Activation {
         if self.target.serving_elsewhere > 0 {
             return (0, Mono(0));
         }
+
         let awake = self
             .instances
             .values()
@@ -199,6 +211,7 @@ impl Activation {
         let Some(first) = awake.min_by_key(|instance| instance.timings.asked) else {
             return (0, Mono(0));
         };
+
         let StartTimings { asked, ready, .. } = first.timings;
         if let State::Starting(_) = first.state {
             (1, asked.after(START_SLOT_DURATION))

@@ -177,6 +177,7 @@ impl Activation {
             };
             out.push(Effect::Reject(waiter.ticket, failure));
         }
+
         while self.order() == GateOrder::Open
             && let Some(waiter) = self.held.pop()
         {

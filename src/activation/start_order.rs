@@ -54,6 +54,7 @@ impl Activation {
         if self.component.overrides.is_stopped || self.starts.is_failing() {
             return StartState::Down;
         }
+
         if let Some(instance) = instances().find(|it| matches!(it.state, State::Starting(_))) {
             let is_overdue = now.since(instance.timings.started) >= self.component.start_timeout;
             return match instance.address {
@@ -62,6 +63,7 @@ impl Activation {
                 None => StartState::Pending,
             };
         }
+
         let awaits_turn = matches!(self.order(), GateOrder::Keep | GateOrder::Stop)
             || self.waits_to_start()
             || (self.starts.next_try() > now && self.problem().is_none());

@@ -125,6 +125,7 @@ impl Activation {
         if self.draining || instance.is_terminating() {
             return self.report_stopped(instance, out);
         }
+
         let last = last_output(log);
         let (what, when) = if matches!(instance.state, State::Starting(_)) {
             (EventKind::Failed, " before it was ready")
@@ -163,6 +164,7 @@ pub(super) fn last_output(log: &[String]) -> String {
     let Some(last) = lines.peek().copied() else {
         return String::new();
     };
+
     let denied = lines.find(|line| line.to_ascii_lowercase().contains("permission denied"));
     match denied.filter(|denied| *denied != last) {
         Some(denied) => format!("; last output: {last}; earlier output: {denied}"),

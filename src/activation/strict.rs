@@ -65,6 +65,7 @@ impl Activation {
         } else {
             (self.is_strict() && !self.has_lease(now)).then_some(StopReason::NoLease)
         };
+
         if let Some(reason) = reason {
             for instance in self
                 .instances
@@ -76,6 +77,7 @@ impl Activation {
                 }
                 out.push(instance.log(None, format!("stopping: {reason}")));
                 instance.stop_reason = Some(reason.clone());
+
                 if let State::Starting(_) = instance.state {
                     out.push(Effect::Abandon(instance.id.clone()));
                 }
@@ -85,6 +87,7 @@ impl Activation {
                 out.push(Effect::Stop(instance.id.clone(), Arc::new(soon)));
             }
         }
+
         if self.is_strict()
             && self.target.lacks_majority
             && self.instances.values().all(Instance::is_terminating)

@@ -26,6 +26,7 @@ impl Activation {
         if self.component.kind == Kind::Job {
             return self.wanted_for_jobs();
         }
+
         let replaces = self.target.placed_total == 0
             && !self.target.draining
             && !self.is_rollout_held()
@@ -41,6 +42,7 @@ impl Activation {
                 .instances
                 .values()
                 .any(|instance| instance.state == State::Ready);
+
         let count = self.target.count.max(u32::from(replaces || has_demand));
         if self.ignored_port.is_some() && self.component.uses_host_network() {
             count.min(1)
@@ -62,6 +64,7 @@ impl Activation {
         if self.queue.is_empty() {
             return busy;
         }
+
         let Component {
             max_instances,
             max_per_node,
@@ -69,6 +72,7 @@ impl Activation {
         } = &*self.component;
         let elsewhere = self.target.serving_elsewhere;
         let most = max_instances.get().saturating_sub(elsewhere);
+
         // After a long queueing delay, use the cluster-wide target, because all events may be
         // arriving at this node.
         let waits_since = self.queue.first_arrival();
@@ -79,6 +83,7 @@ impl Activation {
         } else {
             self.target.count
         };
+
         // Cap the count at the running and queued events, because the placement plan may still
         // include demand from completed events.
         let needed = busy.saturating_add(self.queue.len());

@@ -31,11 +31,13 @@ impl GracePeriod {
         if !endpoint.is_ending() {
             return false;
         }
+
         if std::mem::replace(&mut self.frames, frames) != frames {
             self.since = None;
         }
         let since = *self.since.get_or_insert(now);
         let stops_since = *self.stops_since.get_or_insert(now);
+
         if endpoint.disconnects_now() {
             frames.is_none() || now.since(stops_since) >= GRACE_PERIOD
         } else {

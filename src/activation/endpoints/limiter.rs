@@ -121,11 +121,13 @@ impl Throttle {
         if sample.started < self.round_start || sample.concurrency < self.limit {
             return;
         }
+
         self.round_samples += 1;
         self.round_latency += sample.latency;
         if self.round_samples < self.limit.max(ROUND_SAMPLES_MIN) {
             return;
         }
+
         let mean = self.round_latency / self.round_samples;
         let is_on_target = (self.target / 2..self.target * 3).contains(&mean);
         match self.phase {
@@ -179,17 +181,20 @@ impl Limiter {
             (_, Some(throttle)) => throttle.record_response(sample, floor),
             (_, None) => {}
         }
+
         self.mean_latency = match self.last_response.replace(*sample) {
             Some(_) => (self.mean_latency * 7 + sample.latency) / 8,
             None => sample.latency,
         };
         self.record_parallelism(sample.concurrency.saturating_sub(completed), in_flight);
+
         let bucket = (sample.concurrency.max(1).ilog2() as usize).min(BUCKETS - 1);
         let [newest, second, _] = self.latencies[bucket];
         self.latencies[bucket] = [sample.latency, newest, second];
         if bucket >= FIRST_BUCKET && sample.latency >= LATENCY_MIN {
             self.detect_queue(bucket, sample, in_flight);
         }
+
         self.last_progress = sample.ended();
         match self.slow_start {
             SlowStart::Doubled(before) if sample.concurrency >= 2 * SLOW_START_LIMIT => {
@@ -221,6 +226,7 @@ impl Limiter {
                     return;
                 }
             }
+
             // Fast responses, such as static files, say nothing about slower requests.
             let is_conclusive = sample.latency >= SLOW_START_LATENCY.start * 2;
             self.slow_start = if is_conclusive {
@@ -245,6 +251,7 @@ impl Limiter {
             self.window_samples = 0;
         }
         self.parallelism[0] = self.parallelism[0].max(parallelism);
+
         if let Some(throttle) = &mut self.throttle {
             throttle.learned = throttle.learned.max(parallelism.saturating_mul(2));
             throttle.limit = throttle.limit.max(throttle.learned);
@@ -264,6 +271,7 @@ impl Limiter {
                 .filter(|latency| !latency.is_zero());
             known.min().unwrap_or_default()
         });
+
         let is_queueing = self.latencies[bucket]
             .iter()
             .all(|latency| *latency >= LATENCY_MIN)
@@ -272,6 +280,7 @@ impl Limiter {
         if !is_queueing {
             return;
         }
+
         let throttle = self.throttle_for(low, sample, in_flight);
         let current = self
             .throttle
@@ -293,6 +302,7 @@ impl Limiter {
             .clamp(low, low * 2)
             .max(TARGET_MIN);
         let limit = (target.div_duration_f32(per_request).round() as u32).max(self.floor());
+
         Throttle {
             learned: limit,
             target: per_request * limit,

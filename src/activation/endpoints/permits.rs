@@ -243,6 +243,7 @@ impl Endpoint {
         if self.is_taken.load(Ordering::Acquire) {
             return;
         }
+
         let before = self.state.fetch_sub(1, Ordering::AcqRel);
         // The caller checks for queued events next; pairs with the fence in `set_waiting`.
         fence(Ordering::SeqCst);
@@ -260,6 +261,7 @@ impl Endpoint {
             .connections
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, open)
             .is_ok();
+
         // Pairs with the fence in `close_if_idle`, which rechecks connections after closing.
         fence(Ordering::SeqCst);
         if is_free && self.is_ending() {
@@ -286,11 +288,13 @@ impl Endpoint {
         if self.connections() > 0 {
             return false;
         }
+
         let close = |state| (state & !RETIRING == 0).then_some(CLOSED);
         let is_closed = self
             .state
             .fetch_update(Ordering::SeqCst, Ordering::Relaxed, close)
             .is_ok();
+
         // A connection may have been opened meanwhile; pairs with the fence in `try_connect`.
         fence(Ordering::SeqCst);
         if is_closed && self.connections() > 0 {
@@ -600,6 +604,7 @@ impl EndpointSet {
         if count == 0 {
             return None;
         }
+
         let first = (random & 0xffff_ffff) as usize % count;
         if count > 1 {
             // Power of two choices: pick a second, distinct instance and try the less loaded one
@@ -616,6 +621,7 @@ impl EndpointSet {
                 }
             }
         }
+
         (0..count)
             .map(|step| &live[(first + step) % count])
             .find(|endpoint| endpoint.try_acquire())
