@@ -37,6 +37,7 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
         .iter()
         .map(|queue| queue.held + queue.requested)
         .collect();
+
     let busy = queues
         .iter()
         .position(|queue| queue.is_busy && !queue.is_closed);
@@ -48,6 +49,7 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
         .map(|(index, queue)| (queue.last, index))
         .collect();
     idle.sort_unstable();
+
     // Prevent idle queues from starving the busy one.
     if let Some(busy) = busy.filter(|busy| limits[*busy] == 0 && free > 0)
         && idle.iter().all(|(last, _)| queues[busy].last < *last)
@@ -55,6 +57,7 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
         free -= 1;
         limits[busy] = 1;
     }
+
     for (rank, (_, index)) in idle.iter().enumerate() {
         let more = if queues.len() == 1 {
             free
@@ -66,6 +69,7 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
         free -= more;
         limits[*index] += more;
     }
+
     if let Some(busy) = busy {
         limits[busy] += free;
     }

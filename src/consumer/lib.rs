@@ -303,6 +303,7 @@ impl Consumer {
             }
             Err(error) => self.polls.failed(now, call, error, &mut self.rng),
         }
+
         self.advance(now);
     }
 
@@ -311,6 +312,7 @@ impl Consumer {
         let Some(keys) = self.deliveries.remove(&delivery) else {
             return;
         };
+
         // Dead-letter only single messages. A rejected batch does not identify the poison message,
         // so its messages are released and eventually delivered individually.
         let may_dead_letter = self.options.dead_letter_rejected && keys.len() == 1;
@@ -324,6 +326,7 @@ impl Consumer {
                 self.forget(key);
                 continue;
             }
+
             let id = held.message.id.as_str();
             let receives = held.message.receives;
             let failed = |me: &mut Self| {
@@ -335,6 +338,7 @@ impl Consumer {
                 }
                 MessageState::Releasing(backoff(me.options.backoff, receives, &mut me.rng))
             };
+
             let state = match outcome {
                 // In a FIFO group, whatever follows a failed message counts as not handled.
                 Outcome::Done(report) if stop || !report.is_good(id) => failed(self),
@@ -347,6 +351,7 @@ impl Consumer {
                 Outcome::Unserved if self.is_stopping => MessageState::Releasing(Duration::ZERO),
                 Outcome::Unserved => MessageState::Waiting,
             };
+
             stop |= self.options.fifo && matches!(state, MessageState::Releasing(_));
             if state == MessageState::Waiting {
                 unserved.push(key);
@@ -354,9 +359,12 @@ impl Consumer {
                 self.settle(now, key, state);
             }
         }
+
+        // In reverse, because each message goes to the front of its queue.
         for key in unserved.into_iter().rev() {
             self.requeue(key);
         }
+
         self.advance(now);
     }
 
@@ -383,6 +391,7 @@ impl Consumer {
             }
             Some(PendingCall::DeadLetter(key)) => self.handle_dead_lettered(now, key, result(0)),
         }
+
         self.advance(now);
     }
 
@@ -423,6 +432,7 @@ impl Consumer {
                 }
             }
         }
+
         self.advance(now);
     }
 
@@ -446,6 +456,7 @@ impl Consumer {
         };
         let deletes = self.deletes.timeout();
         let releases = self.releases_timeout();
+
         [
             first(&self.ends),
             first(&self.extensions),
@@ -561,6 +572,7 @@ impl Consumer {
     fn add(&mut self, now: Mono, message: Message) {
         let message = Arc::new(message);
         let ends = now.after(self.options.visibility);
+
         if let Some(key) = self.ids.get(&message.id).copied() {
             let known = self.held.get_mut(&key).map(|held| {
                 held.receipt = Arc::clone(&message.receipt);
@@ -594,6 +606,7 @@ impl Consumer {
         let key = self.number();
         self.ids.insert(message.id.clone(), key);
         self.lines.push(key, message.group.as_ref());
+
         let receipt = Arc::clone(&message.receipt);
         let held = HeldMessage {
             message,
@@ -612,10 +625,12 @@ impl Consumer {
         if self.paused.is_some() || self.is_releasing {
             return;
         }
+
         while self.deliveries.len() < self.limit {
             if self.window_end().is_some_and(|end| now < end) {
                 return;
             }
+
             let held = &self.held;
             let alone = self.options.batch > 1;
             let is_alone = |key: u64| {
@@ -628,6 +643,7 @@ impl Consumer {
             if keys.is_empty() {
                 return;
             }
+
             let delivery = self.number();
             let mut messages = Vec::with_capacity(keys.len());
             for key in &keys {
@@ -638,6 +654,7 @@ impl Consumer {
             }
             self.counters.delivered += keys.len() as u64;
             self.deliveries.insert(delivery, keys);
+
             if mutants::is(Mutant::DeletedEarly) {
                 let receipts = messages
                     .iter()
@@ -646,6 +663,7 @@ impl Consumer {
                 let call = self.call(PendingCall::Delete(Vec::new()));
                 self.effects.push_back(Effect::Delete { call, receipts });
             }
+
             self.effects
                 .push_back(Effect::Deliver { delivery, messages });
         }
@@ -684,6 +702,7 @@ impl Consumer {
         held.state = state;
         held.tries = 0;
         let group = held.message.group.clone();
+
         match state {
             MessageState::Handled => self.deletes.push(now, key),
             MessageState::DeadLetter => {
@@ -722,6 +741,7 @@ impl Consumer {
         let Some(held) = self.held.remove(&key) else {
             return;
         };
+
         self.ends.remove(&(held.ends, key));
         if let Some(due) = held.due {
             self.extensions.remove(&(due, key));
@@ -729,6 +749,7 @@ impl Consumer {
         if self.ids.get(&held.message.id) == Some(&key) {
             self.ids.remove(&held.message.id);
         }
+
         if held.state == MessageState::Waiting {
             self.lines.remove(key, held.message.group.as_ref());
         } else {
@@ -741,6 +762,7 @@ impl Consumer {
             Some(held) if held.state == MessageState::Handled => held,
             _ => return,
         };
+
         match result {
             EntryResult::Done => {
                 self.counters.deleted += 1;
@@ -760,12 +782,14 @@ impl Consumer {
             Some(held) if matches!(held.state, MessageState::Releasing(_)) => held,
             _ => return,
         };
+
         if result == EntryResult::Failed && again.tries < RELEASE_TRIES {
             let at = now.after(backoff::call_delay(again.tries, &mut self.rng));
             again.tries += 1;
             self.releases.push_alone(at, key);
             return;
         }
+
         self.counters.released += u64::from(result == EntryResult::Done);
         self.forget(key);
     }
@@ -775,6 +799,7 @@ impl Consumer {
             Some(held) if held.state == MessageState::DeadLetter => held.message.receives,
             _ => return,
         };
+
         let state = if result == EntryResult::Done {
             self.counters.buried += 1;
             MessageState::Handled
@@ -817,6 +842,7 @@ impl Consumer {
                 self.effects.push_back(Effect::Delete { call, receipts });
             }
         }
+
         while !self.release_blocked()
             && let Some(keys) = self.releases.take(now, self.is_stopping)
         {
@@ -869,6 +895,7 @@ impl Consumer {
             let Some(poll) = self.polls.next(now, self.free(), self.capacity()) else {
                 return;
             };
+
             let call = self.number();
             let (max, wait, attempt) = self.polls.begin(now, call, poll);
             self.counters.calls += 1;

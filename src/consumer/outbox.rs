@@ -44,6 +44,7 @@ impl Outbox {
             self.retries.remove(&first);
             return Some(vec![first.1]);
         }
+
         let (since, _) = self.pending.front()?;
         let is_time =
             flush || self.pending.len() >= BATCH_ENTRIES_MAX || since.after(self.linger) <= now;

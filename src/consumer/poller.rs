@@ -171,6 +171,7 @@ impl Poller {
             self.list_at = Some(now.after(DISCOVERY_BACKOFF.most));
             return false;
         }
+
         if prefix {
             // Exclude dead-letter queues, which a prefix often matches too, so that dead letters
             // are not redelivered.
@@ -183,6 +184,7 @@ impl Poller {
                 listing.found.retain(|queue| queue.name != redrive.name());
             }
         }
+
         for (name, queue) in &mut self.queues {
             if !listing.found.contains(&queue.found) && !queue.is_gone {
                 self.outputs.push_back(Output::Gone(name.clone()));
@@ -190,11 +192,13 @@ impl Poller {
                 queue.consumer.handle_stop(now);
             }
         }
+
         for (found, attributes) in listing.new {
             if listing.found.contains(&found) && !self.queues.contains_key(&found.name) {
                 self.add(found, attributes);
             }
         }
+
         self.list_at = prefix.then(|| now.after(LIST_INTERVAL));
         true
     }
@@ -292,6 +296,7 @@ impl Poller {
             timeout: self.settings.timeout,
             ..new.clone()
         };
+
         if kept != self.settings || self.find_failures.is_some_and(|count| count > 0) {
             return false;
         }
@@ -330,9 +335,11 @@ impl Poller {
                 queue.consumer.handle_tick(now);
             }
         }
+
         if !self.is_stopping && self.list_at.take_if(|at| *at <= now).is_some() {
             self.outputs.push_back(Output::List);
         }
+
         if self.backlog_check_at <= now {
             self.backlog_check_at = now.after(BACKLOG_INTERVAL);
             for queue in self.queues.values_mut() {
@@ -354,6 +361,7 @@ impl Poller {
         if self.backlog_check_at.since(now) > BACKLOG_INTERVAL - BACKLOG_INTERVAL_WATCHED {
             return;
         }
+
         let has_backlog = |queue: &PolledQueue| {
             queue
                 .attributes
@@ -438,6 +446,7 @@ impl Poller {
             received_at_last_check: 0,
             is_gone: false,
         };
+
         self.queues.insert(name.clone(), queue);
         self.outputs.push_back(Output::Added(name));
     }
@@ -450,10 +459,12 @@ impl Poller {
         self.is_starved = shares
             .iter()
             .any(|(limit, used)| *limit == 0 && used.requested == 0 && !used.is_closed);
+
         let mut wait = self.settings.wait;
         if self.is_starved {
             wait = wait.min(SHARED_WAIT);
         }
+
         for ((name, queue), (limit, used)) in self.queues.iter_mut().zip(shares) {
             let limit = if queue.is_at_limit() {
                 used.held
@@ -464,6 +475,7 @@ impl Poller {
             queue.consumer.is_probing = self.throttle.is_failing();
             queue.consumer.set_pause(now, self.throttle.paused());
             queue.consumer.set_limit(now, limit);
+
             while let Some(effect) = queue.consumer.poll_effect() {
                 if let Effect::Deliver { delivery, messages } = &effect {
                     let started = Delivery {
@@ -484,6 +496,7 @@ impl Poller {
         if self.index != 0 || now.since(since) < CHANGE_INTERVAL {
             return;
         }
+
         let concurrency = self.settings.concurrency.get().min(self.capacity);
         let most = (concurrency / CONCURRENCY_MIN).clamp(1, POLLERS_MAX);
         let needs = || self.queues().map(|queue| queue.consumer.need(now));
@@ -494,6 +507,7 @@ impl Poller {
         } else {
             self.partitions.min(most)
         };
+
         if wanted != before {
             self.wanted = (wanted, now);
             self.outputs.push_back(Output::Partitions(wanted));

@@ -126,6 +126,7 @@ impl ReceiveScheduler {
         if let Some(poll) = self.lost.pop() {
             return Some(poll);
         }
+
         self.single_until = self.single_until.filter(|until| now < *until);
         let max = free.min(if self.single_until.is_some() {
             1
@@ -136,6 +137,8 @@ impl ReceiveScheduler {
             self.lingers = None;
             return None;
         }
+
+        // A queue with a backlog would otherwise be polled for every single message that finishes.
         if self.was_full
             && self.single_until.is_none()
             && max < limit.min(BATCH_ENTRIES_MAX)
@@ -144,6 +147,7 @@ impl ReceiveScheduler {
             return None;
         }
         self.lingers = None;
+
         let wait = if self.in_progress.is_empty() {
             self.long_poll
         } else {
@@ -189,10 +193,12 @@ impl ReceiveScheduler {
         let Some(poll) = self.in_progress.remove(&call) else {
             return;
         };
+
         self.failures = 0;
         self.not_before = None;
         self.was_full = count >= poll.max;
         self.was_empty = count == 0;
+
         let each = if self.single_until.is_some() {
             1
         } else {
@@ -219,11 +225,13 @@ impl ReceiveScheduler {
         let Some(poll) = self.in_progress.remove(&call) else {
             return;
         };
+
         self.failures += 1;
         self.not_before = Some(now.after(RETRY.pause(self.failures, rng.next_u64())));
         self.parallel = 1;
         self.was_full = false;
         self.full_since = None;
+
         let (attempt, tries) = poll.again.unwrap_or((call, 0));
         if self.fifo && (error == ReceiveError::NoResponse || tries > 0) && tries < REPEATS_MAX {
             self.lost.push(ReceiveRequest {

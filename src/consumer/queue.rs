@@ -50,6 +50,7 @@ impl Redrive {
             dead_letter_target_arn: String,
             max_receive_count: serde_json::Value,
         }
+
         let policy: Policy = serde_json::from_str(policy).ok()?;
         let raw_count = &policy.max_receive_count;
         let count = raw_count

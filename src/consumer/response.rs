@@ -85,6 +85,7 @@ fn report(body: Option<&[u8]>, ids: &BTreeSet<&str>) -> BatchReport {
     if body.trim_ascii().is_empty() {
         return BatchReport::Good;
     }
+
     let failures = match serde_json::from_slice::<Option<BatchResponse>>(body) {
         Ok(batch) => batch.and_then(|batch| batch.failures).unwrap_or_default(),
         // Plain text such as `ok` is not a report; a broken JSON object is a malformed one.
@@ -93,6 +94,7 @@ fn report(body: Option<&[u8]>, ids: &BTreeSet<&str>) -> BatchReport {
         }
         Err(_) => return BatchReport::Malformed,
     };
+
     let failed: BTreeSet<String> = failures.into_iter().map(|item| item.id).collect();
     if failed.is_empty() {
         return BatchReport::Good;

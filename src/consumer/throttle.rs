@@ -103,6 +103,7 @@ impl Throttle {
         if let Some(pause) = pause {
             self.pause(now, pause.min(PAUSE_MAX));
         }
+
         let is_success = match outcome {
             Outcome::Done(BatchReport::Good) => true,
             Outcome::Done(BatchReport::Failed(ids)) => ids.len() < delivery.messages,
@@ -118,10 +119,12 @@ impl Throttle {
             self.failures = 0;
             return self.grow();
         }
+
         let is_busy = matches!(outcome, Outcome::Busy(_) | Outcome::Unserved);
         if delivery.is_first && !is_busy {
             self.failures = self.failures.saturating_add(1);
         }
+
         // React only once to a group of concurrent deliveries, although each fails individually.
         if self.cut.is_none_or(|cut| delivery.started_at >= cut) {
             if is_busy || self.is_failing() {

@@ -35,6 +35,7 @@ impl Consumer {
         if let Some(due) = held.due {
             self.extensions.remove(&(due, key));
         }
+
         held.ends = ends;
         held.state = state.unwrap_or(held.state);
         let due = now.after(ends.since(now) * EXTEND_AT_PERCENT / 100);
@@ -61,6 +62,7 @@ impl Consumer {
         if let Some(due) = held.due.take() {
             self.extensions.remove(&(due, key));
         }
+
         let state = held.state;
         let message = Arc::clone(&held.message);
         // A message that is already expired or being released does not count as newly lost.
@@ -70,6 +72,7 @@ impl Consumer {
         } else {
             self.forget(key);
         }
+
         if is_loss {
             self.counters.lease_lost += 1;
             for later in self.lines.take_group(message.group.as_ref()) {
@@ -89,6 +92,7 @@ impl Consumer {
                 .take(BATCH_ENTRIES_MAX)
                 .copied()
                 .collect();
+
             let mut keys = Vec::new();
             let mut changes = Vec::new();
             for entry in due {
@@ -103,6 +107,7 @@ impl Consumer {
                     changes.push((Arc::clone(&held.receipt), length));
                 }
             }
+
             if !keys.is_empty() {
                 let call = self.call(PendingCall::Extend(keys, now));
                 self.effects.push_back(Effect::Change { call, changes });
@@ -123,6 +128,7 @@ impl Consumer {
         {
             return;
         }
+
         match result {
             EntryResult::Done => {
                 let left = held.since.after(HOLD_MAX).since(at);

@@ -92,6 +92,7 @@ impl WaitingMessages {
         if self.fifo && group.is_none() {
             return Vec::new();
         }
+
         let mut taken = Vec::new();
         self.change(group.as_ref(), |queue| {
             while taken.len() < max
@@ -160,11 +161,13 @@ impl WaitingMessages {
             self.waiting -= with(&mut self.queue);
             return;
         }
+
         let name = Self::name(group);
         let group = self.groups.entry(Arc::clone(&name)).or_default();
         if let Some(first) = group.waiting.front() {
             self.ready.remove(&(*first, Arc::clone(&name)));
         }
+
         let left = with(&mut group.waiting);
         group.busy += left;
         self.waiting -= left;
