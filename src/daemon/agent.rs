@@ -110,6 +110,7 @@ impl Agent {
             stop_serving: shutdown.sources.clone(),
             is_isolated: config.isolated,
         };
+
         let admission = AdmissionHandle::new(context, messages.clone(), Arc::clone(&inbox.missed));
         let admission: Arc<dyn Admission> = Arc::new(admission);
         let options = maelstrom_proxy::Options {
@@ -118,6 +119,7 @@ impl Agent {
         };
         let peers = Arc::new(context.cluster.clone());
         let forwarder = Arc::new(Forwarder::new(Arc::clone(&admission), peers, options));
+
         let jobs = Arc::new(JobSearch(Arc::clone(context)));
         let event_sender = EventSender::new(
             Arc::clone(&forwarder),
@@ -126,12 +128,14 @@ impl Agent {
             SourceLogs::sink(context, &opened.logs),
             shutdown.jobs.clone(),
         );
+
         let runtime = &context.runtime;
         let watchdogs = WatchdogConfig {
             docker_host: config.docker_host.clone().unwrap_or_default(),
             node: opened.owner.node,
             cluster: opened.owner.cluster,
         };
+
         let agent = Arc::new(Self {
             context: Arc::clone(context),
             blobs: ClusterBlobs::new(context, BlobStore::new(&config.data_dir)),
@@ -156,6 +160,7 @@ impl Agent {
         let name = runtime.name();
         let text = format!("maelstromd {version} started with runtime {name}");
         context.note_node_event(EventKind::Up, &text);
+
         let follow = runtime_events::follow_runtime(opened.events, Arc::clone(&agent));
         telemetry::spawn_critical("runtime events", follow);
         runtime.set_blobs(Arc::<ClusterBlobs>::downgrade(&agent.blobs));
@@ -217,6 +222,7 @@ pub(crate) fn new_node(
 ) -> Result<Node, DaemonError> {
     let leases = fencing::leases::load(&config.data_dir, &opened.owner, clock.mono());
     let leases = leases.map_err(DaemonError::io("read `leases` in the data directory"))?;
+
     let runtime = &opened.runtime;
     let total = || memory::memory(0).map_or(u64::MAX, |memory| memory.total);
     let share = || total() / ALLOCATABLE_MEMORY_FRACTION.1 * ALLOCATABLE_MEMORY_FRACTION.0;
@@ -243,12 +249,16 @@ pub(crate) fn new_node(
         endpoint_sets: Arc::clone(&catalog.endpoint_sets),
         rng: rng.child("node"),
     };
+
     let mut node = Node::new(start, clock.now());
+
+    // The leases come before the instances that run under them.
     for (project, lease) in leases {
         node.set_project_lease(project, Some(lease), clock.now());
     }
     let kept: Vec<ComponentName> = catalog.read().kept().cloned().collect();
     node.handle_changed(kept, clock.now());
+
     let shared_until = clock.mono().after(opened.shared_for);
     let mut adopted = runtime_events::adopted(std::mem::take(&mut opened.found), shared_until);
     adopted.extend(runtime.retained().into_iter().map(|it| {

@@ -157,6 +157,7 @@ impl ClusterBlobs {
     ) -> Result<(), TransferError> {
         self.ensure_free_space(size).await?;
         let mut new = self.on_disk(move |store| store.create(size)).await?;
+
         let mut left = size;
         while left > 0 {
             let mut bytes = vec![0; left.min(CHUNK_SIZE) as usize];
@@ -172,12 +173,14 @@ impl ClusterBlobs {
                     read => filled += read,
                 }
             }
+
             left -= filled as u64;
             on_progress(filled as u64);
             new = self
                 .on_disk(move |_| new.write(&bytes).map(|()| new))
                 .await?;
         }
+
         self.on_disk(move |store| store.keep(new, digest)).await
     }
 
@@ -192,6 +195,7 @@ impl ClusterBlobs {
             done += bytes;
             progress(Progress::Pulling(done, None));
         };
+
         self.fetch_one(artifact.digest(), &mut on_progress).await?;
         let all = self.on_disk(move |store| Ok(store.blobs(artifact))).await?;
         for digest in all.ok_or_else(|| TransferError::NotAManifest(artifact.digest()))? {
@@ -213,9 +217,11 @@ impl ClusterBlobs {
             lock
         };
         let _fetching = lock.lock().await;
+
         if !self.here(vec![digest]).await.is_empty() {
             return Ok(());
         }
+
         let mut problem = TransferError::Unavailable(digest);
         let peers = self.context.cluster.live_peers();
         let ranked = replicas::ranked(digest, peers.iter().map(|peer| peer.node)).into_iter();
@@ -231,6 +237,7 @@ impl ClusterBlobs {
             else {
                 continue;
             };
+
             let received = self.receive((digest, size), &mut stream.receive, &mut *on_progress);
             match received.await {
                 Ok(()) => return Ok(()),

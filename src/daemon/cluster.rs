@@ -106,6 +106,7 @@ impl Cluster {
         if node == self.me {
             return self.own_name.to_string();
         }
+
         let members = self.members.load();
         let name = members
             .names

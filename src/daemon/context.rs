@@ -79,6 +79,7 @@ impl Context {
         let subject = entry.subject;
         let component = entry.component.as_ref();
         log.note(entry.what, subject.clone(), component, &entry.text);
+
         let Some((name, before)) = component.zip(entry.before) else {
             return;
         };

@@ -121,6 +121,7 @@ impl Drop for QueuedRequest<'_> {
         if self.is_resolved {
             return;
         }
+
         self.response.close();
         match self.response.try_recv() {
             // A grant raced with the cancellation, so release the permit.
@@ -167,6 +168,7 @@ impl Admission for AdmissionHandle {
         Box::pin(async move {
             let component = &request.endpoints.component;
             self.check_can_run(&request.component)?;
+
             let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
             let waiter = Waiter {
                 ticket,
@@ -180,6 +182,7 @@ impl Admission for AdmissionHandle {
                 client: request.client,
                 purpose: request.purpose,
             };
+
             let (reply, response) = oneshot::channel();
             let message = Message::Wait {
                 component: component.clone(),
@@ -200,6 +203,7 @@ impl Admission for AdmissionHandle {
                     mpsc::error::TrySendError::Closed(_) => Failure::Draining,
                 });
             }
+
             let mut queued = QueuedRequest {
                 admission: self,
                 component,
@@ -236,6 +240,7 @@ impl Admission for AdmissionHandle {
             None => !restarting.is_empty(),
         };
         let is_affected = is_affected || self.context.cluster.may_have_missed_restart(self.now());
+
         let now = self.clock.now().wall;
         let owner = self
             .context
@@ -245,12 +250,14 @@ impl Admission for AdmissionHandle {
             .owner_in_handover(component, now);
         let status = self.view.status();
         let is_affected = is_affected || owner.is_some_and(|node| status.nodes.contains_key(&node));
+
         // Nodes that restart together would each wait for the other while draining their requests.
         let me = self.view.me();
         let is_stopping = status
             .nodes
             .get(&me)
             .is_some_and(|info| info.draining && info.mode != NodeMode::Draining);
+
         if !is_affected || is_stopping {
             return None;
         }

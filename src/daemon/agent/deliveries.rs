@@ -56,6 +56,7 @@ impl JobSearch {
                 jobs.map(|component| component.name.clone()).collect()
             }
         };
+
         let live = names.iter().filter_map(|name| self.0.catalog.live(name));
         let endpoints: Vec<_> = live.map(|(_, endpoints)| endpoints.live()).collect();
         let queries: Vec<_> = endpoints
@@ -72,6 +73,7 @@ impl JobSearch {
                 })
             })
             .collect();
+
         let responses: Vec<_> = stream::iter(queries)
             .buffer_unordered(MAX_CONCURRENT_QUERIES)
             .collect()
@@ -86,9 +88,11 @@ impl JobSearch {
         if here.is_some() {
             return (here, false);
         }
+
         let members = self.0.cluster.members.load_full();
         let now = self.0.clock.mono();
         let peers: BTreeSet<_> = members.all.iter().map(|member| member.peer.node).collect();
+
         // Shortly after startup, treat the result as inconclusive if some known nodes are not
         // connected yet.
         let mut is_inconclusive = now.since(Mono(0)) < SEARCH_TIMEOUT
@@ -97,6 +101,7 @@ impl JobSearch {
                 .others
                 .difference(&peers)
                 .any(|node| *node != self.0.cluster.me);
+
         let mut results = self.0.cluster.broadcast(peers, call).await;
         for member in &members.all {
             match results.remove(&member.peer.node) {

@@ -33,8 +33,10 @@ impl Rpc for GetInventory {
         let Some(networks) = runtime.networks() else {
             return Ok(Inventory::default());
         };
+
         let mut inventory = networks.inventory().await.map_err(RpcError::remote)?;
         inventory.architecture = runtime.architecture().to_owned();
+
         // This also shows that the engine is on this host.
         if let Some(copier) = runtime.copier()
             && let Ok(spare) = copier.spare_space().await
@@ -74,6 +76,7 @@ impl Claim {
         } else {
             Default::default()
         };
+
         let endpoints = component.endpoints().into_iter();
         let name = component.fixed_container_name().map(str::to_owned);
         aliases
@@ -91,6 +94,7 @@ impl Claim {
         };
         let mut networks = host.networks.iter();
         let mut containers = host.containers.iter();
+
         Some(match self {
             Self::Neighbors(name) => {
                 networks.find(|it| it.name == *name && own(it).is_none())?;
@@ -158,14 +162,17 @@ pub(crate) async fn host_conflicts(
         };
         claims.extend(added.map(|claim| (claim, node.or_else(|| home(new)))));
     }
+
     let mut conflicts = BTreeSet::new();
     if claims.is_empty() {
         return conflicts;
     }
+
     let hosts = context.cluster.gather_all(&GetInventory).await;
     for node in context.cluster.names(&hosts.missing) {
         warnings.push(format!("cannot check the Docker networks of node {node}"));
     }
+
     for (node, host) in hosts.responses {
         for (claim, home) in &claims {
             let obstacle = claim.obstacle(project, &context.cluster.name(node), &host);
@@ -196,6 +203,7 @@ impl HostSurvey {
         let mut status = StatusView::default();
         status.nodes.clone_from(&context.view.status().nodes);
         nodes.retain(|node| status.nodes.get(node).is_some_and(|it| !it.is_runtime_lost));
+
         let responses = context.cluster.gather(nodes, &GetInventory).await.responses;
         Self {
             inventories: responses
@@ -270,6 +278,7 @@ fn obstacle(component: &Component, node: &str, host: &Inventory) -> Option<Strin
     if let Some(listener) = host.listeners.iter().find(is_in_the_way) {
         return Some(format!("port {} is taken on node {node}", listener.port()));
     }
+
     let Locality::Direct(project) = component.locality() else {
         return None;
     };

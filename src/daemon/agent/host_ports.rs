@@ -65,10 +65,12 @@ pub(crate) async fn inspect(
     if !component.uses_host_network() || !matches!(component.kind, Kind::Service | Kind::Worker) {
         return;
     }
+
     let context = &agent.context;
     if component.named_port().is_none() {
         context.runtime.restrict_port(id).await;
     }
+
     // Fall back to inspecting only the main port if the runtime cannot list the sockets, as for a
     // host-network container.
     let main = || match component.kind {
@@ -80,11 +82,13 @@ pub(crate) async fn inspect(
         // A service without listening sockets has already exited, so there is nothing to inspect.
         return;
     }
+
     let open = listening
         .iter()
         .filter(|at| at.ip().is_unspecified())
         .copied()
         .min_by_key(|at| at.port() != address.port());
+
     let ports = &agent.host_ports;
     let name = &component.name;
     if open.is_some() && open.map(|at| at.port()) == component.host_port().map(u16::from) {
@@ -93,6 +97,7 @@ pub(crate) async fn inspect(
         ports.wildcard_binders.lock().remove(name);
         ports.forget(id);
     }
+
     let exposed = {
         let mut all = ports.exposed.lock();
         let was_open = all.remove(name).is_some();
@@ -104,6 +109,7 @@ pub(crate) async fn inspect(
         }
         all.keys().cloned().collect()
     };
+
     if let Some(open) = open {
         let text = format!("listening on {open}, {WILDCARD_BIND_HINT}");
         context

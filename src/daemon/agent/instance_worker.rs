@@ -178,6 +178,7 @@ impl InstanceWorker {
             is_adopted: false,
             is_end_reported: AtomicBool::new(true),
         };
+
         let task = telemetry::spawn_supervised("instance worker", async {
             if let Some(previous) = previous {
                 _ = previous.await;
@@ -278,6 +279,7 @@ impl InstanceTask {
                         let ports = self.agent.ports(&self.id, component);
                         ports.record_before_sleep().await;
                     }
+
                     let is_reported = self.stop_until_gone(component.as_deref()).await;
                     // The channel closes once the node task has heard of the exit.
                     let closed = async { while commands.recv().await.is_some() {} };
@@ -298,6 +300,7 @@ impl InstanceTask {
             // Nothing was started, so the stop that follows must report the end.
             return self.is_end_reported.store(false, Ordering::Relaxed);
         }
+
         if !self.agent.may_mount(&component) || self.agent.has_left(&component) {
             // Report the instance as stopped without starting it. The node task reconciles once it
             // observes the move.
@@ -305,6 +308,7 @@ impl InstanceTask {
                 .report(ActivationInput::Stopped(self.id.clone(), Ok(())))
                 .await;
         }
+
         // The settings may have changed since the fingerprint was computed. That is safe, because
         // the resulting new fingerprint causes this instance to be replaced.
         let catalog = &self.agent.context.catalog;
@@ -313,6 +317,7 @@ impl InstanceTask {
             Ok(spec) => spec,
             Err(error) => return self.start_failed(Phase::Start, error.to_string()).await,
         };
+
         if is_strict && let Err(error) = watchdogs.begin(&self.id) {
             return self
                 .start_failed(
@@ -321,6 +326,7 @@ impl InstanceTask {
                 )
                 .await;
         }
+
         self.agent.host_ports.starts(&self.id);
         // Run the start in its own task, so that the node task gets a result even if the runtime
         // panics.
@@ -331,6 +337,7 @@ impl InstanceTask {
             agent.sync_seeds(&spec.component, &progress).await?;
             agent.context.runtime.start(&spec, progress).await
         };
+
         // On cancellation, the runtime starts no further step and cleans up what it created. Unlike
         // an abort, this does not lose a result that has just arrived.
         let start = self.abandoned.clone().run_until_cancelled_owned(start);
@@ -342,6 +349,7 @@ impl InstanceTask {
                 return self.clear(SHORT_GRACE, false).await;
             }
         };
+
         let parked = self.runtime().parked();
         let started = match started {
             Ok(Ok(started)) => started,
@@ -378,12 +386,14 @@ impl InstanceTask {
                     .await;
             }
         };
+
         self.report(ActivationInput::Started(
             self.id.clone(),
             started.address,
             started.handle,
         ))
         .await;
+
         // Claim the volumes before reporting readiness, so that the claim is durable before the
         // first request.
         let claim = self.agent.volume_guard.claim(component.writable_volumes());
@@ -434,6 +444,7 @@ impl InstanceTask {
         let is_worker = component.is_some_and(|it| it.kind == Kind::Worker);
         let is_silent = component.is_some_and(Component::keeps_container)
             && self.is_end_reported.load(Ordering::Relaxed);
+
         for failures in 1.. {
             let result = self
                 .stop(signal, grace, is_worker)
@@ -443,6 +454,7 @@ impl InstanceTask {
             if is_gone && is_silent {
                 return false;
             }
+
             let delay = STOP_RETRY.pause(failures, fastrand::u64(..));
             self.report(ActivationInput::Stopped(self.id.clone(), result))
                 .await;

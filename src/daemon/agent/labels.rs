@@ -36,6 +36,7 @@ impl LocalController for LabelController {
             .0
             .get(&context.me.node)
             .cloned();
+
         if let Some(change) = change.filter(|change| self.applied.as_ref() != Some(change)) {
             self.applied = Some(change.clone());
             self.agent

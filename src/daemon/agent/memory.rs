@@ -29,6 +29,7 @@ fn cgroup_limit(root: &Path, own: &str) -> Option<u64> {
             [name] if name == "memory" => (root.join("memory"), "memory.limit_in_bytes"),
             _ => return Vec::new(),
         };
+
         let own_group = mount.join(group.pathname.trim_start_matches('/'));
         let groups = own_group
             .ancestors()

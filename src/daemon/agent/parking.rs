@@ -66,6 +66,7 @@ impl ParkingController {
             .min(config.memory.unwrap_or(u64::MAX));
         let affordable = usize::try_from(total / 100 * MEMORY_PERCENT / CONTAINER_MEMORY).ok()?;
         let capacity = affordable.min(config.parked_containers.into());
+
         (capacity > 0).then(|| Self {
             agent: Arc::clone(agent),
             pool,
@@ -84,6 +85,7 @@ impl ParkingController {
                 .iter()
                 .any(|(at, used)| used == name && *at <= *until)
         });
+
         let names = recent.into_iter().map(|(_, name)| name);
         names
             .filter(|name| !self.suspended.contains_key(name) && self.would_cold_start(name))
@@ -103,6 +105,7 @@ impl ParkingController {
         let Some((component, _)) = live.filter(|(it, _)| !it.sleeps_with_project()) else {
             return false;
         };
+
         // An instance appears in the status just before it claims its container.
         let parked = self.parked.get(name).map(|(id, _)| id.as_str());
         let is_at_zero = view
@@ -118,6 +121,7 @@ impl ParkingController {
             // Every run of a job needs a container, so one that missed this run serves the next.
             component.kind == Kind::Job && parked.is_some()
         };
+
         is_next_start_local
             && component.min_instances == 0
             && !component.overrides.is_stopped
@@ -147,6 +151,7 @@ impl ParkingController {
             } else if wanted.contains(&name) && (!has_changed || is_current()) {
                 continue;
             }
+
             self.parked.remove(&name);
             self.reserve(name, None).await;
             self.pool.discard(&id);
@@ -158,9 +163,11 @@ impl ParkingController {
         let spec = self
             .spec(&id)
             .ok_or("cannot load the component's settings")?;
+
         let fingerprint = spec.version.clone();
         let since = self.agent.context.clock.mono();
         self.pool.park(spec).await?;
+
         self.parked.insert(name.clone(), (id.clone(), since));
         self.reserve(name, Some((id.clone(), fingerprint))).await;
         tracing::info!(instance = %id, "parked a container (prewarmed for the next cold start)");
@@ -183,6 +190,7 @@ impl LocalController for ParkingController {
             if self.parked.len() >= self.capacity {
                 return Ok(());
             }
+
             let missing = self
                 .wanted()
                 .into_iter()
@@ -190,6 +198,7 @@ impl LocalController for ParkingController {
             let Some(name) = missing else {
                 return Ok(());
             };
+
             if let Err(error) = self.park(name.clone()).await {
                 tracing::info!(component = %name, %error, "cannot prewarm (park) a container; the next cold start will be slower");
                 self.suspended

@@ -40,6 +40,7 @@ impl RouteProbe {
         if component.kind != Kind::Service || health.path.is_some() || !component.has_bake_time() {
             return None;
         }
+
         let routes = content.sources.iter().filter_map(|(name, doc)| {
             let source = Source::parse(name, doc).ok()?;
             let Trigger::Http(route) = source.trigger else {
@@ -51,10 +52,12 @@ impl RouteProbe {
         let route = routes
             .filter(passes_get)
             .min_by_key(|route| route.path.len())?;
+
         // On the host network, another port could belong to any process.
         if route.port.is_some() && component.uses_host_network() {
             return None;
         }
+
         let host = route.host.as_deref().map(|it| it.trim_start_matches("*."));
         Some(Self {
             component: component.name.clone(),

@@ -35,6 +35,7 @@ impl Rpc for ListInstances {
         let context = &agent.context;
         let now = context.clock.mono();
         let node = context.view.status().node_name(context.me.node);
+
         let instances = statuses.iter().flat_map(|status| {
             let component = &status.component;
             status

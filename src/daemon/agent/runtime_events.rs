@@ -86,11 +86,13 @@ pub(crate) async fn open_runtime(
     };
     let logs = LogStore::open_with(&config.data_dir, retention);
     let logs = Arc::new(logs.map_err(DaemonError::io("open the log files in the data directory"))?);
+
     let (sender, events) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
     let runtime = connect(config, owner, &logs, sender).await?;
     if let Some((networks, pool)) = runtime.networks().zip(config.subnet_pool) {
         networks.set_pool(pool);
     }
+
     let name = runtime.name();
     let failed = move |source| DaemonError::Runtime { name, source };
     if config.isolated {
@@ -101,6 +103,7 @@ pub(crate) async fn open_runtime(
             return Err(DaemonError::Shared(others.join(", ")));
         }
     }
+
     let found = sessions::adopt(&runtime).await.map_err(failed)?;
     Ok(OpenRuntime {
         found,
@@ -177,6 +180,7 @@ pub(crate) async fn follow_runtime(mut events: mpsc::Receiver<RuntimeEvent>, age
             RuntimeEvent::ChildOomKilled(id) => {
                 let text = "a child process ran out of memory and was killed (increase `memory.limit`, or `mem_limit` in Compose)";
                 agent.logs.system(Clock::wall(), &id, text);
+
                 let now = clock.mono();
                 oom_events.retain(|_, at| now.since(*at) < OOM_EVENT_INTERVAL);
                 oom_events.entry(id).or_insert_with_key(|id| {
@@ -240,17 +244,20 @@ async fn report_final_exit(agent: Arc<Agent>, id: InstanceId, exit: InstanceExit
     else {
         return report_exit(&agent, id, &exit).await;
     };
+
     if code != 0 {
         if came_too_early(&agent, &id).await {
             return report_exit(&agent, id, &exit).await;
         }
         report_final_failure(context, &id, &exit).await;
     }
+
     if let Some((component, _)) = context.catalog.live(&name) {
         // A quick exit cancels the claim that follows the start.
         let claim = agent.volume_guard.claim(component.writable_volumes());
         _ = tokio::time::timeout(RECORD_TIMEOUT, claim).await;
     }
+
     agent
         .report(&id, ActivationInput::Completed(id.clone()))
         .await;
@@ -266,6 +273,7 @@ async fn came_too_early(agent: &Agent, id: &InstanceId) -> bool {
         .event_sender
         .component(&name)
         .is_some_and(|it| it.sleeps_with_project());
+
     let id = id.clone();
     let now = agent.context.clock.mono();
     let dependency = agent.inspect(move |node| node.unready_dependency(&id, now));
@@ -279,6 +287,7 @@ async fn report_final_failure(context: &Context, id: &InstanceId, exit: &Instanc
     context
         .event_log
         .record_instance_event(EventKind::Crashed, id, &text);
+
     let name = id.component();
     let revision = revisions::current_revision(&context.catalog.read(), &name);
     if let Some(revision) = revision {

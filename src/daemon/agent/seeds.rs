@@ -80,6 +80,7 @@ impl Agent {
         let Some(desired) = self.context.catalog.read().seed(name) else {
             return Ok(());
         };
+
         let copier = self.copier()?;
         let seed = desired.seed;
         let has_access = copier.check_access().is_ok();
@@ -89,14 +90,17 @@ impl Agent {
         {
             return Ok(());
         }
+
         self.blobs
             .fetch(Artifact::Archive(seed.archive), Arc::clone(progress))
             .await?;
+
         // The lock also prevents two instances from seeding a shared volume concurrently.
         let _lock = self.move_lock.lock().await;
         if !self.is_volume_open(name) {
             return Err(VolumeError::Busy);
         }
+
         copier.clear().await?;
         if !copier.has(name).await? {
             let archive = tokio::fs::File::open(self.blobs.store().path(seed.archive)).await?;

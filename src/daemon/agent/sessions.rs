@@ -140,6 +140,7 @@ impl ExecSessions {
             .exec
             .new
             .then(|| demand.begin_command(&request.component));
+
         let started = tokio::select! {
             biased;
             () = self.closed.cancelled() => Err(SessionError::Stopping),
@@ -149,6 +150,7 @@ impl ExecSessions {
             () = sleep(START_TIMEOUT) => Err(SessionError::TimedOut),
             started = self.start(&request, temporary.as_ref()) => started,
         };
+
         match started {
             Ok(mut running) => {
                 let relayed = relay(
@@ -164,6 +166,7 @@ impl ExecSessions {
             }
             Err(reason) => reject(&mut client, &request.component, &reason.to_string()).await,
         }
+
         if let Some(id) = temporary {
             remove(&*self.agent.context.runtime, &id).await;
         }
@@ -184,6 +187,7 @@ impl ExecSessions {
             if self.agent.volume_guard.is_fenced(&spec.component).await {
                 return Err(SessionError::Fenced);
             }
+
             let context = &self.agent.context;
             while context
                 .view
@@ -191,11 +195,13 @@ impl ExecSessions {
             {
                 sleep(POLL_INTERVAL).await;
             }
+
             self.check_volumes(&request.component)?;
             self.agent.volume_guard.check(&spec.component).await?;
             let progress: ProgressCallback = Arc::new(|_| {});
             let synced = self.agent.sync_seeds(&spec.component, &progress).await;
             synced.map_err(MountError::Runtime)?;
+
             let started = self
                 .agent
                 .context
@@ -203,6 +209,7 @@ impl ExecSessions {
                 .start(&idle, progress)
                 .await
                 .map_err(|error| explain(error, &request.component))?;
+
             // Recheck for a volume move that began during the start. Any later move sees the
             // container and does not copy. Likewise, the watchdog of a lease that still holds sees it.
             self.check_volumes(&request.component)?;
@@ -221,6 +228,7 @@ impl ExecSessions {
             let (address, permit) = self.enter(&id).await?;
             (self.spec(&id)?, address, permit)
         };
+
         let supervisor = self
             .agent
             .context
@@ -228,6 +236,7 @@ impl ExecSessions {
             .exec(&spec, address, &request.exec)
             .await?;
         let supervisor = until_started(supervisor).await?;
+
         let text = describe(&request.exec);
         self.agent
             .context
@@ -248,6 +257,7 @@ impl ExecSessions {
         if component.overrides.is_stopped || (request.instance.is_some() && !request.exec.new) {
             return Ok(Some(endpoints.usage.begin(&cause.into())));
         }
+
         Ok(self
             .agent
             .event_sender
@@ -383,12 +393,14 @@ async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
         let mut part = (&mut supervisor.receive).take(count as u64);
         let _ = timeout(SESSION_IDLE_TIMEOUT, part.read_to_end(into)).await;
     };
+
     read(FRAME_HEADER_LEN, &mut first).await;
     if first != started {
         read(CHUNK / 2, &mut first).await;
         let output = String::from_utf8_lossy(&first);
         return Err(SessionError::Supervisor(output.trim().to_owned()));
     }
+
     supervisor.receive = Box::new(std::io::Cursor::new(first).chain(supervisor.receive));
     Ok(supervisor)
 }
@@ -419,6 +431,7 @@ pub(crate) async fn relay(
         let _ = far.send.shutdown().await;
         sleep(END_TIMEOUT).await;
     };
+
     let down = async {
         if tokio::io::copy(&mut far.receive, &mut client.send)
             .await
@@ -428,6 +441,7 @@ pub(crate) async fn relay(
             let _ = tokio::io::copy(&mut far.receive, &mut tokio::io::sink()).await;
         }
     };
+
     tokio::select! {
         () = up => {}
         () = down => {}

@@ -62,10 +62,12 @@ impl LogSink for SourceLogs {
         if now.mono.since(failures.1) > FAILURE_PERIOD {
             *failures = (BTreeMap::new(), now.mono);
         }
+
         let known = failures.0.get(&reason).cloned();
         if known.is_some() || failures.0.len() >= FAILURES_MAX {
             return known;
         }
+
         let id = format!("{:016x}", fastrand::u64(..));
         let line = format!("{}{reason}", error_line(&id));
         self.logs

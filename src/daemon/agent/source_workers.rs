@@ -69,6 +69,7 @@ impl SourceWorkers {
             is_idle,
             background: background.clone(),
         };
+
         let workers = Self {
             context: Arc::clone(context),
             workers,
@@ -104,8 +105,10 @@ impl SourceWorkers {
         });
         self.sources = sources.collect();
         drop(definitions);
+
         self.partition_counts
             .retain(|name, count| *count > 0 || self.sources.contains_key(name));
+
         let mut wanted: BTreeSet<SourceName> = self.sources.keys().cloned().collect();
         for ((name, _), running) in &self.running {
             match self.sources.get(name) {
@@ -171,12 +174,14 @@ impl SourceWorkers {
             return false;
         };
         tracing::info!(source = %name, partition, "acquired an event source partition");
+
         let stop = CancellationToken::new();
         let disabled = CancellationToken::new();
         let (source, source_seen) = watch::channel(Arc::clone(source));
         let (partitions, partitions_seen) =
             watch::channel(self.partition_counts.get(&name).copied().unwrap_or(1));
         let (wanted, wanted_seen) = watch::channel(1);
+
         let event_log = Arc::clone(&self.context.event_log);
         let seen = source_seen.clone();
         let reporter = EventLogReporter::new(move |what, text| {
@@ -184,6 +189,7 @@ impl SourceWorkers {
             let subject = Subject::Source(source.name.to_string());
             event_log.note(what, subject, Some(&source.component), text);
         });
+
         let work = Arc::clone(worker).run(Partition {
             source: source_seen,
             index: partition,
@@ -194,6 +200,7 @@ impl SourceWorkers {
             reporter,
             background: self.background.clone(),
         });
+
         let reports = self.reports.0.clone();
         let work = telemetry::spawn("source", self.background.track_future(work));
         let of = name.clone();
@@ -202,6 +209,7 @@ impl SourceWorkers {
             supervise(work, &of, partition, wanted_seen, until, &reports).await;
             let _ = reports.send(WorkerReport::Ended(of, partition)).await;
         });
+
         self.running.insert(
             (name, partition),
             RunningPartition {
@@ -231,6 +239,7 @@ async fn supervise(
         tokio::time::sleep(HANDOVER_TIMEOUT).await;
     };
     let mut waited = pin!(waited);
+
     loop {
         tokio::select! {
             biased;

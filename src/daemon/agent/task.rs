@@ -214,6 +214,7 @@ impl Agent {
             names: names.clone(),
             ..PeerMetadata::default()
         };
+
         let task = NodeTask {
             node,
             context: Arc::clone(context),
@@ -243,6 +244,7 @@ impl Agent {
             sources_due: Some(context.clock.mono()),
             planned: Some(planned),
         };
+
         NodeHandle {
             task: telemetry::spawn_critical("node", task.run()),
             is_planned,
@@ -256,9 +258,11 @@ impl NodeTask {
     async fn run(mut self) {
         let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
         maintenance.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         self.ban_removed();
         self.set_mode();
         self.publish_members();
+
         while self.tick(&mut maintenance).await {}
         self.leave().await;
     }
@@ -269,6 +273,7 @@ impl NodeTask {
         let due = self.node.poll_timeout().into_iter().chain(self.sources_due);
         let timer = self.context.clock.sleep_until(due.min());
         let registry_watch = &mut self.registry_watch;
+
         tokio::select! {
             message = self.inbox.messages.recv() => return self.handle_batch(message),
             incoming = self.incoming.recv() => match incoming {
@@ -331,23 +336,29 @@ impl NodeTask {
     /// Advances the state machine and executes its outputs until it is quiescent.
     fn settle(&mut self) {
         let now = self.context.clock.now();
+
         // Apply definition changes before any message, for read-your-writes consistency.
         let changed = self.context.catalog.take_changed();
         if !changed.is_empty() {
             self.node.handle_changed(changed, now);
         }
+
         if self.sources_due.take_if(|due| *due <= now.mono).is_some() {
             let sources = self.source_workers.update_sources();
             if !self.inbox.is_isolated {
                 self.node.handle_sources(sources);
             }
         }
+
         for (key, row) in self.context.event_log.take_rows() {
             self.node.publish_row(key, row);
         }
+
         if self.inbox.missed.swap(false, Ordering::AcqRel) {
             self.node.recheck_waiting(now);
         }
+
+        // Executing an output can give the state machine another input.
         let mut must_publish = false;
         loop {
             self.node.settle(self.context.clock.now());
@@ -360,6 +371,7 @@ impl NodeTask {
                 break;
             }
         }
+
         if must_publish {
             self.publish_members();
         }
@@ -419,10 +431,12 @@ impl NodeTask {
         let me = self.node.view().me();
         let mut set = modes.get(&me).copied().unwrap_or_default();
         drop(modes);
+
         if self.has_disk_pressure && set.mode != NodeMode::Draining {
             set.mode = NodeMode::Draining;
             set.keeps_bound = true;
         }
+
         if self.inbox.stop_serving.is_cancelled() {
             return;
         }
@@ -462,11 +476,13 @@ impl NodeTask {
                 "Start maelstromd on {unreachable} with this node's join token and open the cluster UDP port (8374 by default), or correct the --join address"
             )
         };
+
         let problem = format!(
             "no cluster member found, so this node is not processing schedules or queues yet. A \
              new cluster is bootstrapped only when all seed nodes respond and have no cluster \
              state. {remedy}"
         );
+
         tracing::error!("{problem}");
         let name = self.node.view().status().node_name(self.node.view().me());
         let subject = Subject::Node(name);

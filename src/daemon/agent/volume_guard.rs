@@ -144,10 +144,12 @@ impl VolumeGuard {
         if expected == VolumeState::Absent {
             return Ok(());
         }
+
         let found = self.0.runtime.volume_state(volume).await?;
         if found >= expected {
             return Ok(());
         }
+
         let volume = volume.to_owned();
         let node = self.0.name.to_string();
         Err(if found == VolumeState::Absent {
@@ -170,6 +172,7 @@ impl VolumeGuard {
                 }
             }
         }
+
         if !volumes.is_empty()
             && let Err(error) = self
                 .0
@@ -193,6 +196,7 @@ impl VolumeGuard {
             .cloned()
             .collect();
         self.claim(accepted).await;
+
         let unclaimed: Vec<String> = volumes
             .iter()
             .filter(|volume| !self.is_bound(volume))

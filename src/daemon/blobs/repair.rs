@@ -81,6 +81,7 @@ impl ClusterBlobs {
             let artifacts = entry.value.artifacts().into_iter();
             users.extend(artifacts.map(|artifact| (artifact, entry.value.name.clone())));
         }
+
         let mut all: Artifacts = users
             .iter()
             .map(|(artifact, _)| (*artifact, vec![artifact.digest()]))
@@ -88,6 +89,7 @@ impl ClusterBlobs {
         all.extend(needed);
         let missing = self.survey(all).await.lost();
         users.retain(|(artifact, _)| missing.contains(artifact));
+
         let mut lost = self.lost.lock();
         let since = |name: &ComponentName| lost.get(name).copied().unwrap_or_else(Clock::wall);
         *lost = users
@@ -101,6 +103,7 @@ impl ClusterBlobs {
         let Ok(needed) = self.needed().await else {
             return;
         };
+
         let has_unreadable = self
             .context
             .catalog
@@ -111,6 +114,7 @@ impl ClusterBlobs {
         let Some(retained) = plan::retained(&needed, has_unreadable) else {
             return;
         };
+
         // Restart their retention period. One that cannot be opened right now must still be kept.
         self.here(retained.iter().copied().collect()).await;
         let swept = self.on_disk(move |store| Ok(store.sweep(&retained, after, Clock::wall())));
@@ -146,15 +150,18 @@ impl ClusterBlobs {
         if let Artifact::Image(manifest) = artifact {
             self.fetch_one(manifest, &mut |_| {}).await?;
         }
+
         let blobs = self
             .on_disk(move |store| Ok(store.blobs(artifact)))
             .await?
             .ok_or_else(|| TransferError::NotAManifest(artifact.digest()))?;
+
         let all = Artifacts::from([(artifact, blobs)]);
         let mut problem = None;
         for (_, deficit) in self.survey(all.clone()).await.deficits() {
             problem = self.copy(artifact, deficit).await;
         }
+
         match problem {
             Some(problem) if self.survey(all).await.lost().contains(&artifact) => Err(problem),
             warning => Ok(warning),
@@ -184,6 +191,7 @@ impl ClusterBlobs {
                 }
             }
         }
+
         if missing > 0 { problem } else { None }
     }
 
@@ -192,6 +200,7 @@ impl ClusterBlobs {
             Some(peer) => {
                 let request = StreamRequest::KeepBlobs(artifact);
                 let stream = request.send(&self.context.cluster.transport, peer).await?;
+
                 let mut from = stream.receive.take(MAX_RESPONSE_SIZE as u64);
                 let mut bytes = Vec::new();
                 from.read_to_end(&mut bytes)
@@ -258,6 +267,7 @@ impl Controller for BlobController {
         let blobs = &self.blobs;
         self.nodes = blobs.eligible_nodes();
         self.next_pass = blobs.context.clock.mono().after(INTERVAL);
+
         let store = blobs.store.clone();
         let has_store = on_disk(move || store.exists()).await == Some(true);
         let needed = if has_store {
@@ -265,6 +275,7 @@ impl Controller for BlobController {
         } else {
             Artifacts::new()
         };
+
         blobs.find_lost(needed.clone()).await;
         if !blobs.lost.lock().is_empty() {
             self.next_pass = blobs.context.clock.mono().after(LOST_INTERVAL);
@@ -272,6 +283,7 @@ impl Controller for BlobController {
         if !has_store {
             return Ok(());
         }
+
         let mut result = Ok(());
         let survey = blobs.survey(needed).await;
         for (artifact, deficit) in survey.repairs(blobs.context.me.node) {
@@ -279,6 +291,7 @@ impl Controller for BlobController {
                 result = Err(format!("cannot replicate {}: {problem}", artifact.digest()).into());
             }
         }
+
         blobs.sweep(BLOB_RETENTION).await;
         result
     }

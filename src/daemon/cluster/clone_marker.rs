@@ -27,6 +27,7 @@ pub(crate) fn check_marker(data_dir: &Path, takes_new_id: bool) -> Result<bool, 
             return Err(DaemonError::Io { doing, source });
         }
     };
+
     if !Store::exists(data_dir) {
         // Discard the marker if the store is gone, since the conflicting node ID was stored there.
         let _ = remove_marker(data_dir);
@@ -50,11 +51,13 @@ pub(crate) fn write_marker(data_dir: &Path, by: SocketAddr, peers: &[SocketAddr]
     if !peers.contains(&by) {
         peers.push(by);
     }
+
     let written = join_token::write_peers(data_dir, &peers)
         .and_then(|()| std::fs::write(&path, format!("{by}\n")));
     if let Err(error) = written {
         tracing::warn!(%error, path = %path.display(), "cannot write the marker file that identifies this data directory as a copy");
     }
+
     DaemonError::ClonedDataDir {
         by: by.to_string(),
         note: path,

@@ -116,6 +116,7 @@ impl Discovery {
             .filter(|member| member.state != State::Left)
             .map(|member| (member.peer.address, member.state))
             .collect();
+
         if !is_missing && !is_alone {
             self.addresses.retain(|addr, _| states.contains_key(addr));
         }
@@ -124,6 +125,7 @@ impl Discovery {
                 self.addresses.entry(*addr).or_default();
             }
         }
+
         let me = self.me;
         let rng = &mut self.rng;
         let is_alive = |at: Option<SocketAddr>, seed: &SeedDialState| {
@@ -132,6 +134,7 @@ impl Discovery {
                 || membership.state(NodeId(seed.found.load(Ordering::Relaxed)))
                     == Some(State::Alive)
         };
+
         let given = self
             .given
             .iter_mut()
@@ -144,6 +147,7 @@ impl Discovery {
         let due = given
             .chain(places)
             .filter(|(at, _, seed)| seed.next <= now && !is_alive(*at, seed));
+
         for (at, given, seed) in due.take(SEEDS_PER_ROUND) {
             let backoff = if is_alone { seed.backoff } else { BACKOFF_MAX };
             // Jitter of up to half the backoff, so that nodes started together do not dial in
@@ -151,6 +155,7 @@ impl Discovery {
             let jitter = rng.below(u64::try_from(backoff.as_nanos()).unwrap_or(u64::MAX) / 2 + 1);
             seed.next = now.after(DIAL_TIMEOUT + backoff + Duration::from_nanos(jitter));
             seed.backoff = (backoff * 2).min(BACKOFF_MAX);
+
             let text = given
                 .cloned()
                 .or_else(|| Some(at?.to_string()))
@@ -165,6 +170,7 @@ impl Discovery {
                 }
             });
         }
+
         if !is_alone {
             self.addresses
                 .values_mut()
@@ -187,12 +193,14 @@ async fn dial(
             .map_err(|error| error.to_string()),
         Err(_) => Err(format!("DNS lookup timed out after {DIAL_TIMEOUT:?}")),
     };
+
     let found: Vec<SocketAddr> = resolved
         .inspect_err(|why| log_failure(given, text, why))
         .ok()?;
     if found.is_empty() {
         log_failure(given, text, "DNS lookup returned no addresses");
     }
+
     for address in found.into_iter().filter(|address| *address != me) {
         match transport.dial(address, DIAL_TIMEOUT).await {
             Ok(peer) => return Some(peer.hello.node),

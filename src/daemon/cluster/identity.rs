@@ -75,6 +75,7 @@ pub(crate) fn resolve_secret(
 ) -> Result<Secret, IdentityError> {
     let stored = stored(store)?;
     let is_unused = is_unused(store, loaded)?;
+
     let secret = match (stored, token) {
         // Prefer the stored secret, because a configured token may predate the last
         // `maelstromd join`.
@@ -102,6 +103,7 @@ pub(crate) fn resolve_secret(
             Secret::generate().map_err(|error| IdentityError::Random(error.to_string()))?
         }
     };
+
     store.set_metadata(SECRET_METADATA_KEY, Some(secret.as_bytes()))?;
     Ok(secret)
 }
@@ -145,9 +147,11 @@ pub(crate) fn address(
         }
         return Ok(address);
     }
+
     if !listen.ip().is_unspecified() {
         return Ok(listen);
     }
+
     let seeds = seeds
         .iter()
         .filter_map(|seed| seed.to_socket_addrs().ok())
@@ -160,6 +164,7 @@ pub(crate) fn address(
     let unassigned = [v4, v6]
         .into_iter()
         .filter(|any| listen.is_ipv6() || any.is_ipv4());
+
     let local_ip_towards = |target: SocketAddr| -> Option<IpAddr> {
         let socket = UdpSocket::bind((if target.is_ipv4() { "0.0.0.0" } else { "::" }, 0)).ok()?;
         socket.connect(target).ok()?;
@@ -178,5 +183,6 @@ pub(crate) fn address(
                 Ipv6Addr::LOCALHOST.into()
             }
         });
+
     Ok(SocketAddr::new(ip, listen.port()))
 }

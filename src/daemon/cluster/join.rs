@@ -35,6 +35,7 @@ const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, IdentityError> {
     let seeds: Vec<_> = more.iter().chain(&token.seeds).cloned().collect();
     let mut problem = "the join token contains no node address; add --join HOST:PORT".to_owned();
+
     let attempts = async {
         let mut failures = 0;
         loop {
@@ -56,6 +57,7 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
                     }
                 }
             }
+
             if failures == 0 {
                 tracing::warn!("no seed node responded. {JOIN_FAILURE_HINT}");
             }
@@ -63,6 +65,7 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
             tokio::time::sleep(RETRY_BACKOFF.pause(failures, fastrand::u64(..))).await;
         }
     };
+
     let response = tokio::time::timeout(JOIN_TIMEOUT, attempts).await;
     let secret = response.map_err(|_| IdentityError::NoMember(problem))??;
     Ok(Token {
@@ -105,6 +108,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
         // Check write access before consuming the token.
         made.and_then(|()| tempfile::tempfile_in(data_dir))
             .map_err(&io)?;
+
         let token = match token {
             AnyToken::Join(token) => redeem(token, more).await?,
             AnyToken::Secret(token) => Token {
@@ -113,6 +117,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
             },
         };
         join_token::write(data_dir, JOINED_FILE, &token).map_err(&io)?;
+
         let Some(daemon) =
             Store::holder(data_dir).and_then(|id| Pid::from_raw(id.try_into().ok()?))
         else {
@@ -125,6 +130,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
             Err(Errno::SRCH) => return Ok(false),
             sent => sent.map_err(|error| not_reloaded(error.into()))?,
         }
+
         let taken = async {
             while joined(data_dir).is_some() {
                 tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
@@ -138,6 +144,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
         tokio::time::timeout(RELOAD_TIMEOUT, taken)
             .await
             .map_err(timed_out)?;
+
         match join_token::read(data_dir, TOKEN_FILE)?.cluster {
             own if own == token.cluster => Ok(true),
             own => Err(IdentityError::OtherCluster {

@@ -35,6 +35,7 @@ pub fn token(
         lifetime,
         is_single_use,
     );
+
     JoinToken::new(read(data_dir, TOKEN_FILE)?, ticket)
         .map_err(|error| io(std::io::Error::other(error)))
 }

@@ -40,14 +40,17 @@ pub(crate) fn start(
 ) -> RegistryHandle {
     let key = ClusterKey::new(saved.cluster, &saved.secret);
     let catalog = Arc::new(Catalog::load(&saved.registry, key));
+
     let options = Options::default();
     let now = clock.now();
     let mut replica = Replica::new(saved.registry, saved.node, saved.synced, options, rng, now);
     // Register the persisted known nodes as members immediately, before any of them connects.
     replica.set_members(Default::default(), saved.known.others, now);
+
     let (works, mut disk) = watch::channel(saved.disk_works);
     // The node assumes a healthy disk until notified, so force a notification.
     disk.mark_changed();
+
     let store = saved.store;
     let cluster = cluster.clone();
     let push = Box::new(move |to, frame| cluster.push(to, frame));
@@ -75,6 +78,7 @@ impl RegistryHandle {
                 tokio::time::sleep(INITIAL_SYNC_POLL_INTERVAL).await;
             }
         };
+
         if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, copied)
             .await
             .is_err()

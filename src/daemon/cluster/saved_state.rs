@@ -66,6 +66,7 @@ impl SavedState {
                  The copied cluster state is kept only as a backup; no action is needed"
             );
         }
+
         let damage = match Self::read(config, rng).await {
             Err(error) if is_corruption(&error) && join_token::last_cluster(dir).is_some() => error,
             Ok(mut opened) => {
@@ -78,6 +79,7 @@ impl SavedState {
             }
             failed => return failed,
         };
+
         let kept = Store::quarantine_database(dir, "damaged", Clock::wall())?;
         tracing::error!(
             kept = %kept.display(), %damage,
@@ -108,6 +110,7 @@ impl SavedState {
         let (mut store, mut loaded) = opened
             .map_err(std::io::Error::other)
             .map_err(DaemonError::io("open the cluster state store"))??;
+
         for row in &loaded.quarantined {
             tracing::warn!(
                 key = row.key,
@@ -122,6 +125,7 @@ impl SavedState {
                  changes until space is freed"
             );
         }
+
         let last_peers: Vec<SocketAddr> = identity::read(&mut store, PEERS_KEY)?;
         let is_unused = identity::is_unused(&mut store, &loaded)?;
         let last_cluster = if is_unused {
@@ -140,12 +144,14 @@ impl SavedState {
                  state from a backup"
             );
         }
+
         let owned_token =
             token(config, &mut store, loaded.cluster, is_unused, last_cluster).await?;
         let token = owned_token.as_ref();
         let mut seeds = config.join.clone();
         seeds.extend(token.iter().flat_map(|token| token.seeds.iter().cloned()));
         let secret = identity::resolve_secret(&mut store, &mut loaded, token, !seeds.is_empty())?;
+
         let synced = match store.metadata(SYNC_WATERMARK_KEY)? {
             Some(bytes) => SyncState::decode(&bytes).map_err(|error| StoreError::Damaged {
                 path: config.data_dir.clone(),
@@ -153,6 +159,7 @@ impl SavedState {
             })?,
             None => SyncState::default(),
         };
+
         let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
         let demoted = demote(&mut registry, *secret.as_bytes(), Clock::wall())
             .map_err(std::io::Error::other)
@@ -160,6 +167,7 @@ impl SavedState {
         if !demoted.is_empty() {
             store.commit(&demoted, registry.hlc())?;
         }
+
         Ok(Self {
             node: loaded.node,
             epoch: loaded.epoch,
@@ -202,11 +210,13 @@ async fn token(
         }
         None => {}
     }
+
     let given = match config.token() {
         Some(AnyToken::Join(given)) => given,
         Some(AnyToken::Secret(given)) => return Ok(Some(given.clone())),
         None => return Ok(last_cluster),
     };
+
     let cluster = given.cluster;
     let seeds = given.seeds.clone();
     Ok(Some(match (stored, last_cluster) {

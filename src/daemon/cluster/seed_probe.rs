@@ -57,6 +57,7 @@ impl SeedProbe {
             Some(Err(TryRecvError::Closed)) => self.running = None,
             Some(Err(TryRecvError::Empty)) | None => {}
         }
+
         if self.running.is_none() && self.next <= now {
             self.rounds = self.rounds.saturating_add(1);
             self.next = now.after(PROBE_BACKOFF.pause(self.rounds, fastrand::u64(..)));
@@ -67,6 +68,7 @@ impl SeedProbe {
                 .chain([me])
                 .map(|peer| (peer.address, peer.node))
                 .collect();
+
             let mut round = self.last.clone();
             let transport = transport.clone();
             let (done, running) = oneshot::channel();
@@ -81,6 +83,7 @@ impl SeedProbe {
                 let _ = done.send(round);
             });
         }
+
         let nodes: Vec<_> = self.last.values().cloned().collect::<Option<_>>()?;
         (!nodes.is_empty()).then(|| nodes.into_iter().flatten().collect())
     }
@@ -106,6 +109,7 @@ async fn identify(
         .ok()?
         .ok()?;
     let (v4, v6): (Vec<_>, Vec<_>) = addresses.partition(SocketAddr::is_ipv4);
+
     let node_at = |address: SocketAddr| async move {
         if let Some(node) = live.get(&address) {
             return Some(*node);
@@ -115,6 +119,7 @@ async fn identify(
             Err(error) => (error == DialError::SelfConnection).then_some(me),
         }
     };
+
     for family in [v4, v6] {
         let nodes = join_all(family.into_iter().map(node_at)).await;
         if !nodes.is_empty() && !nodes.contains(&None) {

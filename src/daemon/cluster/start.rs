@@ -59,6 +59,7 @@ pub(crate) async fn start(
 ) -> Result<(Cluster, JoinContext, RequestReceiver), DaemonError> {
     let (transport, incoming, me) = start_transport(config, saved, http, socket)?;
     check_with_peers(config, saved, &transport, me.address).await?;
+
     // Keep a host name unresolved, because its address can change.
     let own_seed = config
         .advertise
@@ -68,6 +69,7 @@ pub(crate) async fn start(
         tracing::warn!(%error, "cannot write the join token file used by `maelstromd token`");
     }
     join::forget_joined(&config.data_dir, saved.cluster, &saved.secret);
+
     let members = Arc::new(ArcSwap::from_pointee(Members {
         known: saved.known.clone(),
         names: saved.names.clone(),
@@ -86,6 +88,7 @@ pub(crate) async fn start(
         discovery: Discovery::new(seeds, last_peers, me.address, rng, fatal.clone()),
         fatal,
     };
+
     let (rpc_queue, requests) = RequestQueue::new();
     let cluster = Cluster {
         me: me.node,
@@ -122,6 +125,7 @@ async fn check_with_peers(
         if why == DialError::SecretExpired {
             return Err(DaemonError::SecretExpired { by });
         }
+
         // Free the port for the next attempt under a new node ID.
         let _ = transport.release_port();
         // Write a token that lets this node rejoin under a new ID, through the peer that rejected
@@ -134,6 +138,7 @@ async fn check_with_peers(
             &saved.last_peers,
         ));
     }
+
     if saved.last_own != Some(address) && saved.disk_works {
         // Persist this node's address, so that a clone of a single-node cluster can detect the
         // original there.
@@ -162,6 +167,7 @@ async fn find_rejection(
             (addr, is_peer, response)
         })
         .collect();
+
     let mut rejection = None;
     let mut may_accept = peers.len();
     while let Some((addr, is_peer, response)) = requests.next().await {
@@ -193,6 +199,7 @@ fn start_transport(
 ) -> Result<(Transport, mpsc::Receiver<TransportEvent>, Peer), DaemonError> {
     let trust = identity::trust(saved.cluster, &saved.keyring(), saved.node)
         .map_err(|error| DaemonError::peer(config.peer, error))?;
+
     // Peers can use the HTTP listener only if it listens on the address at which they reach this
     // node.
     let is_reachable = http.ip().is_unspecified() || http.ip() == config.peer.ip();
@@ -201,6 +208,7 @@ fn start_transport(
     let last_peers = saved.last_peers.iter().map(ToString::to_string);
     let targets: Vec<String> = saved.seeds.iter().cloned().chain(last_peers).collect();
     let mut address = identity::address(config.peer, config.advertise.as_deref(), &targets)?;
+
     let hello = Hello {
         node: saved.node,
         name: config.name.clone(),
@@ -213,10 +221,12 @@ fn start_transport(
     let watch_path = maelstrom_proxy::ingress::HEALTH;
     let (transport, incoming) = Transport::start(socket, trust, hello, watch_path, Clock::wall)
         .map_err(|error| DaemonError::peer(config.peer, error))?;
+
     if address.port() == 0 {
         address.set_port(transport.local_addr().port());
     }
     transport.set_hello_address(address);
+
     let me = Peer {
         node: saved.node,
         address,

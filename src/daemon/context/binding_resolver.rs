@@ -51,6 +51,7 @@ impl BindingResolver<'_> {
                 definitions.future_sharers(&new, coming),
             )
         };
+
         let placement = self.view.placement();
         let (shared, first, named) = self.with(|directory| {
             let named = new.named_node().map(|name| directory.named(name));
@@ -61,6 +62,7 @@ impl BindingResolver<'_> {
                 named.unwrap_or_default(),
             )
         });
+
         let project_node = if new.locality().is_colocated() {
             planned
         } else {
@@ -76,6 +78,7 @@ impl BindingResolver<'_> {
                 && others.all(|other| other.node == planned.node)
                 && (new.home.is_none() || !self.catalog.removed.borrow().contains(&planned.node))
         });
+
         let binding = match shared {
             Err(VolumeNodeConflict(nodes)) if is_new_volume => {
                 let names: Vec<_> = nodes.into_iter().map(|node| self.name(node)).collect();
@@ -91,6 +94,7 @@ impl BindingResolver<'_> {
             Ok(Some(binding)) => Some(binding),
             Ok(None) | Err(_) => first,
         };
+
         if let Some(binding) = &binding {
             new.home = Some(Arc::new(binding.clone()));
         } else if is_new_name && new.home.is_none() && named.len() > 1 {
@@ -103,6 +107,7 @@ impl BindingResolver<'_> {
             let hint = format!("use the node ID: {}", ids.join(" or "));
             return Err(ApiError::invalid(message).hint(hint));
         }
+
         if new.home.is_none() {
             // The release may move the project to another node.
             let planned = project_node.cloned().map(Arc::new);

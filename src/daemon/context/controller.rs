@@ -129,6 +129,7 @@ impl ControllerRunner {
                 let Some(state) = queue.poll(&key, &controller.scope(&key), &view, now.mono) else {
                     continue;
                 };
+
                 match controller.reconcile(&key, state).await {
                     Ok(()) => queue.handle_success(&key),
                     Err(error) => {
@@ -137,6 +138,7 @@ impl ControllerRunner {
                     }
                 }
             }
+
             tokio::select! {
                 () = controller.wait() => {}
                 () = clock.sleep_until(queue.poll_timeout()) => {}
@@ -149,6 +151,7 @@ impl ControllerRunner {
         if failures.is_power_of_two() {
             tracing::warn!(controller, key, error, failures, "reconciliation failed");
         }
+
         let failed_at = rfc3339(Clock::wall());
         let view = ControllerErrorView {
             key,

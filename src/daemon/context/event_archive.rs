@@ -28,6 +28,7 @@ impl EventArchive {
         if record.node != self.me && (log == INSTANCE_LOG || record.entry.at < self.started) {
             return;
         }
+
         if let (Ok(name), Ok(text)) = (log.parse::<ComponentName>(), serde_json::to_string(record))
         {
             self.logs

@@ -152,10 +152,12 @@ impl EventLog {
             format: FORMAT,
             bytes: block.encode().into(),
         };
+
         // Broadcast under the lock, so that a new follower gets each entry exactly once.
         for record in timeline.take(self.me, block.clone()) {
             self.announce(record);
         }
+
         // Cannot fail, because a decimal number is always a valid key name.
         if let Ok(key) = Key::new(Kind::EVENTS, &place.to_string()) {
             contents.deferred.insert(key, row);
@@ -191,6 +193,7 @@ impl EventLog {
             .collect();
         // Rows are reused as a ring buffer, so row order differs from block order.
         blocks.sort_by_key(|block| (block.incarnation, block.first));
+
         let mut contents = self.contents.lock();
         let new_records = blocks
             .into_iter()
@@ -204,6 +207,7 @@ impl EventLog {
         let mut contents = self.contents.lock();
         contents.timeline.mark_gone(node);
         contents.lost.retain(|_, lost| !lost.is_late(now));
+
         let lost = instances
             .into_iter()
             .filter(|(_, instances)| *instances > 0)
@@ -263,6 +267,7 @@ impl EventLog {
         let lost = (what == EventKind::Starting)
             .then(|| self.takes_over(&component, now))
             .flatten();
+
         let subject = Subject::Instance(instance.to_string());
         let moved = lost.map(|node| format!("rescheduled from unavailable node {node}"));
         let (what, text) = match &moved {
@@ -293,6 +298,7 @@ impl EventLog {
         if self.peers_queried.fetch_add(1, Ordering::Relaxed) >= QUERIED_PEERS_MAX {
             return;
         }
+
         let log = Arc::clone(self);
         let cluster = cluster.clone();
         telemetry::spawn("timeline", async move {

@@ -36,6 +36,7 @@ pub(crate) async fn for_url(
     } else {
         Some(config(Some(&[])))
     };
+
     let mut builder = builder(tls.ok_or(ClientError::Stopping)??).https_only(is_https);
     if is_loopback(url) {
         builder = builder.no_proxy();

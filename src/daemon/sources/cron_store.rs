@@ -41,6 +41,7 @@ impl Sources {
             }
             let _ = sender.send(is_current);
         };
+
         let edit = runs::change(source.clone(), act);
         match self.context.registry_writer.edit(edit).await {
             Ok(_) => Input::Recorded(is_current.await.unwrap_or(false)),
@@ -61,6 +62,7 @@ impl CronBackend for Sources {
         });
         let component = self.event_sender.component(&source.component);
         let now = self.context.clock.now();
+
         WorkerContext {
             now,
             // Read `current_since` after `now`, so a stall between the two reads cannot go

@@ -153,6 +153,7 @@ impl EventQueue {
         {
             return Err(EnqueueError::Throttled);
         }
+
         let id = request_id();
         let now = Clock::wall();
         let request = associated_data(component, &id)
@@ -161,6 +162,7 @@ impl EventQueue {
             Some(due) if due > now => (EventState::Delayed, due),
             _ => (EventState::Ready, now),
         };
+
         Ok(QueuedEvent {
             key: EventKey::default(),
             id,
@@ -182,6 +184,7 @@ impl EventQueue {
         loop {
             let (mut events, replies, interval) = self.inserts.next().await;
             let started_at = self.context.clock.mono();
+
             let slots = self
                 .context
                 .catalog
@@ -192,6 +195,7 @@ impl EventQueue {
                 sequence += 1;
                 event.key = EventKey { sequence, slot };
             }
+
             let keys = events.iter().map(|event| event.key).collect();
             let result = match self
                 .context
@@ -207,6 +211,7 @@ impl EventQueue {
                 Err(_) => Err(EnqueueError::Unavailable),
             };
             replies.into_iter().for_each(|reply| _ = reply.send(result));
+
             // Every node stores every event, so the nodes that accept events share the rate.
             let latest = self.context.catalog.read().queued_events.producers.clone();
             let active = latest
@@ -230,6 +235,7 @@ impl EventQueue {
             if keys.is_empty() || peers.is_empty() {
                 return;
             }
+
             tokio::time::sleep(REPLICATION_POLL.pause(round, fastrand::u64(..))).await;
             let request = FindMissingEvents(keys.clone());
             let response = self
@@ -239,6 +245,7 @@ impl EventQueue {
                 .await;
             let has_failed = response.is_err();
             keys = response.unwrap_or(keys);
+
             let definitions = self.context.catalog.read();
             keys.retain(|key| definitions.queued_events.contains(key));
             if has_failed || (round > 3 && !keys.is_empty()) {
@@ -251,6 +258,7 @@ impl EventQueue {
         loop {
             let (changes, replies, interval) = self.updates.next().await;
             let edit = queued_events::update(changes.into_iter().collect());
+
             let result = self
                 .context
                 .registry_writer
@@ -333,6 +341,7 @@ impl<T> Batcher<T> {
         while self.pending.lock().is_empty() {
             self.submitted.notified().await;
         }
+
         let mut items = Vec::new();
         let mut replies = Vec::new();
         let mut rows = 0;
@@ -346,6 +355,7 @@ impl<T> Batcher<T> {
             rows += u32::from(size > 0);
             bytes += size;
         }
+
         let seconds = f64::max(f64::from(rows) / RATE_MAX.0, bytes as f64 / RATE_MAX.1);
         (
             items,

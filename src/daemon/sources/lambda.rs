@@ -91,6 +91,7 @@ impl IntoResponse for LambdaError {
             Self::Busy(text) => (429, "TooManyRequestsException", text),
             Self::Service(text) => (500, "ServiceException", text),
         };
+
         let at = if status >= 500 { "Service" } else { "User" };
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let body = Json(json!({"Type": at, "Message": message}));
@@ -123,6 +124,7 @@ async fn invoke(
 ) -> Result<Response, LambdaError> {
     let function = sources.function(&caller, &name)?;
     let LimitedBody(body) = content?;
+
     let body = if body.is_empty() {
         Bytes::from_static(b"{}")
     } else {
@@ -137,6 +139,7 @@ async fn invoke(
             "the payload is not valid JSON: {error}"
         )));
     }
+
     let mut id = request_id();
     let kind = headers
         .get("x-amz-invocation-type")
@@ -238,6 +241,7 @@ impl Sources {
         let found = sibling
             .or_else(|| wanted.parse().ok())
             .and_then(|name| catalog.live(&name));
+
         match found {
             Some((component, _)) if component.kind == Kind::Function => {
                 caller.authorize(&catalog.read(), &component)?;
@@ -262,6 +266,7 @@ impl Sources {
 
         event_headers.insert(EVENT, HeaderValue::from_static("call"));
         event_headers.extend(HeaderValue::from_str(id).ok().map(|id| (RUN_ID, id)));
+
         let passed = [CLIENT_CONTEXT, LOG_TYPE, CONTENT_TYPE]
             .into_iter()
             .filter_map(|name| Some((name.clone(), headers.get(name)?.clone())));
@@ -278,6 +283,7 @@ impl Sources {
             timeout: None,
             delivery: None,
         };
+
         match self.event_sender.open(event).await {
             Ok(response) => result(response),
             Err(failure) => {
@@ -309,6 +315,7 @@ impl Sources {
             retries: None,
             extensions: Extensions::new(),
         };
+
         let stored = self.event_queue.enqueue(&function.name, request).await;
         stored.map_err(|error| match error {
             EnqueueError::TooLarge => LambdaError::TooLarge(error.to_string()),
@@ -337,6 +344,7 @@ fn result(response: http::Response<maelstrom_proxy::Body>) -> Result<Response, L
             )));
         }
     };
+
     let mut answer = Response::new(Body::new(body));
     let headers = answer.headers_mut();
     for name in [CONTENT_TYPE, LOG_RESULT] {
@@ -387,6 +395,7 @@ fn failure_response(failure: &Failure, wants_log: bool) -> Result<Response, Lamb
         Failure::BodyTooLarge { .. } => return Err(LambdaError::TooLarge(text)),
         Failure::BrokenBody(_) => return Err(LambdaError::Invalid(text)),
     };
+
     // As on AWS, a function error is returned with a successful status.
     let headers = [
         (EXECUTED_VERSION, VERSION),

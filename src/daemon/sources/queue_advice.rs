@@ -25,6 +25,7 @@ pub(crate) async fn queue_advice(
     let Trigger::Sqs(sqs) = &source.trigger else {
         return (Vec::new(), Vec::new());
     };
+
     let name = &sqs.queue;
     let problem = match tokio::time::timeout(CHECK_TIMEOUT, read_advice(queues, source, sqs)).await
     {
@@ -38,6 +39,7 @@ pub(crate) async fn queue_advice(
         Ok(Err(error)) => error.with_hint(),
         Err(_) => format!("timed out after {CHECK_TIMEOUT:?}"),
     };
+
     let note = format!("could not check queue {name}: {problem}");
     (Vec::new(), vec![note])
 }
@@ -53,10 +55,12 @@ async fn read_advice(
         let text = format!("no queue found with prefix {}", sqs.queue);
         return Ok(vec![text]);
     }
+
     found.truncate(MAX_CHECKED);
     let lookups = found
         .into_iter()
         .map(|queue| async move { (inspect::attributes(client, &queue).await, queue) });
+
     let mut warnings = Vec::new();
     for (attributes, queue) in inspect::run_buffered(lookups).await {
         warnings.extend(advice(

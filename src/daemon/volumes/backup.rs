@@ -73,6 +73,7 @@ pub(crate) fn restore_as(
         original.set(Some(old));
         node(old)
     };
+
     Store::restore(
         backup,
         data_dir,
@@ -87,6 +88,7 @@ pub(crate) fn restore_as(
                 components: definitions.names().count(),
                 sources: definitions.sources.len(),
             };
+
             let now = clock::Clock::wall();
             let mut writes = runs::restored(&definitions, now).map_err(refused)?;
             match original.get() {
@@ -104,6 +106,7 @@ pub(crate) fn restore_as(
                     writes.extend(node_bindings.map_err(refused)?);
                 }
             }
+
             let sealed = origin
                 .zip(identity::stored(store)?)
                 .map(|(origin, secret)| {
@@ -116,6 +119,7 @@ pub(crate) fn restore_as(
                 .map_err(refused)?;
             let offsite = offsite::restored(&definitions, Lineage(node.0), sealed, now);
             writes.extend(offsite.map_err(refused)?);
+
             let written = registry.write(writes, now).map_err(refused)?;
             Ok::<_, DaemonError>(store.commit(&written.changed, registry.hlc())?)
         },

@@ -25,6 +25,7 @@ impl BindingController {
         {
             return None;
         }
+
         // A release also pins components that it leaves unchanged, such as the reader of a host path
         // that gets a writer.
         if component.home.is_none()
@@ -33,6 +34,7 @@ impl BindingController {
         {
             return Some(node_bindings::bind(name.clone(), None, planned));
         }
+
         let sharers = self.0.catalog.read().sharers(&component);
         let placement = self.0.view.placement();
         let binding = self.0.node_bindings().with(|directory| {
@@ -42,6 +44,7 @@ impl BindingController {
                 .flatten()
                 .or_else(|| directory.new_binding(&component))
         })?;
+
         let from = component.home.as_ref().map(|binding| binding.node);
         Some(node_bindings::bind(name.clone(), from, binding))
     }

@@ -49,6 +49,7 @@ impl LocalController for VolumeController {
         let Some(volumes) = context.runtime.volumes().await else {
             return Ok(());
         };
+
         let volumes = fitting(volumes, |name| {
             context.catalog.read().node_bindings.has_users(name)
         });
@@ -56,6 +57,7 @@ impl LocalController for VolumeController {
             tracing::debug!(%error, "cannot take over from removed nodes; will retry");
             BTreeSet::new()
         });
+
         let report = (volumes.clone(), former);
         agent
             .update_info(move |info| (info.volumes, info.formerly) = report)
@@ -82,6 +84,7 @@ async fn former_nodes(agent: &Agent) -> Result<BTreeSet<NodeId>, BoxError> {
     if context.catalog.removed.borrow().is_empty() {
         return Ok(BTreeSet::new());
     }
+
     // What this node has restored or received says nothing about who it was before.
     let volumes = agent.copier()?.not_imported().await?;
     let met = context.cluster.members.load().known.met.clone();
@@ -94,6 +97,7 @@ async fn former_nodes(agent: &Agent) -> Result<BTreeSet<NodeId>, BoxError> {
             &volumes,
         )
     };
+
     if !found.is_empty() {
         context.runtime.remove_left_by(&found).await?;
     }

@@ -49,6 +49,7 @@ pub(crate) async fn propose_moves(context: &Context, from: NodeId) -> Vec<Propos
         .on(from)
         .into_iter()
         .collect();
+
     let mut moves = Vec::new();
     while let Some(first) = remaining.pop_first() {
         let (group, related) = project_group(&context.catalog.read(), first.clone(), from);
@@ -62,6 +63,7 @@ pub(crate) async fn propose_moves(context: &Context, from: NodeId) -> Vec<Propos
             });
         }
     }
+
     let projects: Vec<_> = context.catalog.read().projects.keys().cloned().collect();
     moves.extend(projects.iter().filter_map(|project| {
         let group = pinned_by_ports(&context.catalog.read(), project, from)?;
@@ -104,6 +106,7 @@ fn pinned_by_ports(
     let is_pinned = definitions.project_nodes.node(project) == Some(node)
         && members.iter().any(|member| member.uses_node_address())
         && !members.iter().any(|member| member.anchors_project());
+
     let mut group = VolumeGroup::default();
     group.components = members
         .into_iter()
@@ -121,6 +124,7 @@ pub(crate) async fn project_move(
     let unproposed = || ApiError::invalid(format!("no move of project {name:.80} is proposed"));
     let project = name.parse().ok().ok_or_else(unproposed)?;
     let group = pinned_by_ports(&context.catalog.read(), &project, from).ok_or_else(unproposed)?;
+
     let survey = &mut HostSurvey::gather(context, context.cluster.live_nodes()).await;
     let to = destination(context, survey, &group, &BTreeSet::new(), from)
         .map_err(|error| ApiError::invalid(error.to_string()))?;
@@ -146,6 +150,7 @@ fn project_group(
                 .iter()
                 .any(|name| group.components.contains_key(name))
         });
+
         let mut volumes = group.volumes.clone();
         for entry in members
             .flatten()
@@ -159,6 +164,7 @@ fn project_group(
                 volumes.extend((binding.node == node).then(|| volume.source.clone()));
             }
         }
+
         if volumes == group.volumes {
             break;
         }
@@ -186,9 +192,11 @@ fn destination(
             return Err(NoDestination::Named(name.clone(), node.to_owned()));
         }
     }
+
     // Read the modes from the cluster state, because node status lags behind a drain request.
     let mut candidates = context.cluster.live_nodes();
     candidates.retain(|node| *node != from && context.catalog.node_mode(*node) == NodeMode::Active);
+
     let placement = &context.view.placement();
     let status = &Arc::clone(&survey.status);
     let definitions = &context.catalog.read();
@@ -200,6 +208,7 @@ fn destination(
             .into_iter()
             .flat_map(|info| info.volumes.intersection(&group.volumes))
     };
+
     let mut hosts = survey.hosts(definitions, members, survey.architecture(from));
     for (node, host) in &mut hosts {
         let name = status.node_name(*node);
@@ -211,11 +220,13 @@ fn destination(
             ));
         }
     }
+
     let sizes = group
         .volumes
         .iter()
         .filter_map(|it| definitions.snapshots.get(it)?.status.as_ref()?.bytes);
     let data = sizes.sum();
+
     let choice = NodeChoice {
         members,
         data,
@@ -230,6 +241,7 @@ fn destination(
             !choice.has_images(node),
         )
     };
+
     let node = choice.choose(None, candidates, rank)?;
     survey.promise(node, members, data);
     Ok(node)
@@ -246,6 +258,7 @@ pub(crate) async fn check_destination(
     let status = &survey.status;
     let members = &group.members();
     let hosts = &survey.hosts(&context.catalog.read(), members, "");
+
     let choice = NodeChoice {
         members,
         data: 0,

@@ -161,6 +161,7 @@ impl VolumeManager {
         let mut projects = self.projects_using(volumes);
         projects.extend(failover.map(|(project, _)| project.clone()));
         let claim = failover.map(|(_, claim)| claim);
+
         let mut machines = Vec::new();
         for project in projects {
             let mut machine = self.lock_failover(&project).await;
@@ -180,6 +181,7 @@ impl VolumeManager {
         for project in &projects {
             _ = tokio::time::timeout(INTERVAL, self.lock_failover(project)).await;
         }
+
         if !self.await_withdrawal(|_| true).await {
             tracing::warn!(
                 "no majority has acknowledged the shutdown, so projects with failover may restart on other nodes"
@@ -248,6 +250,7 @@ impl VolumeManager {
         let SleepPhase::Asleep { mut since } = phase else {
             return None;
         };
+
         for name in &facts.components {
             if context.catalog.read().component(name)?.value.sleeps_with() != Some(project) {
                 return None;
@@ -281,6 +284,7 @@ impl Controller for FailoverController {
         if let Some(task) = state.take_if(|task| task.is_finished()) {
             task.await?;
         }
+
         state.get_or_insert_with(|| {
             let task = ProjectTask::new(Arc::clone(&self.0), project.clone());
             let span = tracing::info_span!("failover", %project);

@@ -150,6 +150,7 @@ impl Controller for BootFenceController {
         if last.replace(own) != Some(own) {
             return Ok(());
         }
+
         let mut digests = self
             .0
             .context

@@ -155,6 +155,7 @@ impl Controller for MoveController {
         let _lock = self.0.move_lock.lock().await;
         let problem = "the daemon on the source node was stopped or upgraded";
         let repaired = repair(&self.0.context, problem).await;
+
         // Clean up even if the registry edit failed, because a partial volume copy may have filled
         // the disk.
         if !*is_cleaned_up && let Some(copier) = &self.0.copier {

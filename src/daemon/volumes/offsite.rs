@@ -162,6 +162,7 @@ pub(crate) async fn prepare(
             id
         }
     };
+
     let key = &manager.context.catalog.cluster_key;
     let lineage = manager.context.catalog.read().offsite.lineage(key.cluster);
     Ok(OffsiteConfig {
@@ -201,6 +202,7 @@ impl<'a> Offsite<'a> {
             rows.config.as_ref().ok_or(OffsiteError::NotConfigured)?;
             rows.writable().ok_or(OffsiteError::ReadOnly)?.clone()
         };
+
         let repository = unseal(&manager.context.catalog.cluster_key, &config)?;
         let restic = manager.snapshots.restic().await?;
         Ok(Self {
@@ -237,6 +239,7 @@ impl<'a> Offsite<'a> {
         command: impl Fn() -> F,
     ) -> Result<String, OffsiteError> {
         let id = retry_locked(&self.restic, &self.repository, command).await?;
+
         let current = self.manager.context.catalog.read().offsite.config.clone();
         if current.is_none_or(|current| current.repository_id != self.config.repository_id) {
             let reason = "the repository was replaced during the upload".to_owned();
@@ -341,6 +344,7 @@ fn access_error(error: ResticError) -> OffsiteError {
     if text.contains("wrong password") {
         return OffsiteError::WrongKey;
     }
+
     let cause = text
         .split("; Is there a repository")
         .next()
@@ -416,6 +420,7 @@ impl Controller for OffsiteController {
         let offsite = Offsite::open(&self.0).await?;
         let status = offsite.status();
         let now = self.0.context.clock.now();
+
         let mut is_due = status
             .backup
             .is_due(BACKUP_INTERVAL, Duration::ZERO, now.wall)
@@ -424,10 +429,12 @@ impl Controller for OffsiteController {
             is_due = is_due || offsite.has_state_changed().await?;
             *compared = Some(now.mono);
         }
+
         let mut result = Ok(());
         if is_due {
             result = offsite.back_up_state(&Progress::default()).await;
         }
+
         // Also after a failed backup, whose cause may be a full repository.
         if status
             .prune
@@ -436,6 +443,7 @@ impl Controller for OffsiteController {
             result = result.and(offsite.prune().await);
         }
         result?;
+
         if status.check.is_due(CHECK_INTERVAL, DAY, Clock::wall()) {
             offsite.check().await?;
         }

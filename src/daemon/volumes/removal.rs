@@ -48,12 +48,14 @@ pub(crate) fn plan(
         let message = format!("volume {name} is being moved; try again after the move");
         return Err(conflict(message));
     }
+
     // The volume's node may not know of a new component yet.
     let reported = volume.components.iter();
     let user = reported
         .filter_map(|name| name.parse().ok())
         .chain(users)
         .find(|name| definitions.component(name).is_some());
+
     if volume.recreated && user.is_some() {
         let message = format!(
             "cannot remove volume {name}: it was recreated outside Maelstrom and may contain manually restored data"
@@ -64,6 +66,7 @@ pub(crate) fn plan(
         );
         return Err(conflict(message).hint(hint));
     }
+
     if let Some(user) = &user
         && !volume.stale
         && !volume.missing
@@ -78,6 +81,7 @@ pub(crate) fn plan(
         let hint = format!("if the data is no longer needed, first {removal}");
         return Err(conflict(message).hint(hint));
     }
+
     let mut copies = others.iter().filter(|other| other.name == *name);
     let counterparts = counterparts(definitions, volume);
     let unverified = counterparts.iter().find_map(|node| unavailable.get(node));
@@ -94,18 +98,21 @@ pub(crate) fn plan(
         );
         return Err(conflict(message).hint(hint));
     }
+
     if volume.missing && !volume.recreated {
         // Do not touch the container engine: the operator may have restored the volume in the
         // meantime.
         let unbind = is_last && user.is_none();
         return Ok(Removal::Forget { unbind });
     }
+
     // Stale copies must be removed first, or they would remain with nothing marking them as stale.
     if let Some(old) = copies.find(|other| other.stale && !volume.stale) {
         let message = format!("node {} has a stale copy of volume {name}", old.node);
         let hint = format!("run `maelctl volume rm {name} --on {}` first", old.node);
         return Err(conflict(message).hint(hint));
     }
+
     // The checks above compare stale copies with the current volume, so they are valid only if the
     // nodes holding those copies responded.
     if let Some(node) = unverified {
@@ -116,6 +123,7 @@ pub(crate) fn plan(
         );
         return Err(not_removed(volume, &reason).hint(hint));
     }
+
     if volume.node_outage == Some(NodeOutage::Removed.into()) {
         return Ok(Removal::Forget { unbind: is_last });
     }
@@ -148,6 +156,7 @@ pub(crate) async fn until_unused(context: &Context, volume: &VolumeView) -> Resu
         // Also wait until no container uses the volume, because container removal lags behind
         // instance exit.
         let has_container = |local: &VolumeView| local.in_use && local.name == volume.name;
+
         match (user, context.clock.mono() >= deadline) {
             (Ok(Some(user)), true) => {
                 let message = format!("instance {} is still using volume {}", user.id, volume.name);
@@ -166,6 +175,7 @@ pub(crate) async fn until_unused(context: &Context, volume: &VolumeView) -> Resu
             }
             (_, false) => {}
         }
+
         tokio::time::sleep(UNUSED_POLL_INTERVAL).await;
     }
 }

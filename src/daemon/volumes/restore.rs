@@ -103,6 +103,7 @@ impl Nodes {
         status.nodes.clone_from(&context.view.status().nodes);
         let members = cluster.members.load();
         let named = members.names.keys().chain(members.stopped.keys());
+
         Self {
             live: cluster.live_nodes(),
             members: members.known.members(cluster.me),
@@ -161,6 +162,7 @@ pub(crate) fn start(
         .collect();
     let operations = &manager.snapshots.operations;
     let manager = Arc::clone(manager);
+
     operations.spawn(names.clone(), |progress| async move {
         let busy = |_| RestoreError::Busy(manager.context.cluster.name(manager.context.me.node));
         // Fail fast if the node is busy, but wait for the volumes without the move lock. Otherwise a
@@ -169,6 +171,7 @@ pub(crate) fn start(
         progress.phase("waiting for snapshots to finish", None);
         let lock = manager.snapshots.lock(names.clone()).await;
         let _move_lock = manager.agent.acquire_move_lock().await.map_err(busy)?;
+
         let sources = request
             .step
             .volumes
@@ -178,6 +181,7 @@ pub(crate) fn start(
         *manager.snapshots.restore_sources.lock() = Arc::downgrade(&sources);
         let result = Box::pin(execute(&manager, &request, &names, lock, &progress)).await;
         manager.agent.clear_copier().await;
+
         for volume in &request.step.volumes {
             record_event(&manager.context, volume, result.as_ref().err());
         }
@@ -246,13 +250,16 @@ async fn execute(
     progress.phase(format!("preparing node {}", context.cluster.name(me)), None);
     copier.check_access()?;
     copier.clear().await?;
+
     for volume in &step.volumes {
         if version(&context.catalog.read(), &volume.name) != volume.version {
             return Err(RestoreError::Outdated(volume.name.clone()));
         }
     }
+
     let nodes = Nodes::of(context);
     check_support(&nodes, me, false)?;
+
     let group = context.catalog.read().moving_group(names.clone());
     let is_moving = !group.nodes().contains(&me);
     if is_moving {
@@ -278,8 +285,10 @@ async fn execute(
         }
         snapshots.push(found);
     }
+
     let mut takeover = Takeover::begin(&manager.agent, &nodes, names, recovery, options).await?;
     let components = components(&context.catalog.read(), names, me);
+
     for component in &components {
         let component = context.catalog.with_login(Arc::clone(component));
         if let Workload::Image(image) = &component.workload {
@@ -294,6 +303,7 @@ async fn execute(
             }
         }
     }
+
     let mut existing = Vec::new();
     for name in names {
         // A volume that was recreated empty cannot be snapshotted, and has nothing to preserve.
@@ -316,6 +326,7 @@ async fn execute(
     let listed: Vec<_> = names.iter().cloned().collect();
     let writers = check_no_foreign_writer(context, &listed).await;
     writers.map_err(TakeoverError::Stop)?;
+
     if !fits_beside_staging(manager, &snapshots, &existing, &lock).await? {
         // The snapshot of the current data needs the staging copies, so it has to come first.
         if !lock.volumes.is_empty() {
@@ -326,6 +337,7 @@ async fn execute(
             copier.discard_staging(name).await?;
         }
     }
+
     let import = copier.begin_import(&listed).await?;
     for (volume, snapshot) in step.volumes.iter().zip(&snapshots) {
         populate(
@@ -336,6 +348,7 @@ async fn execute(
         )
         .await?;
     }
+
     // The old node may have been back during the download, and have renewed its lease.
     if needs_expired_leases {
         manager.await_lost_leases(names, progress).await?;
@@ -344,6 +357,7 @@ async fn execute(
         progress.phase("stopping instances that write to the volume", None);
     }
     displace(manager, &mut takeover, &mut lock, progress).await?;
+
     progress.phase("committing", None);
     copier.keep(import).await?;
     let mut leases = Vec::new();
@@ -354,6 +368,7 @@ async fn execute(
     }
     takeover.commit().await?;
     drop(leases);
+
     if let Some((project, claim)) = &options.failover
         && let Some(offer) = &claim.offer
     {
@@ -400,6 +415,7 @@ async fn fits_beside_staging(
     let Some(first) = existing.first() else {
         return Ok(true);
     };
+
     let mut staged = 0;
     let mut growth = 0;
     for name in existing {
@@ -412,6 +428,7 @@ async fn fits_beside_staging(
             expansion.map_err(RestoreError::UndoSnapshot)?;
         }
     }
+
     let restic = manager.snapshots.restic().await;
     let size = |(_, snapshot): &(_, Snapshot)| {
         restic
@@ -420,6 +437,7 @@ async fn fits_beside_staging(
     };
     let needed: u64 = snapshots.iter().flatten().map(size).sum();
     let spare = copier.disk_space(first).await?.spare;
+
     if growth > spare {
         return Err(RestoreError::UndoSnapshot(CopyError::NoSpace.into()));
     }

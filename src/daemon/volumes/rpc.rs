@@ -40,6 +40,7 @@ impl Rpc for ListVolumes {
         let found = context.runtime.volume_uses().await;
         let mut volumes = found.map_err(RpcError::remote)?;
         let users = volume_users(&context.catalog);
+
         let claimed = if context.runtime.copier().is_some() {
             context.catalog.read().volume_claims.on(me)
         } else {
@@ -58,12 +59,14 @@ impl Rpc for ListVolumes {
             }
             volumes.entry(name).or_default();
         }
+
         let mut left_behind = BTreeSet::new();
         for (name, in_use) in &volumes {
             if !in_use && is_left_behind(context, name).await {
                 left_behind.insert(name.clone());
             }
         }
+
         let definitions = context.catalog.read();
         let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
             stale: left_behind.contains(&name) || is_stale(&definitions, &name, me),
@@ -108,6 +111,7 @@ async fn is_left_behind(context: &Context, volume: &str) -> bool {
         }
         owner
     };
+
     owner != context.me.node
         && outage(context, owner).is_none()
         && matches!(
@@ -156,11 +160,13 @@ impl Rpc for FindData {
         if context.runtime.copier().is_none() {
             return Ok(BTreeSet::new());
         }
+
         let volumes = context
             .runtime
             .volumes()
             .await
             .ok_or_else(|| RpcError::remote("cannot list the node's volumes"))?;
+
         let exists = move |source: &String| {
             let path = Path::new(source);
             if path.is_absolute() {
@@ -188,6 +194,7 @@ impl Rpc for FindComposeMounts {
     async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
         let found = context.runtime.compose_mounts(&self.0).await;
         let mut mounts = found.map_err(RpcError::remote)?;
+
         // Compose records `$PWD`, whereas `maelctl` reports its directory without symlinks.
         let resolved = on_disk(move || {
             for mount in &mut mounts {

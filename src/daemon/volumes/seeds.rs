@@ -49,6 +49,7 @@ impl Controller for SeedController {
         if *is_synced || !self.0.is_volume_open(volume) {
             return Ok(());
         }
+
         // A lost volume must not be replaced silently.
         self.0.volume_guard.check_data(volume).await?;
         if self.0.copier()?.has(volume).await? {
@@ -105,6 +106,7 @@ impl PreviewMerge {
         let Some(copier) = &agent.copier else {
             return Ok(None);
         };
+
         let exists = copier.has(name).await?;
         if self.is_replaced && !(exists && agent.is_volume_open(name)) {
             return Ok(None);
@@ -119,6 +121,7 @@ impl PreviewMerge {
         if !exists || (!self.is_replaced && copier.has_seen(name, self.index).await?) {
             return Ok(None);
         }
+
         agent.fetch_indexes(name, self.index).await?;
         let found = copier
             .compare(
@@ -128,6 +131,7 @@ impl PreviewMerge {
                 self.is_rollback,
             )
             .await?;
+
         let conflicts = if self.is_replaced {
             found.live.files_not_in(&found.local)
         } else {
@@ -136,6 +140,7 @@ impl PreviewMerge {
         let mut deleted = found.merge.updates;
         deleted
             .retain(|path| found.local.content(path).is_none() && !found.live.is_directory(path));
+
         Ok(Some(MergePreview {
             conflicts: self.list(&conflicts),
             deleted: self.list(&deleted),
@@ -149,6 +154,7 @@ impl PreviewMerge {
         if self.is_file && !paths.is_empty() {
             return self.target.clone();
         }
+
         let show =
             |path: &OsString| format!("{}/{}", self.target, path.to_string_lossy().escape_debug());
         let mut listed: Vec<_> = paths.iter().take(LISTED_MAX).map(show).collect();

@@ -249,6 +249,7 @@ fn with_project(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<St
                 && !is_suspended(&definitions, volume)
         }));
     }
+
     let group = definitions.group(included);
     volumes.extend(group.volumes.into_iter().filter(|volume| {
         owners

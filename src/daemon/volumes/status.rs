@@ -57,6 +57,7 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
             Location::Node(at) => self::outage(context, at).is_none(),
             Location::Offsite => context.catalog.read().offsite.config.is_some(),
         };
+
         let (history, every, failure) = {
             let definitions = context.catalog.read();
             let every = definitions.snapshot_policies.get(&name).every;
@@ -74,6 +75,7 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
                 snapshots::failure(&definitions, &name),
             )
         };
+
         let points = || {
             history
                 .restore_points()
@@ -82,6 +84,7 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
         let latest = points().find(|snapshot| snapshot.replicas.iter().any(counts));
         let backup = points().find(|snapshot| snapshot.locations_outside(node).any(is_reachable));
         let node_name = node_name(context, &name, node);
+
         let status = history.status.as_ref();
         let (error, has_stopped) = match (every, snapshots::unsupported(&context.view, node)) {
             (None, _) => (None, false),
@@ -93,6 +96,7 @@ pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
                 history.is_overdue(every, Clock::wall()),
             ),
         };
+
         VolumeStatus {
             bytes: status
                 .and_then(|status| status.bytes)
@@ -172,9 +176,11 @@ pub(crate) fn snapshot_view(context: &Context, volume: &str, snapshot: &Snapshot
             (true, true) => {}
         }
     }
+
     for names in [&mut stored_on, &mut unavailable_on, &mut damaged_on] {
         names.sort();
     }
+
     SnapshotView {
         id: snapshot.id.clone(),
         volume: volume.to_owned(),
@@ -233,6 +239,7 @@ impl VolumeStatus {
         if self.outage.is_some() || !self.is_enabled {
             return None;
         }
+
         let cause = if self.has_stopped {
             let error = self
                 .error
@@ -248,6 +255,7 @@ impl VolumeStatus {
             let nodes = snapshot.damaged_on.join(", ");
             format!("Snapshot {id} is corrupt or missing on {nodes}; check for disk errors")
         };
+
         let text = match self.describe_age(now) {
             Some(age) => format!("{cause}. The latest snapshot is {age} old."),
             None => format!("{cause}. The volume has no snapshot."),
@@ -293,6 +301,7 @@ pub(crate) fn recovery(
             caches.extend(volume.is_cache.then_some(volume.name.as_str()));
         }
     }
+
     let (action, flag) = restore_advice(needs_force);
     let command = if names.is_empty() {
         None
@@ -312,6 +321,7 @@ pub(crate) fn recovery(
             }
         })
     };
+
     let mut text = String::new();
     if let Some(command) = &command {
         let ages = ages.join(", ");

@@ -20,6 +20,7 @@ impl Agent {
         if containers.is_empty() {
             return Ok(());
         }
+
         let obsolete = self.inspect(move |node| {
             containers.retain(|container| {
                 let service = node.instances().get(&container.id.component());
@@ -31,6 +32,8 @@ impl Agent {
             });
             containers
         });
+
+        // One failure must not keep the other containers.
         let mut result = Ok(());
         for container in obsolete.await.unwrap_or_default() {
             result = result.and(runtime.collect(container).await);

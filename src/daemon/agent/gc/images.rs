@@ -63,6 +63,7 @@ impl LocalController for ImageController {
         let Some(names) = context.runtime.images().await else {
             return Ok(());
         };
+
         let distinct: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
         let hashes = distinct.into_iter().take(MAX_PUBLISHED).collect();
         self.agent

@@ -64,6 +64,7 @@ impl LocalController for LogController {
     async fn reconcile(&mut self) -> Result<(), BoxError> {
         let logs = Arc::clone(&self.agent.logs);
         let disk_space = on_disk(move || logs.disk_space()).await.flatten();
+
         let now = self.agent.context.clock.mono();
         let period = self.agent.logs.retention().period().min(SWEEP_INTERVAL);
         let passed = self.swept_at.map(|at| now.since(at));
@@ -71,6 +72,7 @@ impl LocalController for LogController {
         if has_free_space && passed.is_some_and(|passed| passed < period) {
             return Ok(());
         }
+
         self.swept_at = Some(now);
         let known = self.agent.context.catalog.read().names().cloned().collect();
         let reserve = self.reserve.clone();
@@ -81,6 +83,7 @@ impl LocalController for LogController {
             reserve.take();
             pruned
         };
+
         if let Some(pruned) = on_disk(sweep).await.transpose()?.flatten()
             && self
                 .reported_at

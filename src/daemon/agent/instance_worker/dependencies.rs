@@ -47,6 +47,7 @@ impl InstanceTask {
         if let StartState::Ready(_) = agent.start_state(component).await {
             return;
         }
+
         self.await_jobs(&component.name).await;
         let services = agent
             .context
@@ -73,6 +74,7 @@ impl InstanceTask {
         let Some(job) = awaited() else {
             return;
         };
+
         self.note(&format!(
             "waiting for {job} to succeed on the restored data; `maelctl stop {job}` skips it"
         ));
@@ -98,12 +100,14 @@ impl InstanceTask {
                 StartState::Blocked => WAKE_TIMEOUT,
                 StartState::Pending | StartState::Started => service.start_timeout,
             };
+
             if waiting_since.is_none() {
                 self.note(&format!("waiting for {name}"));
                 // The dependency may need the start slot.
                 self.report(ActivationInput::StartIdle(self.id.clone()))
                     .await;
             }
+
             if service.min_instances == 0 {
                 return match service.locality().project() {
                     // This is the project's own call, which must not wait for the project to wake.
@@ -111,6 +115,7 @@ impl InstanceTask {
                     None => agent.warm(name, limit).await.is_ok(),
                 };
             }
+
             let now = clock.mono();
             let waited = now.since(*waiting_since.get_or_insert(now));
             if waited >= limit {

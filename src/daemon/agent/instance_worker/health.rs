@@ -55,6 +55,7 @@ impl Agent {
             let probed = ports.substitute(address).await.unwrap_or(address);
             let target = agent.subject(&component, probed);
             let _no_idle_connections = agent.forwarder.pool().pause(&id);
+
             let result = agent
                 .check_health(&id, &component, &target)
                 .await
@@ -62,6 +63,7 @@ impl Agent {
             agent
                 .report(&id, ActivationInput::Checked(id.clone(), result))
                 .await;
+
             // Sample usage last, so a hung container engine cannot delay the health result.
             agent.sample_usage(id.clone());
             ports.record().await;
@@ -85,6 +87,7 @@ impl Agent {
                 self.run_check(id, component, target).await
             };
             let result = check.await;
+
             if result.is_ok()
                 || retries.next().is_none()
                 || self.context.runtime.wait_for_snapshot(id).await == sequence
@@ -116,15 +119,18 @@ impl Agent {
         if !health.has_command() {
             return Ok(());
         }
+
         let cfg = self.context.catalog.decrypted_settings(component)?;
         let version = self.context.catalog.read().fingerprint(component);
         let spec = InstanceSpec::new(id.clone(), Arc::clone(component), version, cfg);
+
         let command = &spec.component.health.command;
         let check =
             self.context
                 .runtime
                 .run_in_instance(&spec, target.address, command, health.timeout);
         let mut result = check.await;
+
         if let Err(
             CheckError::ExecFailed { command, .. } | CheckError::ExecTimedOut { command, .. },
         ) = &mut result

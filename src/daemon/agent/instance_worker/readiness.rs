@@ -83,6 +83,7 @@ impl Agent {
         if release.stage != Stage::Rolling || !release.put.contains(&component.name) {
             return None;
         }
+
         let target = definitions
             .releases
             .get(project, release.id, ReleaseSide::Target)?;
@@ -116,12 +117,14 @@ impl InstanceTask {
                 never = self.report_idle() => match never {},
             }
         };
+
         match self.abandoned.run_until_cancelled(ready).await {
             Some(Ok(())) => {
                 self.agent
                     .recently_used
                     .record_ready(component.name.clone());
                 self.report(ActivationInput::Ready(self.id.clone())).await;
+
                 let agent = Arc::clone(&self.agent);
                 let id = self.id.clone();
                 let component = Arc::clone(component);
@@ -156,6 +159,7 @@ impl InstanceTask {
                 }
             }
         };
+
         if !self.is_adopted && timeout(START_SLOT_DURATION, idle).await == Ok(Some(())) {
             self.report(ActivationInput::StartIdle(self.id.clone()))
                 .await;
@@ -174,6 +178,7 @@ impl InstanceTask {
         let agent = &self.agent;
         let patience = self.runtime().check_patience(&self.id);
         tokio::time::sleep(patience.max(component.health.patience())).await;
+
         while agent.ports(&self.id, component).is_new_revision() {
             if let Err(HealthError::Check(problem)) = self.check_command(component, address).await
                 && (problem.cannot_run()
@@ -298,6 +303,7 @@ impl InstanceTask {
                 }
             };
             let left = left().max(FINAL_PROBE_TIMEOUT.min(component.start_timeout));
+
             let found = tokio::select! {
                 biased;
                 readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
@@ -416,6 +422,7 @@ impl InstanceTask {
             let health = &component.health;
             let is_overdue =
                 elapsed >= health.patience() && !agent.has_ready_instance(&component.name);
+
             if health.policy == HealthPolicy::Report
                 && (self.is_adopted || is_overdue || elapsed >= limit)
                 && !agent.ports(&self.id, component).is_new_revision()
@@ -425,6 +432,7 @@ impl InstanceTask {
             if elapsed >= limit {
                 return Err(problem);
             }
+
             if elapsed >= report_after {
                 report_after = elapsed * 2;
                 self.report(ActivationInput::NotReady(
@@ -433,6 +441,7 @@ impl InstanceTask {
                 ))
                 .await;
             }
+
             failures += 1;
             tokio::time::sleep(HEALTH_CHECK_BACKOFF.pause(failures, fastrand::u64(..))).await;
         }
@@ -608,6 +617,7 @@ impl InstanceTask {
         if component.kind != Kind::Service || self.listening().await != Some(Vec::new()) {
             return false;
         }
+
         for failures in 1.. {
             let edit = components::reclassify_as_worker(component.name.clone());
             match agent.context.audited_edit(edit).await {
@@ -618,6 +628,7 @@ impl InstanceTask {
             }
             tokio::time::sleep(STOP_RETRY.pause(failures, fastrand::u64(..))).await;
         }
+
         agent.kind(&component.name) == Some(Kind::Worker)
     }
 
@@ -631,6 +642,7 @@ impl InstanceTask {
         let mut connection = TcpStream::connect(address).await;
         let mut is_held = false;
         let mut checks = 0;
+
         loop {
             tokio::time::sleep(ACCEPT_CHECK_BACKOFF.pause(checks, fastrand::u64(..))).await;
             checks += 1;
@@ -646,6 +658,7 @@ impl InstanceTask {
                     }
                 }
             }
+
             if left().is_zero() {
                 return Err(HealthError::NotAccepting(address));
             }
@@ -663,9 +676,11 @@ impl InstanceTask {
         let mut waited = Duration::ZERO;
         let mut has_warned = component.kind != Kind::Service;
         let mut has_reported_unreachable = false;
+
         loop {
             tokio::time::sleep(PORT_POLL_INTERVAL).await;
             waited += PORT_POLL_INTERVAL;
+
             let is_free = !component.port_variable && component.named_port().is_none();
             if is_free && waited >= fallback_delay {
                 let listening = self.listening().await;
@@ -673,6 +688,7 @@ impl InstanceTask {
                     return found;
                 }
             }
+
             match self.advise(component, address).await {
                 PortDiagnosis::Use(found) if found.port() == address.port() => return found,
                 // Switch ports only after a delay and an HTTP probe, because the process may open a
@@ -740,6 +756,7 @@ impl InstanceTask {
                     .to_owned(),
             );
         }
+
         let listening = self.listening().await.unwrap_or_default();
         let is_container = matches!(component.workload, Workload::Image(_));
         // Treat the configured port as authoritative only if the `PORT` variable is not also set.

@@ -123,6 +123,7 @@ impl NodeTask {
             let now = self.context.clock.now();
             self.node.handle_input(name, ActivationInput::Drain, now);
         }
+
         let all = self
             .node
             .instances()
@@ -142,6 +143,7 @@ impl NodeTask {
                     .map(move |shown| (shown.id, Arc::clone(component)))
             })
             .collect();
+
         let mut stopped = Vec::new();
         for (id, component) in instances {
             if let Some(worker) = self.workers.get(&id) {
@@ -150,6 +152,7 @@ impl NodeTask {
             self.send_command(&id, WorkerCommand::Stop(Some(component)));
             stopped.extend(self.workers.remove(&id));
         }
+
         if *scope == StopScope::All {
             // Also wait for the remaining workers, including those of instances that are already
             // stopping.

@@ -34,6 +34,7 @@ impl PeerMetadata {
             let mut stored = Self::default();
             while changes.changed().await.is_ok() {
                 let peer_metadata = changes.borrow_and_update().clone();
+
                 if peer_metadata.known != stored.known {
                     writer.note(KNOWN_NODES_KEY, &peer_metadata.known).await;
                     tracing::debug!(
@@ -43,9 +44,11 @@ impl PeerMetadata {
                     let known = peer_metadata.known.clone();
                     agent.send(Message::KnownSaved(known)).await;
                 }
+
                 if peer_metadata.names != stored.names {
                     writer.note(NODE_NAMES_KEY, &peer_metadata.names).await;
                 }
+
                 if peer_metadata.peers != stored.peers {
                     writer.note(PEERS_KEY, &peer_metadata.peers).await;
                     let dir = data_dir.clone();
@@ -55,6 +58,7 @@ impl PeerMetadata {
                         tracing::warn!(%error, "cannot persist peer addresses");
                     }
                 }
+
                 stored = peer_metadata;
             }
         });

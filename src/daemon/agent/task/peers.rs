@@ -255,6 +255,7 @@ impl NodeTask {
             let publish = PublishMode::membership(self.node.view().me(), peer.node, live);
             log.record_peer_event(kind, &peer, &name(&peer), text, publish);
         };
+
         match event {
             Event::Up(peer) => {
                 tracing::info!(node = name(&peer), address = %peer.address, "node is up");
@@ -323,6 +324,7 @@ impl NodeTask {
         {
             return;
         }
+
         let alive: Vec<_> = self
             .node
             .membership()
@@ -354,14 +356,17 @@ impl NodeTask {
         let now = context.clock.mono();
         let membership = self.node.membership();
         let known = &self.node.known().others;
+
         self.names.retain(|node, _| !membership.is_banned(*node));
         for (node, info) in self.peers.iter().filter(|(node, _)| known.contains(node)) {
             self.names.insert(*node, info.hello.name.to_string());
         }
+
         let old = context.cluster.members.load();
         let all: Vec<Member> = membership.members().cloned().collect();
         let has_lost_peers = all.iter().any(|member| member.state == State::Down);
         let is_alone = has_lost_peers && membership.alive_count() == 0;
+
         let (names, mut stopped): (BTreeMap<_, _>, _) = self
             .names
             .clone()
@@ -375,6 +380,7 @@ impl NodeTask {
         for node in left.filter(|node| !membership.is_banned(*node)) {
             stopped.entry(node).or_insert_with(|| node.to_string());
         }
+
         let members = Members {
             known: self.node.known().clone(),
             names,
@@ -385,6 +391,7 @@ impl NodeTask {
             all,
         };
         context.cluster.members.store(Arc::new(members));
+
         context.cluster.transport.watch(&membership.neighbours());
         let live = membership
             .live_members()
@@ -431,6 +438,7 @@ impl NodeTask {
         let names = &mut self.names;
         let membership = self.node.membership();
         let count = names.len();
+
         for info in self.node.view().status().nodes.values() {
             for (node, name) in &info.absent {
                 if members.contains(node) && *node != self.node.view().me() {
@@ -439,6 +447,7 @@ impl NodeTask {
             }
         }
         let has_learned = names.len() > count;
+
         let mut absent = names.clone();
         absent.retain(|node, _| !membership.state(*node).is_some_and(State::is_live));
         self.node.update_info(|info| info.absent = absent);
@@ -449,12 +458,14 @@ impl NodeTask {
 
     pub(super) fn maintain(&mut self) {
         self.share_names();
+
         let now = self.context.clock.mono();
         for connection in self.context.cluster.transport.connections() {
             self.node.set_rtt(connection.node, connection.rtt);
         }
         self.node
             .record_coexistence(self.peers.keys().copied(), now);
+
         let membership = self.node.membership();
         let known = self.node.known().others.iter().copied();
         let missing: Vec<NodeId> = known
@@ -463,10 +474,12 @@ impl NodeTask {
         let transport = &self.context.cluster.transport;
         self.discovery
             .connect_due(membership, transport, !missing.is_empty(), now);
+
         if self.node.known().is_joining {
             let seeds = self.discovery.probe.poll(membership, transport, now);
             self.node.handle_seeds(seeds, self.context.clock.now());
         }
+
         let is_over = |end: &mut Mono| *end <= now;
         if self.timers.missing_peer_deadline.take_if(is_over).is_some() {
             self.warn_missing(&missing);
@@ -474,6 +487,7 @@ impl NodeTask {
         if self.timers.join_deadline.take_if(is_over).is_some() && self.node.is_joining() {
             self.report_join_failure();
         }
+
         let peers: Vec<SocketAddr> = self.discovery.addresses().collect();
         let names = &self.names;
         self.peer_metadata.send_if_modified(|peer_metadata| {
@@ -484,6 +498,7 @@ impl NodeTask {
             }
             is_new
         });
+
         // Also renew after a clock jump, since peers reject a certificate outside its validity
         // period.
         let wall = Clock::wall();
@@ -501,6 +516,7 @@ impl NodeTask {
         if missing.is_empty() {
             return;
         }
+
         let name = |node: &NodeId| {
             let name = self.names.get(node).cloned();
             name.unwrap_or_else(|| node.to_string())
@@ -508,6 +524,7 @@ impl NodeTask {
         let mut nodes: Vec<String> = missing.iter().map(name).collect();
         nodes.sort();
         let nodes = nodes.join(", ");
+
         tracing::warn!(
             nodes,
             "cannot reach these cluster members. If their addresses changed, restart this node \
@@ -520,6 +537,7 @@ impl NodeTask {
     pub(super) async fn leave(mut self) {
         tracing::info!("leaving the cluster");
         self.source_workers.stop_all();
+
         if self.node.prepare_to_leave() {
             self.settle();
             let stored = async {
@@ -533,6 +551,7 @@ impl NodeTask {
                 tracing::warn!("timed out persisting membership state before leaving the cluster");
             }
         }
+
         self.node.leave(self.context.clock.now());
         self.settle();
         // Run the membership timers until none is left, which retransmits the leave message at
@@ -541,6 +560,7 @@ impl NodeTask {
             tokio::time::sleep_until(self.context.clock.instant(due)).await;
             self.settle();
         }
+
         self.context.cluster.transport.goodbye(LEAVE_TIMEOUT).await;
     }
 }

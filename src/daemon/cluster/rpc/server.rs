@@ -78,6 +78,7 @@ impl Router {
                 codec::encode(&request.handle(state).await)
             })
         });
+
         let previous = self.0.insert(R::METHOD, handler);
         debug_assert!(previous.is_none(), "duplicate RPC method {}", R::METHOD);
         self
@@ -90,6 +91,7 @@ impl Router {
                 responder.send(codec::encode_error(RpcError::UnknownMethod(method)));
                 continue;
             };
+
             let response = handler(body);
             telemetry::spawn("rpc", async move {
                 responder.send(response.await.unwrap_or_else(codec::encode_error));

@@ -121,6 +121,7 @@ impl PeerStreamOpener for Cluster {
                 )
             };
             let address = address.ok_or_else(unknown)?;
+
             let opened = self
                 .transport
                 .open_data(node, address, PROXY_OPEN_TIMEOUT)
@@ -129,6 +130,7 @@ impl PeerStreamOpener for Cluster {
                 let text = format!("node {} is unreachable: {error}", self.name(node));
                 io::Error::new(ErrorKind::HostUnreachable, text)
             })?;
+
             let silence = stream.silence();
             let (receive, send) = stream.into_halves();
             Ok((PeerStream { send, receive }, silence))

@@ -42,9 +42,11 @@ impl<'a> EmbeddedQueue<'a> {
                 }
             }
         }
+
         if sources.is_empty() {
             return Default::default();
         }
+
         let counts = context.cluster.gather_all(&CountDeliveries).await;
         let views = sources.into_iter().map(|(component, source)| {
             let in_flight = counts
@@ -99,6 +101,7 @@ impl<'a> EmbeddedQueue<'a> {
             max.and_then(|max| max.try_into().ok())
                 .unwrap_or(usize::MAX),
         );
+
         let reset = |event: &QueuedEvent| {
             Some(QueuedEvent {
                 state: EventState::Ready,
@@ -175,6 +178,7 @@ impl<'a> EmbeddedQueue<'a> {
         let problem = self.queue.is_full(&self.component).then(|| {
             format!("queue {name} is full and is rejecting new messages; fix or scale up the component, or purge the queue")
         });
+
         QueueView {
             name,
             source,

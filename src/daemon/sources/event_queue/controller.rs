@@ -93,12 +93,14 @@ impl EventQueueController {
             None if definitions.is_unreadable(name) => 0,
             None => 1,
         };
+
         let mut claims = all.remove(name).unwrap_or_default();
         let delivering = claims
             .values()
             .filter(|claim| **claim == Claim::Delivering)
             .count();
         let free = capacity.min(DELIVERIES_MAX).saturating_sub(delivering);
+
         let list = |state| definitions.queued_events.list(name, state);
         let excess = definitions
             .queued_events
@@ -115,6 +117,7 @@ impl EventQueueController {
             .take(free.min(CLAIMS_MAX - claims.len()))
             .cloned()
             .collect();
+
         claims.extend(due.iter().map(|event| (event.key, Claim::Delivering)));
         if !claims.is_empty() {
             all.insert(name.clone(), claims);
@@ -127,6 +130,7 @@ impl EventQueueController {
         if state.evicted == 0 || now < state.next_eviction_log {
             return;
         }
+
         state.next_eviction_log = now.after(EVICTION_LOG_INTERVAL);
         let count = std::mem::take(&mut state.evicted);
         let subject = Subject::Queue(format!("{name}{QUEUE_SUFFIX}"));
@@ -167,6 +171,7 @@ impl Controller for EventQueueController {
         let context = &self.sources.context;
         let now = context.clock.now();
         let since = *state.since.get_or_insert(now);
+
         // Let the previous leader finish, so that a drain or an upgrade repeats no events.
         if !state.is_handed_over && state.next_handover_check <= now.mono {
             let mut peers = context.cluster.gather_all(&CountDeliveries).await.responses;
@@ -181,6 +186,7 @@ impl Controller for EventQueueController {
         if state.next_handover_check > now.mono {
             return Ok(());
         }
+
         self.log_evictions(name, state, now.mono);
         for event in self.claim(name, now.wall) {
             state.evicted += usize::from(event.state == EventState::Dead);
@@ -261,10 +267,12 @@ impl Delivery {
         if event.state == EventState::Dead {
             return Outcome::Delete;
         }
+
         let Some(request) = self.sources.event_queue.request(&event) else {
             event.last_error = "cannot decrypt the queued message".to_owned();
             return dead(event);
         };
+
         let age = Clock::wall().since(event.enqueued_at);
         let retries = request.retries.unwrap_or(DEFAULT_RETRIES);
         let mut response = json!({"errorMessage": event.last_error});
@@ -276,17 +284,20 @@ impl Delivery {
             if age < EVENT_AGE_MAX && result.as_ref().is_err_and(is_unavailable) {
                 return Outcome::Unavailable;
             }
+
             event.attempts += 1;
             event.last_error = problem[..problem.floor_char_boundary(ERROR_MAX)].to_owned();
             if matches!(result, Err(Failure::Ended(_))) {
                 return dead(event);
             }
+
             if age < EVENT_AGE_MAX && event.attempts <= retries {
                 let delay = retry_delay(event.attempts, fastrand::u64(..));
                 return delayed(event, delay);
             }
             response = last_response(&result, &problem);
         }
+
         let component = self.sources.event_sender.component(&event.component);
         let Some(target) = component.and_then(|component| component.dead_letter.clone()) else {
             return dead(event);
@@ -307,6 +318,7 @@ impl Delivery {
         let sender = self.sources.event_sender.clone().with_port(request.port);
         let missing = || Failure::NoComponent(to.clone());
         let kind = sender.component(to).ok_or_else(missing)?.kind;
+
         let mut headers = request.headers.to_map();
         let mut event_headers = request.event_headers.to_map();
         if kind == Kind::Job {
@@ -314,6 +326,7 @@ impl Delivery {
             headers.remove(header::ACCEPT);
             headers.remove(header::TE);
         }
+
         let cause = if request.is_http && kind == Kind::Function {
             "http"
         } else {
@@ -324,6 +337,7 @@ impl Delivery {
             event_headers.insert(RUN_ID, id.clone());
             headers.entry("idempotency-key").or_insert(id);
         }
+
         let event = Event {
             source: "invoke".parse().map_err(|_| missing())?,
             component: to.clone(),
@@ -335,6 +349,7 @@ impl Delivery {
             timeout: request.timeout,
             delivery: Some(format!("{}-{}", self.event.id, self.event.at.0)),
         };
+
         if self.may_have_begun {
             sender.send_again(event, RESPONSE_MAX).await
         } else {

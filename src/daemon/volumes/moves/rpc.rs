@@ -58,6 +58,7 @@ async fn begin_move(
     let context = &manager.context;
     let refused = |reason: String| conflict(format!("volume {name} was not moved: {reason}"));
     let (group, from) = movable(context, name)?;
+
     let last = context.catalog.read().volume_moves.get(name).cloned();
     let target = context.node_bindings().name(to);
     match last.filter(|last| last.is_in_progress()) {
@@ -98,6 +99,7 @@ async fn begin_move(
             started.map_err(|error| refused(error.to_string()))?;
         }
     }
+
     move_view(manager, name).ok_or_else(|| {
         refused("the move was not recorded in the cluster state; try again".to_owned())
     })
@@ -111,6 +113,7 @@ pub(crate) fn move_view(manager: &VolumeManager, name: &str) -> Option<VolumeMov
         let last = definitions.volume_moves.get(name)?.clone();
         (last, definitions.moving_group([name.to_owned()]))
     };
+
     let bytes = manager.sent(name);
     let is_stalled = !context.view.status().nodes.contains_key(&last.from);
     let state = match last.stage {
@@ -122,6 +125,7 @@ pub(crate) fn move_view(manager: &VolumeManager, name: &str) -> Option<VolumeMov
         Stage::Failed => MoveState::Failed,
         Stage::Done => MoveState::Done,
     };
+
     Some(VolumeMoveView {
         bytes: bytes.filter(|bytes| *bytes > 0),
         problem: last.problem,
@@ -204,6 +208,7 @@ async fn check_host_paths(
     if paths.is_empty() {
         return Ok(());
     }
+
     for entry in context.catalog.read().components() {
         let other = &entry.value;
         let binding = other.home.iter().filter(|binding| binding.node == me);
@@ -214,6 +219,7 @@ async fn check_host_paths(
             return Err(HostPathError::Shared(other.name.clone()));
         }
     }
+
     let cluster = &context.cluster;
     let request = FindData(paths);
     let (here, there) = tokio::try_join!(cluster.call(me, &request), cluster.call(to, &request))?;

@@ -50,22 +50,26 @@ pub(super) async fn begin(
         .acquire_move_lock()
         .await
         .map_err(|cause| MoveError::OnNode(manager.own_name(), Box::new(cause.into())))?;
+
     let manager = Arc::clone(manager);
     let (reply, started) = oneshot::channel();
     telemetry::spawn("volume move", async move {
         let edit = volume_moves::begin(group.volumes.clone(), manager.context.me.node, to.node);
         let edited = manager.context.registry_writer.edit(edit).await;
         let is_started = edited.is_ok();
+
         let sending = &manager.sending;
         sending.send_replace((group.volumes.clone(), 0));
         // The move continues even if the caller is gone.
         let _ = reply.send(edited.map(drop).map_err(MoveError::Edit));
+
         if is_started {
             manager
                 .stop
                 .run_until_cancelled(manager.execute_move(&group, to))
                 .await;
         }
+
         sending.send_replace(Default::default());
         drop(move_lock);
     });
@@ -85,16 +89,19 @@ impl VolumeManager {
             }
             tracing::info!("{text}");
         };
+
         let result = tokio::select! {
             result = self.copy(group, to, &target) => result,
             () = self.gone(to.node) => Err(MoveError::TargetGone(target.clone())),
         };
+
         // Commit outside the `select!`, so the result reliably reflects whether the node binding
         // changed.
         let result = match result {
             Ok(numbers) => self.advance(numbers, Stage::Copying, &target).await,
             Err(problem) => Err(problem),
         };
+
         match result {
             Ok(()) => note(
                 EventKind::Moved,
@@ -123,6 +130,7 @@ impl VolumeManager {
         let numbers = move_numbers(&self.context, &group.volumes);
         let at_source =
             |cause| MoveError::OnNode(self.own_name(), Box::new(MoveError::Copy(cause)));
+
         copier.check_access().map_err(at_source)?;
         copier.clear().await?;
         for name in &names {
@@ -132,10 +140,12 @@ impl VolumeManager {
             copier.has(name).await?;
         }
         check_no_foreign_writer(&self.context, &names).await?;
+
         let is_affected = |lease: &Lease| !lease.volumes.is_disjoint(&group.volumes);
         if !self.await_withdrawal(is_affected).await {
             return Err(MoveError::Leased);
         }
+
         let at_target = |cause| MoveError::OnNode(target.to_owned(), Box::new(cause));
         let offer = StreamRequest::Volumes(VolumeOffer {
             from: self.context.me.node,
@@ -168,6 +178,7 @@ impl VolumeManager {
                 return Err(at_target(early.err().unwrap_or(MoveError::EarlyResponse)));
             }
         }
+
         let kept = within(STEP_TIMEOUT, "flushing volume data to disk", response).await;
         kept.map_err(at_target)?;
         Ok(numbers)
@@ -191,6 +202,7 @@ impl VolumeManager {
     ) -> Result<(), MoveError> {
         let archive = self.agent.copier()?.export(names).await?;
         let mut archive = pin!(archive.map_err(MoveError::Copy));
+
         let what = "reading volume data";
         while let Some(bytes) = within(STALL_TIMEOUT, what, archive.try_next()).await? {
             for frame in bytes.chunks(FRAME_MAX) {
@@ -227,6 +239,7 @@ pub(crate) async fn until_unused(
             for name in interrupted(context, numbers) {
                 instances += count_instances(agent, name).await?;
             }
+
             let is_current = |last: &VolumeMove, number| last.number == number;
             if !context.catalog.read().volume_moves.all(numbers, is_current) {
                 return Err(MoveError::Superseded);
@@ -239,6 +252,7 @@ pub(crate) async fn until_unused(
         }
     };
     within(STEP_TIMEOUT, "stopping the instances", stopped).await?;
+
     let end = context.clock.mono().after(REMOVE_TIMEOUT);
     let names: Vec<_> = numbers.keys().cloned().collect();
     while let Some(writer) = context.runtime.volume_writers(&names).await?.pop() {

@@ -48,6 +48,7 @@ pub(crate) async fn serve(
         }
         Err(busy) => Err(busy.into()),
     };
+
     let answer = result
         .err()
         .map(|error| error.to_string())
@@ -66,10 +67,12 @@ impl VolumeManager {
         let copier = self.agent.copier()?;
         let me = self.context.me.node;
         let names: Vec<String> = offer.volumes.keys().cloned().collect();
+
         copier.check_access()?;
         copier.clear().await?;
         self.until_known(offer, |last, number| last.number == number)
             .await?;
+
         let mut leftovers = Vec::new();
         for name in &names {
             // A claim remains where a component was pinned to another node without its data.
@@ -85,6 +88,7 @@ impl VolumeManager {
                 leftovers.push(name.clone());
             }
         }
+
         self.check_absent(&names, &leftovers).await?;
         check_not_diverged(
             &self.context.catalog.read(),
@@ -93,6 +97,7 @@ impl VolumeManager {
             self.context.name.as_str(),
         )?;
         check_no_foreign_writer(&self.context, &leftovers).await?;
+
         let group = self.context.catalog.read().moving_group(names.clone());
         for component in group.components.into_values() {
             let component = self.context.catalog.with_login(component);
@@ -103,6 +108,7 @@ impl VolumeManager {
                 within(STEP_TIMEOUT, "pulling the images", fetch).await?;
             }
         }
+
         displace(self, &leftovers).await?;
         write_frame(&mut stream.send, &[]).await?;
 
@@ -111,6 +117,7 @@ impl VolumeManager {
         self.until_known(offer, |last, number| last.may_write(me, number))
             .await?;
         self.check_absent(&names, &leftovers).await?;
+
         let (frames, mut archive) = mpsc::channel(FRAME_BUFFER_CAPACITY);
         let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
         let archive = StreamReader::new(archive.map(std::io::Result::Ok));

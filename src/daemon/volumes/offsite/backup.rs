@@ -58,6 +58,7 @@ impl Offsite<'_> {
                 )),
             }
         }
+
         match self.back_up_state(progress).await {
             Ok(()) if errors.is_empty() => return Ok(()),
             Ok(()) => {}
@@ -83,6 +84,7 @@ impl Offsite<'_> {
             .filter(|volume| !volume.stale)
             .map(|volume| volume.name.clone())
             .collect();
+
         let unbound = || {
             let definitions = catalog.read();
             let owners = owners(&definitions);
@@ -95,6 +97,7 @@ impl Offsite<'_> {
                 })
                 .collect::<Vec<_>>()
         };
+
         let bound = async {
             while !unbound().is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -102,6 +105,7 @@ impl Offsite<'_> {
         };
         let _ = tokio::time::timeout(BINDING_TIMEOUT, bound).await;
         let errors = unbound();
+
         let definitions = catalog.read();
         let mut selected = owners(&definitions);
         selected.retain(|name, node| {
@@ -109,6 +113,7 @@ impl Offsite<'_> {
             let may_exist = existing.contains(name) || !listed.contains_key(node);
             may_exist && definitions.wants_snapshots(name)
         });
+
         for name in existing.iter().filter(|name| !selected.contains_key(*name)) {
             progress.warn(format!(
                 "skipped volume {name}: snapshots are disabled or unavailable for this volume; see `maelctl volume ls`"
@@ -131,6 +136,7 @@ impl Offsite<'_> {
         };
         let started = cluster.call(node, &request).await?;
         let mut view = started.map_err(|error| RpcError::Remote(error.message))?;
+
         let mut timeouts = 0;
         while view.state == OperationState::Running {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -158,6 +164,7 @@ impl Offsite<'_> {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
+
         let volumes = done.volumes.join(", ");
         if let Some(error) = &done.error {
             return Some(format!("volume {volumes}: {error}"));
@@ -165,6 +172,7 @@ impl Offsite<'_> {
         tokio::time::timeout(REPLICATION_TIMEOUT, recorded)
             .await
             .err()?;
+
         let mut reasons = vec![format!(
             "volume {volumes} was not uploaded to the backup repository"
         )];
@@ -200,9 +208,11 @@ impl Offsite<'_> {
             Ok((saved, missing)) => (Some(saved), Err(OffsiteError::Incomplete(missing))),
             Err(error) => (None, Err(error)),
         };
+
         let path = dir.clone();
         // The next backup removes any leftovers.
         let _ = try_on_disk(move || fs::remove_dir_all(path)).await;
+
         let error = result.as_ref().err().map(ToString::to_string);
         let edit = update_status(&self.config, move |status, now| {
             status.backup.record(error, now);
@@ -226,6 +236,7 @@ impl Offsite<'_> {
         let after = self.references().await?;
         volumes.extend(after.0);
         artifacts.extend(after.1);
+
         let path = dir.to_owned();
         let rows = try_on_disk::<_, OffsiteError>(move || {
             let _ = fs::remove_dir_all(&path);
@@ -258,6 +269,7 @@ impl Offsite<'_> {
         // `--force` skips the search for a parent snapshot, which downloads every snapshot file.
         let args = ["--force", "--tag", STATE_TAG, STATE_FILE, MANIFEST_FILE];
         self.upload(dir, &args, bytes).await?;
+
         Ok((
             SavedState {
                 rows,
@@ -289,6 +301,7 @@ impl Offsite<'_> {
                 .find(|entry| entry.value.artifacts().contains(&artifact));
             missing.extend(user.map(|user| format!("component {}: {error}", user.value.name)));
         }
+
         let store = self.manager.agent.blobs.store().clone();
         let dir = dir.join(BLOBS_DIR);
         try_on_disk(move || {

@@ -42,11 +42,13 @@ impl Offsite<'_> {
         let last = self.status().check.succeeded;
         let part = last.map_or(0, day) / 7 % CHECK_PARTS + 1;
         let subset = format!("--read-data-subset={part}/{CHECK_PARTS}");
+
         // The lock would be exclusive. Concurrent uploads only add files, which a check tolerates.
         let result = self
             .restic
             .run(&self.repository, &["check", "--no-lock", &subset])
             .await;
+
         let error = result.as_ref().err().map(ToString::to_string);
         let edit = update_status(&self.config, |status, now| status.check.record(error, now));
         self.manager.context.registry_writer.edit(edit).await?;
@@ -58,9 +60,11 @@ impl Offsite<'_> {
         let repository = &self.repository;
         let mut needed = self.in_use();
         let all = list(restic, repository).await?;
+
         let is_missing = |id: &&String| !all.iter().any(|snapshot| snapshot.id.starts_with(*id));
         let missing: BTreeSet<_> = needed.iter().filter(is_missing).cloned().collect();
         self.invalidate(missing).await?;
+
         let path = format!("/{MANIFEST_FILE}");
         for state in retained_states(&all) {
             let json = restic
@@ -111,6 +115,7 @@ impl Offsite<'_> {
             ?missing,
             "snapshots are missing from the off-site backup repository"
         );
+
         let writer = &self.manager.context.registry_writer;
         writer
             .edit(update_status(&self.config, |status, _| status.saved = None))

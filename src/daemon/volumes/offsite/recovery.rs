@@ -38,6 +38,7 @@ pub fn restore_offsite(
     if Store::exists(data_dir) {
         return Err(StoreError::NotEmpty(data_dir.to_owned()).into());
     }
+
     let key: RecoveryFile = fs::read(key_file)
         .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
         .map_err(DaemonError::io(format!(
@@ -50,6 +51,7 @@ pub fn restore_offsite(
         password: key.password,
         env: env.into_iter().flatten().collect(),
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -59,6 +61,7 @@ pub fn restore_offsite(
             .map_err(io::Error::other)
     });
     let (dir, time) = downloaded.map_err(DaemonError::io("restore"))?;
+
     let summary = backup::restore_from(&dir.path().join(STATE_FILE), Some(&repository), data_dir)?;
     Ok((summary, time))
 }
@@ -73,6 +76,7 @@ async fn download(
     probe(&restic, repository).await?;
     let all = list(&restic, repository).await?;
     let state = select(&all, at)?;
+
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -81,6 +85,7 @@ async fn download(
     restic
         .restore(repository, &state.id, dir.path(), ByteCounter::default())
         .await?;
+
     let manifest: Manifest = serde_json::from_slice(&fs::read(dir.path().join(MANIFEST_FILE))?)?;
     if let Some(id) = manifest.blobs {
         restic
@@ -129,6 +134,7 @@ fn select<'a>(
             "the backup ID is unknown or ambiguous"
         }
     };
+
     let lines = retained.iter().map(|state| {
         let lineage = state.lineage().unwrap_or_default();
         format!(

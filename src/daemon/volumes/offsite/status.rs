@@ -48,9 +48,11 @@ pub(crate) fn problem(definitions: &Definitions, now: Wall) -> Option<(Wall, Str
             format!("Backups are paused: {}.", OffsiteError::ReadOnly),
         ));
     }
+
     let mut status = definitions.offsite.status();
     // A long upload routinely locks out a prune, so a failed one matters only once it is overdue.
     status.prune.failed = None;
+
     let check = |name, status, interval| {
         Task {
             status,
@@ -80,6 +82,7 @@ pub(crate) fn view(catalog: &Catalog, now: Wall) -> Result<OffsiteView, OffsiteE
         .ok_or(OffsiteError::NotConfigured)?;
     let repository = unseal(&catalog.cluster_key, config)?;
     let status = definitions.offsite.status();
+
     let task_view = |status: TaskStatus| OffsiteTaskView {
         succeeded_at: status.succeeded.map(rfc3339),
         error: status.failed.map(|(_, error)| error),
@@ -105,6 +108,7 @@ fn volumes(definitions: &Definitions, configured: Wall) -> impl Iterator<Item = 
         let interval = definitions.snapshot_policies.get(&name).every?;
         let history = definitions.snapshots.get(&name)?;
         let schedule = history.status.as_ref()?;
+
         let uploaded = history.snapshots.iter().filter(|snapshot| {
             snapshot.retired.is_none() && snapshot.replica(Location::Offsite).is_some()
         });
@@ -114,6 +118,7 @@ fn volumes(definitions: &Definitions, configured: Wall) -> impl Iterator<Item = 
                 .filter(|at| *at > configured)
                 .zip(schedule.error.clone()),
         };
+
         let since = configured.max(schedule.since);
         Some((
             name,

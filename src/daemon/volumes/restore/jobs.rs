@@ -48,6 +48,7 @@ impl Controller for RerunController {
         if let Some(finished) = task.take_if(|task| task.is_finished()) {
             return finished.await?;
         }
+
         let rerun = self.0.context.catalog.read().overrides.of(job).rerun;
         if let (None, Some(rerun)) = (&task, rerun) {
             let run = run(Arc::clone(&self.0), job.clone(), rerun);
@@ -69,6 +70,7 @@ async fn run(agent: Arc<Agent>, job: ComponentName, rerun: Rerun) -> Result<(), 
         Err(JobError::Failed(cause)) => Err(cause),
         Err(error) => return Err(error.into()),
     };
+
     let has_failed = result.is_err();
     agent
         .context

@@ -63,6 +63,7 @@ pub(crate) async fn survey_and_plan(
         let info = status.nodes.get(node);
         info.is_none_or(|info| !info.is_runtime_lost)
     });
+
     let listed = cluster.gather(available.clone(), &ListVolumes).await;
     let mut survey = Survey {
         unresponsive: cluster.names(&(&listed.missing & &available)),
@@ -72,6 +73,7 @@ pub(crate) async fn survey_and_plan(
         probes: BTreeMap::new(),
         is_unattended: standbys.is_some(),
     };
+
     'plan: loop {
         let nodes = Nodes::of(context);
         let (result, assumed) = plan(&context.catalog.read(), &nodes, &survey, selector, target);
@@ -100,12 +102,14 @@ fn plan(
     let warnings = survey.unresponsive.iter().map(|node| {
         format!("cannot check node {node} for missing volumes: the node did not respond")
     });
+
     let mut owners = snapshots::owners(definitions);
     for volume in &selector.volumes {
         if let Some(node) = volume_restores::owners(definitions, volume).pop_first() {
             owners.entry(volume.clone()).or_insert(node);
         }
     }
+
     let mut lost = Volumes::new();
     for (volume, node) in &owners {
         let mut local = survey.volumes.get(node).into_iter().flatten();
@@ -115,6 +119,7 @@ fn plan(
             lost.insert(volume.clone());
         }
     }
+
     let projects = definitions
         .projects
         .keys()
@@ -135,6 +140,7 @@ fn plan(
         errors: Vec::new(),
         assumed: Vec::new(),
     };
+
     let result = planner.add_selected().map(|skipped| RestorePlan {
         steps: planner.steps.into_values().collect(),
         skipped,
@@ -184,6 +190,7 @@ impl Planner<'_> {
             let group = self.definitions.moving_group(together).volumes;
             let selected = &pending & &group;
             pending = &pending - &group;
+
             let warnings = self.warnings.len();
             // Such as a member of a replicated database, which has a procedure of its own.
             let is_optional = (self.selector.from.is_some() || self.selector.all)
@@ -199,11 +206,13 @@ impl Planner<'_> {
                 }
             }
         }
+
         if self.steps.is_empty() {
             errors.append(&mut optional);
         }
         self.warnings
             .extend(optional.iter().map(ToString::to_string));
+
         let skipped: Vec<_> = errors.iter().map(ToString::to_string).collect();
         if let Some(first) = errors.first()
             && self.steps.is_empty()
@@ -213,6 +222,7 @@ impl Planner<'_> {
                 ..ApiError::invalid(skipped.join("; "))
             });
         }
+
         self.warn_about_remaining();
         for step in self.steps.values_mut() {
             self.warnings
@@ -220,6 +230,7 @@ impl Planner<'_> {
             self.warnings
                 .extend(consistency::match_release(self.definitions, step));
         }
+
         for volume in self.steps.values().flat_map(|step| &step.volumes) {
             let desired = self.definitions.seed(&volume.name);
             if desired.is_some_and(|desired| !desired.seed.is_empty) {
@@ -250,6 +261,7 @@ impl Planner<'_> {
             let others = known.filter(|known| *known != name.as_str());
             return Err(ApiError::not_found("volume", name, others));
         }
+
         if let Some(name) = clone_as {
             self.clones = match (&volumes[..], project) {
                 ([source], None) => self.clone_volume(source, name)?,
@@ -262,6 +274,7 @@ impl Planner<'_> {
             };
             return Ok(self.clones.keys().cloned().collect());
         }
+
         match (volumes.is_empty(), project, from, *all) {
             (false, None, None, false) => Ok(volumes.iter().cloned().collect()),
             (true, Some(project), None, false) => self.select_project(project),
@@ -307,6 +320,7 @@ impl Planner<'_> {
                     .cloned(),
             );
         }
+
         if selected.is_empty() {
             return Err(conflict(format!(
                 "project {project} has no volume with a snapshot"
@@ -333,10 +347,12 @@ impl Planner<'_> {
                 "volume {other} is no clone, but would have to move with the clones; move or restore project {project} first"
             )));
         }
+
         let mut chosen = BTreeMap::new();
         for name in &names {
             chosen.insert(name.clone(), self.choose_snapshot(name, &names));
         }
+
         let mut volumes = Vec::new();
         for (name, snapshot) in &chosen {
             let content = match snapshot {
@@ -358,16 +374,19 @@ impl Planner<'_> {
                 version,
             });
         }
+
         let chosen: Vec<_> = chosen.into_values().flatten().collect();
         if owner.is_none() {
             self.check_unused_names(&names)?;
         }
+
         let node = match in_place {
             Some(node) => self
                 .obstacle(&names, node, &chosen)?
                 .map_or(Ok(node), |it| Err(conflict(it)))?,
             None => self.choose_node(&names, &chosen)?,
         };
+
         if let Some(owner) = owner.filter(|owner| *owner != node) {
             self.warn_about_failover(&names, owner, node);
         }
@@ -427,10 +446,12 @@ impl Planner<'_> {
                 })?,
             },
         };
+
         // Times are displayed in whole seconds.
         history.retain(|snapshot| {
             snapshot.trigger != Trigger::Restore && snapshot.taken.0 / 1000 <= until.0 / 1000
         });
+
         let live = &self.nodes.live;
         let is_reachable = |replica: &Replica| match replica.location {
             Location::Node(node) => live.contains(&node),
@@ -445,6 +466,7 @@ impl Planner<'_> {
                     .any(|it| is_reachable(it) && !it.is_damaged),
             )
         };
+
         let mut together: Volumes = group.iter().map(|it| self.source(it).to_owned()).collect();
         let sharing = &self.definitions.group([source.clone()]).volumes & &together;
         // A lost node takes all of the project's volumes with it, also those of other groups.
@@ -467,6 +489,7 @@ impl Planner<'_> {
                         .is_some_and(SnapshotHistory::keeps_failing)
             })
             .collect();
+
         let mut usable = history.iter().filter(|it| {
             sharing
                 .iter()
@@ -489,6 +512,7 @@ impl Planner<'_> {
                 .iter()
                 .find(|snapshot| snapshot.replicas.iter().any(is_reachable))
         })?;
+
         if let Some(newest) = history.first().filter(|newest| newest.id != chosen.id) {
             self.warnings.push(format!(
                 "snapshot {} of volume {source} is corrupt or unreachable, or lacks another volume; using an older snapshot",
@@ -528,6 +552,7 @@ impl Planner<'_> {
         if may_be_empty && self.selector.allow_empty && (named.is_empty() || is_meant) {
             return Ok(VolumeContent::Empty);
         }
+
         let mut message = format!("volume {source} has no snapshot");
         if !has_none {
             let condition = if self.selector.at.is_some() {
@@ -537,6 +562,7 @@ impl Planner<'_> {
             };
             message += &format!(" that {condition} reachable (see `maelctl volume show {source}`)");
         }
+
         if may_be_empty {
             let mut empty = self.definitions.moving_group([name.clone()]).volumes;
             empty.retain(|it| {
@@ -574,6 +600,7 @@ impl Planner<'_> {
             Some(node) => vec![node],
             None => self.keep_named(names, self.survey.available.iter().copied().collect())?,
         };
+
         let mut group = self.definitions.moving_group(names.clone());
         let is_new_project = self.cloned_as().is_some() && group.components.is_empty();
         if is_new_project {
@@ -581,6 +608,7 @@ impl Planner<'_> {
             group = self.definitions.moving_group(self.clones.values().cloned());
         }
         let members = &group.members();
+
         let project = self
             .project_of(names)
             .map_or(names, |(_, volumes)| volumes)
@@ -588,6 +616,7 @@ impl Planner<'_> {
         let lost = self.definitions.moving_group(&project & &self.lost);
         let architecture = snapshots.first().map_or("", |it| &it.architecture);
         let data = snapshots.iter().map(|snapshot| snapshot.bytes).sum();
+
         let mut hosts = self.hosts.hosts(self.definitions, members, architecture);
         let mut contested = BTreeSet::new();
         if is_new_project {
@@ -599,6 +628,7 @@ impl Planner<'_> {
                     .filter_map(|(node, host)| host.obstacle.take().and(Some(*node))),
             );
         }
+
         // The remaining checks need a probe, so they are made only for the node that is chosen.
         loop {
             let choice = NodeChoice {
@@ -626,6 +656,7 @@ impl Planner<'_> {
                     self.owners.values().filter(|owner| **owner == node).count(),
                 )
             };
+
             let node = choice
                 .choose(None, candidates.clone(), rank)
                 .map_err(|reasons| {
@@ -634,6 +665,7 @@ impl Planner<'_> {
                         list(names)
                     ))
                 })?;
+
             let host = hosts.entry(node).or_default();
             host.obstacle = self.obstacle(names, node, snapshots)?;
             if host.has_other_architecture && self.survey.is_unattended {
@@ -643,6 +675,7 @@ impl Planner<'_> {
             if host.obstacle.is_some() {
                 continue;
             }
+
             if host.has_other_architecture {
                 self.warnings.push(format!(
                     "volume {} comes from an {architecture} host, which node {} is not; its images and files may not work there",
@@ -718,6 +751,7 @@ impl Planner<'_> {
         if let Err(error) = super::check_support(self.nodes, node, !snapshots.is_empty()) {
             return Ok(Some(error.to_string()));
         }
+
         let local = self.survey.volumes.get(&node).into_iter().flatten();
         let copies = local.filter_map(|copy| names.get(&copy.name));
         if let Err(error) =
@@ -725,6 +759,7 @@ impl Planner<'_> {
         {
             return Ok(Some(error.to_string()));
         }
+
         match self.check_takeover(names, node, self.selector.force) {
             Ok(()) => Ok(None),
             Err(error @ (TakeoverError::Exists { .. } | TakeoverError::Target(..))) => {
@@ -737,9 +772,11 @@ impl Planner<'_> {
     fn add_step(&mut self, node: NodeId, names: Volumes, volumes: Vec<RestoredVolume>) {
         let components = super::components(self.definitions, &names, node);
         let project = self.project_of(&names).map(|(project, _)| project.clone());
+
         self.lost = &self.lost - &names;
         self.owners
             .extend(names.iter().map(|name| (name.clone(), node)));
+
         let group = self.definitions.moving_group(names.clone());
         let key = project
             .clone()
@@ -758,6 +795,7 @@ impl Planner<'_> {
                 cloned_as,
                 project,
             });
+
         step.volumes.extend(volumes);
         step.components
             .extend(components.iter().map(|it| it.name.to_string()));
@@ -785,12 +823,14 @@ impl Planner<'_> {
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
+
         for name in names {
             if self.has_stale_copy(name, to) {
                 self.warnings.push(format!("the restore replaces the stale copy of volume {name} on node {}, after saving that copy as a snapshot", self.nodes.name(to)));
             }
             self.warnings.extend(self.newer_copy(name));
         }
+
         let paths = self.definitions.moving_group(names.clone()).host_paths();
         for path in paths {
             self.warnings.push(format!(

@@ -85,6 +85,7 @@ pub(super) fn check(
     if !force && !is_majority(&nodes.live, &nodes.members) {
         return Err(ProtocolError::NoQuorum(nodes.members.len()).into());
     }
+
     let owners = check_owners(definitions, &nodes.live, volumes, to)?;
     let mut incoming = volumes.clone();
     incoming.retain(|volume| owners.get(volume) != Some(&to) && !is_stale(definitions, volume, to));
@@ -115,10 +116,12 @@ impl<'a> Takeover<'a> {
     ) -> Result<Self, TakeoverError> {
         let context = &agent.context;
         let me = context.me.node;
+
         let base = volume_restores::epochs(&context.catalog.read(), volumes);
         let incoming = check(&context.catalog.read(), nodes, volumes, me, options.force)?;
         let response = context.cluster.call(me, &FindForeignVolume(incoming)).await;
         check_probe(response, nodes.name(me))?;
+
         let restore = match &options.failover {
             Some((project, claim)) => begin_claim(context, project, claim)?,
             None => {
@@ -127,6 +130,7 @@ impl<'a> Takeover<'a> {
                 VolumeRestore::new(me, base, owners, options.force)
             }
         };
+
         let mut takeover = Self {
             agent,
             restore,
@@ -248,6 +252,7 @@ impl<'a> Takeover<'a> {
                 self.restore
                     .handle_poll(&epochs.responses, &members(context), is_late())?
             };
+
             if is_complete {
                 return Ok(());
             }
@@ -294,6 +299,7 @@ fn check_owners(
         if last.is_some_and(|last| last.blocks_restore(live)) {
             return Err(TakeoverError::Moving(volume.clone()));
         }
+
         let owner = match volume_restores::owners(definitions, volume)
             .into_iter()
             .collect::<Vec<_>>()[..]
@@ -302,6 +308,7 @@ fn check_owners(
             [owner] => owner,
             _ => return Err(TakeoverError::Ambiguous(volume.clone())),
         };
+
         let group = definitions.moving_group([volume.clone()]);
         if owner != to
             && let Some(other) = group.volumes.difference(volumes).next()

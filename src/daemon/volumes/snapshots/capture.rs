@@ -60,10 +60,12 @@ pub(crate) async fn create(
 ) -> Result<(), SnapshotError> {
     let mut attempt = Attempt::new(manager, required, trigger, progress);
     let mut sets = Box::pin(attempt.capture(lock)).await;
+
     if trigger == Trigger::Scheduled {
         sets = unchanged(&manager.context, &sets).unwrap_or(sets);
     }
     let result = Box::pin(attempt.store(sets)).await;
+
     for volume in &lock.volumes {
         if let Err(error) = super::copier(manager)?.release_clones(volume).await {
             tracing::debug!(%error, volume, "cannot delete the clones of a snapshot");
@@ -82,6 +84,7 @@ pub(super) async fn refresh(
     let progress = Progress::default();
     let sets = split(context, lock).into_iter();
     let recent: Vec<_> = sets.filter_map(|set| recent(context, set)).collect();
+
     if !required
         .iter()
         .all(|it| recent.iter().any(|set| set.contains_key(it)))
@@ -165,6 +168,7 @@ impl<'a> Attempt<'a> {
                 Err(error) => self.fail(volumes.into_iter().collect(), error).await,
             }
         }
+
         let Some(copier) = &self.manager.agent.copier else {
             return Vec::new();
         };
@@ -173,6 +177,7 @@ impl<'a> Attempt<'a> {
             .progress
             .phase(format!("staging {}", names.join(", ")), None);
         let results = copier.stage(sets.clone(), copied).await;
+
         let id = format!("{:08x}", fastrand::u32(..));
         let mut captured = Vec::new();
         for (set, staged) in sets.into_iter().zip(results) {
@@ -191,6 +196,7 @@ impl<'a> Attempt<'a> {
         manager.snapshots.restic().await?;
         let copier = super::copier(manager)?;
         let key = ensure_key(context).await?;
+
         let mut names = Vec::new();
         let mut skipped = SnapshotError::NotCreated(volumes.first().cloned().unwrap_or_default());
         for volume in volumes {
@@ -209,6 +215,7 @@ impl<'a> Attempt<'a> {
                     key: key.clone(),
                 },
             );
+
             copier.check_access()?;
             manager.agent.volume_guard.check_data(volume).await?;
             match copier.has(volume).await {
@@ -222,6 +229,7 @@ impl<'a> Attempt<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
+
         // The volumes share their writers, so raising the budget of one has to apply to all.
         let budget = |volume: &String| {
             context
@@ -245,6 +253,7 @@ impl<'a> Attempt<'a> {
                     "the snapshot paused the containers of volume {volume} for {freeze:.1?}"
                 ));
             }
+
             let Origin {
                 epoch,
                 release,
@@ -259,6 +268,7 @@ impl<'a> Attempt<'a> {
                 // The data still belongs to the removed components.
                 components.clone_from(&current.components);
             }
+
             let snapshot = Snapshot {
                 id: id.to_owned(),
                 epoch,
@@ -300,12 +310,14 @@ impl<'a> Attempt<'a> {
             let volumes: Vec<_> = set.keys().cloned().collect();
             record_attempt(context, volumes, Ok(&replication)).await;
         }
+
         for (volume, (Snapshot { id, .. }, _)) in set {
             self.progress.add_snapshot(&volume, &id);
             if trigger != Trigger::Scheduled {
                 let text = format!("snapshot {id} taken ({trigger})");
                 volumes::note(context, &volume, EventKind::Action, &text);
             }
+
             let Some(causes) = replication.warning.clone() else {
                 continue;
             };
@@ -352,6 +364,7 @@ impl<'a> Attempt<'a> {
         if !names.iter().any(|volume| self.is_overtaken(volume)) {
             self.report_failure(&names, &error).await;
         }
+
         if names.iter().any(|volume| self.required.contains(volume)) {
             self.error.get_or_insert(error);
         } else {
@@ -409,11 +422,13 @@ pub(crate) async fn observe(
         if super::is_ambiguous(&definitions, volume) {
             return Err(SnapshotError::Ambiguous(volume.clone()));
         }
+
         let history = definitions.snapshots.get(volume);
         let status = history.and_then(|history| history.status.as_ref());
         if status.is_some_and(|status| (status.node, status.epoch) == (me, epoch)) {
             return Ok(epoch);
         }
+
         // A move, a restore and a host that rejoins with a new ID all take the claim along. If it
         // stays behind, the component was pinned here without its data.
         let has_claim = |node| definitions.volume_claims.on(node).contains(volume);
@@ -421,12 +436,14 @@ pub(crate) async fn observe(
             && last_move.is_none_or(|last| last.holder() != me);
         (epoch, is_replaced)
     };
+
     let usage = super::copier(manager)?.usage(volume).await;
     let bytes = usage.as_ref().ok().map(|usage| usage.bytes);
     let error = usage
         .err()
         .filter(|error| matches!(error, CopyError::CustomDriver(_)))
         .map(|error| error.to_string());
+
     let edit = snapshots::update([volume.clone()], move |_, history, now| {
         if is_replaced {
             history.retire(now);
@@ -454,6 +471,7 @@ async fn record_attempt(
         Err(SnapshotError::Copy(CopyError::FreezeBudget { budget, .. })) => Some(*budget),
         _ => None,
     };
+
     let me = context.me.node;
     let edit = snapshots::update(volumes, move |_, history, now| {
         let Some(status) = history.status.as_mut().filter(|status| status.node == me) else {
@@ -469,6 +487,7 @@ async fn record_attempt(
         status.error = error.clone();
         status.warning = warning.clone();
     });
+
     if let Err(error) = context.registry_writer.edit(edit).await {
         tracing::warn!(%error, "cannot record the result of a snapshot");
     }

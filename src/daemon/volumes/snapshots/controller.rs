@@ -93,6 +93,7 @@ impl SnapshotTask {
         let volume = &self.volume;
         let now = Clock::wall();
         let is_asleep = sleep_times(context, volume).iter().any(Option::is_some);
+
         let definitions = context.catalog.read();
         let every = definitions.snapshot_policies.get(volume).every?;
         let last_move = definitions.volume_moves.get(volume);
@@ -102,6 +103,7 @@ impl SnapshotTask {
         {
             return None;
         }
+
         let history = definitions.snapshots.get(volume)?;
         let status = history.status.as_ref()?;
         let current = history.current(status.epoch).cloned();
@@ -119,11 +121,13 @@ impl SnapshotTask {
                 return Some(Cause::Release);
             }
         }
+
         // After a move, a replica on this node no longer protects the volume, and the operator is
         // about to delete the stale copy or shut down its node.
         let was_moved = last_move.is_some_and(|last| last.has_moved_to(context.me.node));
         let is_urgent = was_moved && status.attempted == status.since
             || self.is_reconfigured && status.error.is_some();
+
         let history = history.clone();
         drop(definitions);
         let lacks_replica =
@@ -142,6 +146,7 @@ impl SnapshotTask {
     async fn run(self, queue: &tokio::sync::Mutex<()>) -> Result<(), SnapshotError> {
         let manager = &self.manager;
         let required = BTreeSet::from([self.volume.clone()]);
+
         let (turn, lock) = loop {
             let turn = queue.lock().await;
             let volumes = with_project(&manager.context, required.clone());
@@ -151,6 +156,7 @@ impl SnapshotTask {
                 break (turn, lock);
             }
         };
+
         if !self.is_still_here() {
             return Ok(());
         }
@@ -165,6 +171,7 @@ impl SnapshotTask {
                 }
             }
         });
+
         if let Ok(result) = tokio::time::timeout(COPY_WAIT, &mut snapshot).await {
             return result;
         }
@@ -206,6 +213,7 @@ impl SnapshotController {
             self.throttled
                 .extend(volumes.into_iter().map(|it| (it, until)));
         }
+
         let pause = match state.failures {
             0 => Duration::ZERO,
             failures => Self::BACKOFF.pause(failures, fastrand::u64(..)),
@@ -223,6 +231,7 @@ impl SnapshotController {
         let context = &self.manager.context;
         let times: Option<Vec<_>> = sleep_times(context, volume).into_iter().collect();
         let asleep = times.into_iter().flatten().max();
+
         let definitions = context.catalog.read();
         let history = definitions.snapshots.get(volume);
         history.zip(asleep).is_some_and(|(history, since)| {
@@ -254,6 +263,7 @@ impl SnapshotController {
             // The volume is inaccessible, so it has no staging copy.
             return Ok(());
         };
+
         let lock = self.manager.snapshots.lock([volume.to_owned()]);
         if (!is_needed || space.spare == 0)
             && let Ok(_lock) = tokio::time::timeout(INTERVAL, lock).await
@@ -296,6 +306,7 @@ impl Controller for SnapshotController {
         let me = self.manager.context.me.node;
         self.throttled
             .retain(|_, until| *until > context.clock.mono());
+
         let mut local = context
             .view
             .status()
@@ -306,6 +317,7 @@ impl Controller for SnapshotController {
         if local.is_empty() || fencing::is_fenced(context) {
             return BTreeSet::new();
         }
+
         let definitions = context.catalog.read();
         let mut owners = owners(&definitions);
         local
@@ -324,6 +336,7 @@ impl Controller for SnapshotController {
         let context = &self.manager.context;
         let asleep = sleep_times(context, volume).into_iter().flatten().max();
         state.slept = asleep.or(state.slept);
+
         let finished = state.tasks.extract_if(.., |_, it| it.is_finished()).next();
         if let Some((_, task)) = finished {
             let result = task.await?;
@@ -333,6 +346,7 @@ impl Controller for SnapshotController {
             };
             result?;
         }
+
         let policy = context.catalog.read().snapshot_policies.get(volume);
         let is_owned = self.owned.contains(volume)
             && match capture::observe(manager, volume).await {
@@ -346,16 +360,19 @@ impl Controller for SnapshotController {
         } else {
             None
         };
+
         let now = context.clock.mono();
         if now >= state.next_release {
             state.next_release = now.after(RELEASE_INTERVAL);
             self.release_staging(volume, every.is_some()).await?;
         }
+
         let is_reconfigured = state.policy.as_ref().is_some_and(|it| *it != policy);
         // A snapshot that began with the old policy may still fail.
         if state.tasks.is_empty() {
             state.policy = Some(policy);
         }
+
         let Some(every) = every else {
             if is_owned && now >= state.next_measure {
                 state.next_measure = now.after(MEASURE_INTERVAL);
@@ -363,6 +380,7 @@ impl Controller for SnapshotController {
             }
             return Ok(());
         };
+
         let is_throttled = self.throttled.contains_key(volume);
         let task = SnapshotTask {
             manager: Arc::clone(manager),

@@ -69,6 +69,7 @@ impl Gateway {
             .catalog
             .snapshot_password(&request.key)
             .ok_or(SnapshotError::Key)?;
+
         let stream = if node == context.me.node {
             let (client, server) = local_streams();
             let store = Arc::clone(&manager.snapshots.store);
@@ -82,8 +83,10 @@ impl Gateway {
             let request = StreamRequest::Repository(request);
             request.send(&context.cluster.transport, peer).await?
         };
+
         let mut stream = FrameStream::from(stream);
         session::read_response(&mut stream).await?.0?;
+
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let login = format!("restic:{}", hex::encode(Secret::generate()?.as_bytes()));
         let authorization = format!("Basic {}", BASE64_STANDARD.encode(&login));
@@ -116,12 +119,14 @@ impl Gateway {
     ) -> Result<T, SnapshotError> {
         let (sender, mut requests) = mpsc::channel::<Exchange>(CONNECTIONS_MAX);
         let accept = accept(&self.listener, self.authorization, sender);
+
         let command = async {
             tokio::select! {
                 result = restic => Ok(result.map_err(E::into)),
                 error = accept => Err(SnapshotError::from(error)),
             }
         };
+
         // Never cancelled in the middle of a message, unless the session has failed anyway.
         let forward = async {
             while let Some((request, reply)) = requests.recv().await {
@@ -130,6 +135,7 @@ impl Gateway {
             }
             Ok::<_, SnapshotError>(())
         };
+
         let (result, ()) = futures_util::future::try_join(command, forward).await?;
         if matches!(result, Err(SnapshotError::Restic(_))) {
             // Best effort: the weekly verification is the fallback.
@@ -183,6 +189,7 @@ async fn serve_connection(socket: TcpStream, expected: Digest, requests: mpsc::S
         // If the request was not queued, this resolves to an error, which closes the connection.
         response
     });
+
     let _ = socket.set_nodelay(true);
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -214,12 +221,14 @@ async fn forward(
     let Ok(body) = Limited::new(body, PAYLOAD_MAX).collect().await else {
         return Ok(response(StatusCode::BAD_REQUEST, ""));
     };
+
     let path = head.uri.path().trim_matches('/');
     // The session has already created the directories. It also replaces restic's lock files, which a
     // killed process would leave behind.
     if path.is_empty() || path.starts_with("locks") {
         return Ok(response(StatusCode::OK, "[]"));
     }
+
     let range = head
         .headers
         .get(RANGE)
@@ -227,6 +236,7 @@ async fn forward(
     let Some(request) = translate(&head.method, path, range) else {
         return Ok(response(StatusCode::FORBIDDEN, ""));
     };
+
     let Some((size, payload)) = call(stream, &request, &body.to_bytes()).await? else {
         return Ok(response(StatusCode::NOT_FOUND, ""));
     };
@@ -255,10 +265,12 @@ fn translate(method: &Method, path: &str, range: Option<&str>) -> Option<FileReq
             RepositoryFile::Hashed(kind.parse().ok()?, hex::FromHex::from_hex(name).ok()?)
         }
     };
+
     let range = range.unwrap_or("bytes=0-").strip_prefix("bytes=")?;
     let (first, last) = range.split_once('-')?;
     let offset: u64 = first.parse().ok()?;
     let last: u64 = last.parse().unwrap_or(u64::MAX);
+
     let length = match *method {
         Method::POST => return Some(FileRequest::Write(file)),
         Method::HEAD => 0,

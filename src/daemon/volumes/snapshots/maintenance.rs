@@ -116,6 +116,7 @@ async fn run(
         }
     }
     requested.verify = false;
+
     let found = scan(&parent).await?;
     if !expected.is_empty() {
         record_health(&manager.context, volume, expected, &found).await?;
@@ -124,6 +125,7 @@ async fn run(
         requested.prune = false;
         return Ok(());
     }
+
     let lock = lock_exclusive(&parent).await?;
     let dir = parent.clone();
     let spare = try_on_disk(move || disk_space(&dir)).await?.spare;
@@ -131,12 +133,14 @@ async fn run(
     let found = scan(&parent).await?;
     let stored = found.iter().flat_map(|local| local.snapshots.clone());
     let garbage = garbage(&stored.collect(), &expected, Clock::wall());
+
     let is_short = spare <= manager.snapshots.store.wanted.load(Ordering::Relaxed);
     let batch = if is_small(&manager.context, volume) && !is_short {
         PRUNE_BATCH
     } else {
         1
     };
+
     for local in found {
         let ids: Vec<String> = local
             .snapshots
@@ -154,6 +158,7 @@ async fn run(
             pruned?;
         }
     }
+
     requested.prune = false;
     Ok(())
 }
@@ -170,6 +175,7 @@ async fn scan(parent: &Path) -> io::Result<Vec<LocalRepository>> {
         let millis = file.mtime().saturating_mul(1000) + file.mtime_nsec() / 1_000_000;
         Wall(millis.try_into().unwrap_or_default())
     };
+
     let parent = parent.to_owned();
     try_on_disk(move || {
         let mut found = Vec::new();
@@ -222,14 +228,17 @@ async fn verify(
     let repository = local.open(&manager.context)?;
     let args = ["check", "--read-data", "--no-lock", "--quiet"];
     let dir = local.dir;
+
     let cause = match restic.run(&repository, &args).await {
         Ok(_) => return Ok(try_on_disk(move || fs::write(dir.join(VERIFIED_STAMP), "")).await?),
         Err(cause @ (ResticError::Failed(_) | ResticError::Stalled(_))) => cause,
         Err(error) => return Err(error.into()),
     };
+
     let _lock = lock_exclusive(parent).await?;
     let quarantine = dir.with_extension(format!("damaged-{}", Clock::wall().0));
     try_on_disk(move || fs::rename(dir, quarantine)).await?;
+
     let text = format!("snapshot repository is corrupt and will be rebuilt: {cause}");
     tracing::warn!(volume, "{text}");
     let subject = Subject::Volume(volume.to_owned());
@@ -250,6 +259,7 @@ async fn record_health(
         .filter(|local| !local.is_quarantined())
         .flat_map(|local| local.snapshots.keys().cloned())
         .collect();
+
     let here = Location::Node(context.me.node);
     let edit = snapshots::update([volume.to_owned()], move |_, history, _| {
         let snapshots = history.snapshots.iter_mut();
@@ -280,8 +290,10 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
         if try_on_disk(move || disk_space(&root)).await?.spare > wanted {
             break;
         }
+
         // A replica that cannot be pruned now would be given up without freeing anything.
         drop(lock_exclusive(&store.root.join(&volume)).await?);
+
         let text = format!("snapshot {id} was deleted from this node to free up disk space");
         let edit = snapshots::update([volume.clone()], move |_, history, _| {
             for snapshot in history
@@ -293,12 +305,14 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
             }
         });
         context.registry_writer.edit(edit).await?;
+
         let subject = Subject::Volume(volume.clone());
         context
             .event_log
             .note(EventKind::Pruned, subject, None, &text);
         run(manager, &volume, &mut Requested::default()).await?;
     }
+
     // A backup may have asked for more in the meantime.
     let _ = store
         .wanted
@@ -317,6 +331,7 @@ async fn oldest_expendable(context: &Context) -> Result<Option<(String, String)>
     for sources in responses.await.into_values() {
         restoring.extend(sources.map_err(|_| StoreError::Busy)?);
     }
+
     let definitions = context.catalog.read();
     let here = Location::Node(context.me.node);
     let all = definitions
@@ -344,6 +359,7 @@ async fn prune(
 ) -> Result<(), SnapshotError> {
     let restic = manager.snapshots.restic().await?;
     let repository = local.open(&manager.context)?;
+
     // Equivalent to `restic unlock --remove-all` and `restic forget`, but needs no free space.
     try_on_disk(move || {
         for dir in ["locks", TEMP_DIR].map(|name| local.dir.join(name)) {
@@ -357,6 +373,7 @@ async fn prune(
         File::open(dir)?.sync_all()
     })
     .await?;
+
     let repack = format!("--max-repack-size={}", spare / 2);
     let args = ["prune", "--quiet", "--max-unused=20%", &repack];
     // restic inherits the lock, so it stays held if the daemon is killed.
@@ -405,6 +422,7 @@ impl Controller for RepositoryController {
         if !is_changed && now < state.next_scan {
             return Ok(());
         }
+
         let maintain = async {
             run(manager, volume, &mut state.requested).await?;
             make_room(manager).await

@@ -126,10 +126,12 @@ impl Operations {
             view.volumes = volumes.into_iter().collect();
         }
         self.register(&progress)?;
+
         let started = progress.view();
         let work = Box::pin(work(progress.clone()));
         let work = self.stop.clone().run_until_cancelled_owned(work);
         let task = telemetry::spawn("volume operation", work);
+
         // A second task records the result, so that a panic also ends the operation.
         telemetry::spawn("volume operation result", async move {
             let result = task.await;
@@ -159,6 +161,7 @@ impl Operations {
             .filter(|other| other.is_running())
             .map(Progress::view)
             .collect();
+
         for volume in progress.view().volumes {
             let same = running
                 .iter()
@@ -170,6 +173,7 @@ impl Operations {
                     .hint("try again when the operations finish"));
             }
         }
+
         if running.len() >= RUNNING_MAX {
             let message = format!(
                 "node {} is already running {RUNNING_MAX} volume operations; try again when one finishes",
@@ -177,6 +181,7 @@ impl Operations {
             );
             return Err(ApiError::new(ErrorCode::Busy, message));
         }
+
         if all.len() >= RETAINED
             && let Some(oldest) = all.iter().position(|other| !other.is_running())
         {

@@ -31,17 +31,20 @@ pub(super) fn candidates(context: &Context, volume: &str) -> Vec<NodeId> {
         let history = definitions.snapshots.get(volume);
         history.and_then(|history| history.latest_outside(me).cloned())
     };
+
     let status = context.view.status();
     let can_store = |node: &NodeId| {
         let info = status.nodes.get(node);
         *node != me && info.is_some_and(|info| info.snapshots.can_store())
     };
+
     let key = Key::controller("snapshots", volume);
     let mut nodes = ranked(&key, live.into_iter().filter(can_store));
     nodes.sort_by_key(|node| {
         let lacks = |snapshot: &Snapshot| snapshot.replica(Location::Node(*node)).is_none();
         latest.as_ref().is_none_or(lacks)
     });
+
     let zone = |node| status.nodes.get(&node)?.labels.get(ZONE_LABEL);
     let mut zones = BTreeSet::from([zone(me)]);
     let (mut best, rest): (Vec<_>, Vec<_>) = nodes
@@ -110,6 +113,7 @@ pub(super) async fn upload(
     let restic = manager.snapshots.restic().await?;
     let phase = format!("uploading {volume} to {}", describe(context, location));
     let tags = format!("volume={volume},snapshot={}", snapshot.id);
+
     let reads_staging = dir.is_some() && snapshot.is_small();
     let restic_id = if !reads_staging && let Some((node, id)) = copy_source(context, snapshot) {
         progress.phase(phase, None);
@@ -139,6 +143,7 @@ pub(super) async fn upload(
         let backup = |to| async move { restic.backup(&to, dir, args, Arc::clone(bytes)).await };
         Box::pin(write(manager, volume, snapshot, location, backup)).await?
     };
+
     Ok(Replica {
         location,
         restic_id,
@@ -160,6 +165,7 @@ async fn write<F: Future<Output = Result<String, ResticError>> + Send>(
             .write(|| command(offsite.repository.clone()))
             .await?);
     };
+
     let restic = manager.snapshots.restic().await?;
     let epoch = snapshot.epoch;
     let write = async {
@@ -191,6 +197,7 @@ pub(crate) async fn download(
     if needed > spare {
         return Err(SnapshotError::NoSpace { needed, spare });
     }
+
     let here = Location::Node(manager.context.me.node);
     let live = manager.context.cluster.live_nodes();
     let mut replicas = snapshot.replicas.clone();
@@ -203,6 +210,7 @@ pub(crate) async fn download(
             replica.location,
         )
     });
+
     let mut failures: Vec<String> = Vec::new();
     for replica in replicas {
         let tree = dir.join("data");
@@ -218,6 +226,7 @@ pub(crate) async fn download(
             }
             return Ok(());
         };
+
         failures.push(format!(
             "{}: {error}",
             describe(&manager.context, replica.location)
@@ -229,6 +238,7 @@ pub(crate) async fn download(
         };
         try_on_disk(discard).await?;
     }
+
     Err(SnapshotError::Unreadable {
         volume: volume.to_owned(),
         causes: failures.join("; "),
@@ -250,11 +260,13 @@ async fn fetch(
         describe(&manager.context, replica.location)
     );
     let bytes = progress.phase(phase, Some(snapshot.bytes));
+
     let Location::Node(node) = replica.location else {
         let repository =
             offsite::readable_repository(&manager.context).ok_or(SnapshotError::NoOffsite)?;
         return Ok(restic.restore(&repository, id, dir, bytes).await?);
     };
+
     let restic_id = id.clone();
     let mode = Mode::Restore { restic_id };
     let restore = async {

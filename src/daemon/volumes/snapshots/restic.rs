@@ -159,6 +159,7 @@ impl Restic {
     ) -> Result<String, ResticError> {
         let mut command = command(repository, &["backup", "--json", "--host", "maelstrom"]);
         command.args(args).current_dir(dir);
+
         let mut id = None;
         let parse = |line: &str| {
             // Older versions may put terminal control sequences before a message.
@@ -168,6 +169,7 @@ impl Restic {
                 id = message.snapshot_id.or_else(|| id.take());
             }
         };
+
         supervise(command, BACKGROUND, parse, |_| {
             bytes.load(Ordering::Relaxed)
         })
@@ -188,11 +190,13 @@ impl Restic {
         struct Listed {
             id: String,
         }
+
         let mut command = command(to, &["copy", "--quiet", "--no-lock", id]);
         command
             .env("RESTIC_FROM_REPOSITORY", &from.url)
             .env("RESTIC_FROM_PASSWORD", &from.password);
         supervise(command, BACKGROUND, |_| {}, |_| 0).await?;
+
         // `copy` has no machine-readable output.
         let args = ["snapshots", "--no-lock", "--json", "--tag", tags];
         let listed = serde_json::from_str::<Vec<Listed>>(&self.run(to, &args).await?);
@@ -265,6 +269,7 @@ async fn supervise(
         // Best effort. Addressing the group covers the threads that have already started.
         let _ = setpriority_pgrp(Some(group), nice);
     }
+
     let errors = Mutex::new(VecDeque::<String>::new());
     let on_error = |line: &str| {
         let mut errors = errors.lock();
@@ -276,12 +281,14 @@ async fn supervise(
             errors.pop_front();
         }
     };
+
     let stdout = for_each_line(child.stdout.take(), on_line);
     let stderr = for_each_line(child.stderr.take(), on_error);
     let status = tokio::select! {
         (status, (), ()) = futures_util::future::join3(child.wait(), stdout, stderr) => Some(status?),
         () = stalled(pid, position) => None,
     };
+
     let errors = Vec::from(errors.into_inner()).join("; ");
     match status {
         Some(status) if status.success() => Ok(()),
@@ -312,6 +319,7 @@ async fn stalled(pid: i32, position: impl Fn(u64) -> u64) {
         let (read, written) = io.map_or((0, 0), |io| (io.rchar, io.wchar));
         let ticks = stat.map_or(0, |stat| stat.utime + stat.stime);
         let at = position(written);
+
         if read >= last.0 + PROGRESS_BYTES || ticks >= last.1 + PROGRESS_TICKS || at != last.2 {
             last = (read, ticks, at);
             idle = Duration::ZERO;

@@ -31,6 +31,7 @@ impl Rpc for StartSnapshot {
     async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
         let volumes = snapshots::with_project(&manager.context, self.volumes.clone());
         let shared = Arc::clone(&manager);
+
         Ok(shared
             .snapshots
             .operations

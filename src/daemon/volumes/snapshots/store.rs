@@ -75,6 +75,7 @@ impl RepositoryStore {
         if let Err(error) = self.run(&request, &mut stream, &mut needed).await {
             tracing::debug!(%error, volume = request.volume, "snapshot repository session ended");
         }
+
         self.take_requested(&request.volume, &mut needed);
         if needed != Requested::default() {
             self.requested.lock().insert(request.volume, needed);
@@ -95,6 +96,7 @@ impl RepositoryStore {
             }
         };
         respond(stream, Ok((0, Vec::new()))).await?;
+
         let mut written = 0;
         let mut is_first = false;
         loop {
@@ -130,6 +132,7 @@ impl RepositoryStore {
                     Ok((0, Vec::new()))
                 }
             };
+
             needed.verify |= matches!(result, Err(StoreError::Checksum | StoreError::Io(_)));
             respond(stream, result).await?;
         }
@@ -142,10 +145,12 @@ impl RepositoryStore {
         if !is_name(&volume) || !is_name(&key) {
             return Err(StoreError::Invalid);
         }
+
         let current = super::epoch(&self.catalog.read(), &volume);
         if matches!(mode, Mode::Backup { epoch } if epoch < current) {
             return Err(StoreError::StaleEpoch);
         }
+
         let parent = self.root.join(&volume);
         let dir = self.root.join(&volume);
         let lock = try_on_disk(move || create_dir(&dir).and_then(|()| File::open(dir))).await?;
@@ -163,6 +168,7 @@ impl RepositoryStore {
         };
         let acquired = tokio::time::timeout(LOCK_TIMEOUT, acquire).await;
         acquired.map_err(|_| StoreError::Busy)??;
+
         let dir = try_on_disk(move || match mode {
             Mode::Backup { .. } => prepare(parent.join(key)),
             Mode::Restore { restic_id } => find(&parent, &restic_id),
@@ -225,6 +231,7 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<(String, Metadata)>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
+
     let mut found = Vec::new();
     for entry in entries {
         let entry = entry?;
@@ -269,11 +276,13 @@ fn read(
         Err(error) if length > 0 => return Err(StoreError::Io(error.to_string())),
         file => file?,
     };
+
     let size = file.metadata()?.len();
     let length = length.min(size.saturating_sub(offset));
     let mut bytes = vec![0; length.min(PAYLOAD_MAX as u64) as usize];
     file.seek(SeekFrom::Start(offset))?;
     file.read_exact(&mut bytes)?;
+
     if length == size {
         check_hash(name, &bytes)?;
     }
@@ -294,11 +303,13 @@ fn write(dir: &Path, file: &RepositoryFile, content: &[u8]) -> Result<(), StoreE
     if content.len() as u64 > disk_space(dir)?.spare {
         return Err(StoreError::DiskFull);
     }
+
     let path = path(dir, file);
     // Replacing any other file is harmless, because its name determines its content.
     if *file == RepositoryFile::Config && path.exists() {
         return Err(StoreError::Invalid);
     }
+
     let parent = path.parent().unwrap_or(dir);
     create_dir(parent)?;
     let mut temp = tempfile::NamedTempFile::new_in(dir.join(TEMP_DIR))?;

@@ -58,6 +58,7 @@ pub(super) async fn replicate(
     };
     let candidates = replicas::candidates(context, first);
     let unavailable = describe_unavailable(context, &candidates);
+
     let all = sets
         .into_iter()
         .map(|captured| Upload {
@@ -70,10 +71,12 @@ pub(super) async fn replicate(
         progress,
         all,
     };
+
     let is_disk_full = tokio::select! {
         () = uploads.run(candidates, trigger) => false,
         () = until_clones_fill_the_disk(manager) => true,
     };
+
     let results = uploads.all.into_iter().map(|mut upload| {
         upload
             .problems
@@ -123,8 +126,10 @@ impl Uploads<'_> {
         for upload in self.all.iter_mut().filter(|it| it.stored.len() == REPLICAS) {
             upload.problems.clear();
         }
+
         // A local replica still protects against a bad migration or an operator's mistake.
         self.store(Location::Node(context.me.node), 1).await;
+
         if offsite::repository(context).is_some() {
             // A release or a restore does not wait for the off-site upload; the schedule catches up.
             let is_urgent = matches!(trigger, Trigger::Release | Trigger::Restore);
@@ -142,6 +147,7 @@ impl Uploads<'_> {
             tracing::warn!(%error, location, "cannot store a snapshot");
             format!("{location}: {error}")
         };
+
         let mut records = BTreeMap::new();
         let mut sent = Vec::new();
         for upload in self.all.iter_mut().filter(|it| it.stored.len() < wanted) {
@@ -156,6 +162,7 @@ impl Uploads<'_> {
         if sent.is_empty() {
             return;
         }
+
         let recorded = context.registry_writer.edit(record(records.clone())).await;
         for upload in sent {
             if let Err(error) = &recorded {
@@ -201,6 +208,7 @@ impl Upload {
             problems.extend_from_slice(unavailable);
         }
         problems.extend_from_slice(&self.problems);
+
         if self.stored.is_empty() {
             return Err(SnapshotError::NotStored(problems.join("; ")));
         }

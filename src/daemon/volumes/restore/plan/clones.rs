@@ -45,6 +45,7 @@ impl Planner<'_> {
                 "{to} is a preview, which gets no data from other projects"
             )));
         }
+
         let mut clones = Clones::new();
         for source in self.volumes_of(from)? {
             let Some(name) = rename(&source, from, to) else {
@@ -53,6 +54,7 @@ impl Planner<'_> {
                 )));
                 continue;
             };
+
             let origin = self
                 .definitions
                 .owners
@@ -70,6 +72,7 @@ impl Planner<'_> {
                 clones.insert(name, source);
             }
         }
+
         if clones.is_empty() && self.errors.is_empty() {
             return Err(conflict(format!(
                 "project {from} has no volume that can be cloned"

@@ -22,6 +22,7 @@ pub(super) fn compare_instants(definitions: &Definitions, step: &RestoreStep) ->
             .iter()
             .filter_map(|it| Some((&it.name, snapshot(definitions, it)?)))
     };
+
     let (older, first) = chosen().min_by_key(|(_, snapshot)| snapshot.taken)?;
     let (newer, last) = chosen().max_by_key(|(_, snapshot)| snapshot.taken)?;
     if first.id != last.id {
@@ -30,6 +31,7 @@ pub(super) fn compare_instants(definitions: &Definitions, step: &RestoreStep) ->
             first.id
         ));
     }
+
     let delay = last.taken.since(first.taken);
     (!delay.is_zero()).then(|| {
         format!("volume {newer} was captured {delay:.1?} after {older}, to keep the pause short")
@@ -59,6 +61,7 @@ pub(super) fn match_release(definitions: &Definitions, step: &mut RestoreStep) -
             step.restarted.extend(services.map(ToString::to_string));
         }
     }
+
     let project = step.project.as_ref()?;
     let job = undone.difference(&step.jobs).next()?;
     let to = numbers.iter().min().map(|number| format!(" --to {number}"));
