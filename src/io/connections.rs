@@ -130,6 +130,7 @@ impl Connections {
         } else {
             &self.early
         };
+
         // Boxed to avoid copying the large future several times while spawning it.
         let kill = self.kill.clone();
         let connection = Box::pin(connection);
@@ -140,6 +141,7 @@ impl Connections {
                 () = connection => {}
             }
         };
+
         let served = tracker.track_future(served);
         if self.is_data_plane {
             workers::spawn("connection", served);
@@ -173,6 +175,7 @@ impl Connections {
             rest.await;
         };
         let is_drained = tokio::time::timeout(self.limits.drain, ended).await.is_ok();
+
         if !is_drained {
             let server = self.limits.name;
             let open = self.early.len() + self.late.len();

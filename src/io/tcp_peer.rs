@@ -42,6 +42,7 @@ fn look_up(own: SocketAddr, other: SocketAddr) -> io::Result<(u8, u32, u32)> {
     } else {
         AddressFamily::INET6
     };
+
     let parts: [&[u8]; 12] = [
         // `nlmsghdr`: length, message type, `NLM_F_REQUEST`, sequence number and port ID.
         &72_u32.to_ne_bytes(),
@@ -58,6 +59,7 @@ fn look_up(own: SocketAddr, other: SocketAddr) -> io::Result<(u8, u32, u32)> {
         &[0; 4],
         &[0xff; 8],
     ];
+
     let protocol = Some(netlink::SOCK_DIAG);
     let socket = net::socket_with(
         AddressFamily::NETLINK,
@@ -66,12 +68,14 @@ fn look_up(own: SocketAddr, other: SocketAddr) -> io::Result<(u8, u32, u32)> {
         protocol,
     )?;
     net::send(&socket, &parts.concat(), SendFlags::empty())?;
+
     // A non-blocking read suffices, because the kernel queues its response before `send` returns.
     let mut response = [0; 88];
     let (length, _) = net::recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
     if length < response.len() || response[4..6] != BY_FAMILY.to_ne_bytes() {
         return Err(io::ErrorKind::NotFound.into());
     }
+
     // Field offsets include the 16-byte `nlmsghdr` that precedes `inet_diag_msg`.
     let number = |at: usize| u32::from_ne_bytes(std::array::from_fn(|step| response[at + step]));
     Ok((response[17], number(80), number(84)))

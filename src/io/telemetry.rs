@@ -61,6 +61,7 @@ fn targets(filter: &str) -> Result<Targets, TracingError> {
         filter: filter.to_owned(),
         source,
     })?;
+
     // Suppress the AWS credential chain's verbose per-provider warnings by default. Callers already
     // report missing credentials in one line.
     let search = "aws_config";
@@ -85,6 +86,7 @@ pub fn init_tracing(format: Format, filter: &str) -> Result<(), TracingError> {
         .map(|(_, level)| level)
         .chain(filter.default_level())
         .max();
+
     let lines = tracing_subscriber::fmt()
         .with_max_level(max_level.unwrap_or(LevelFilter::OFF))
         .with_writer(std::io::stderr)
@@ -104,6 +106,7 @@ pub fn init_tracing(format: Format, filter: &str) -> Result<(), TracingError> {
             .try_init(),
     }
     .map_err(|_| TracingError::AlreadyInitialized)?;
+
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string);
         let message = panic

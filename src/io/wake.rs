@@ -20,11 +20,13 @@ pub async fn poll_on_wake<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     let waker = Waker::from(Arc::clone(&flag));
     let mut registered = Waker::noop().clone();
+
     poll_fn(|cx| {
         if !registered.will_wake(cx.waker()) {
             registered.clone_from(cx.waker());
             flag.task.lock().clone_from(cx.waker());
         }
+
         // The load avoids an atomic write on most polls.
         if !(flag.is_woken.load(Ordering::Acquire) && flag.is_woken.swap(false, Ordering::AcqRel)) {
             return Poll::Pending;

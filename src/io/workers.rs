@@ -103,6 +103,7 @@ impl Worker {
             runtime: runtime.handle().clone(),
             tasks: AtomicUsize::new(0),
         };
+
         let thread = std::thread::Builder::new().name(format!("proxy-{index}"));
         thread.spawn(move || {
             CURRENT.set(Some(index));
@@ -128,6 +129,7 @@ impl Workers {
         let tasks = |index: &usize| self.threads[*index].tasks.load(Ordering::Relaxed);
         let index = (0..self.threads.len()).min_by_key(tasks).unwrap_or(0);
         let worker = &self.threads[index];
+
         worker.tasks.fetch_add(1, Ordering::Relaxed);
         let count = TaskCount(&worker.tasks);
         let _runtime = worker.runtime.enter();

@@ -16,6 +16,7 @@ pub(super) fn system_time() -> Option<SystemTime> {
     if (before..=Instant::now()).contains(&now) {
         return None;
     }
+
     let (origin, wall) = *ORIGIN;
     Some(match now.checked_duration_since(origin) {
         Some(elapsed) => wall + elapsed,

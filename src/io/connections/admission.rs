@@ -58,6 +58,7 @@ impl Admission {
                 "has the most open connections, and the node is at its connection limit; closing this client's oldest idle connections",
             );
         }
+
         Admitted {
             admission: Arc::clone(self),
             client,

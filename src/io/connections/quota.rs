@@ -100,6 +100,7 @@ impl QuotaPermit {
         if all > limit / 2 && (all > limit || own > limit.div_ceil(32)) {
             return false;
         }
+
         used.all = all;
         used.by_client.insert(self.client, own);
         self.amount += more;

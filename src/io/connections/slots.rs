@@ -170,6 +170,7 @@ impl ConnectionSlots {
         if state.held > self.limit + (self.limit / 4).max(BACKLOG_MIN) && is_greediest() {
             activity.close();
         }
+
         state.held += 1;
         state.taken += 1;
         state.arrivals += 1;
@@ -181,6 +182,7 @@ impl ConnectionSlots {
         let turn = Arc::clone(&holder.turn);
         state.by_count.remove(&(count - 1, client));
         state.by_count.insert((count, client));
+
         ConnectionSlot {
             slots: Arc::clone(self),
             client,
@@ -212,6 +214,7 @@ impl SlotTable {
             let (is_busy, _, arrival) = ranked.min()?;
             (may_abort || !is_busy).then_some((client, arrival))
         })?;
+
         self.remove(client, arrival)?.close();
         Some(client)
     }

@@ -54,6 +54,7 @@ impl AsyncRead for WorkerStream {
         if worker == self.worker || worker.is_none() || read.is_ready() || self.is_write_pending {
             return read;
         }
+
         if let Some(stream) = self.stream.take() {
             self.stream = Some(TcpStream::from_std(stream.into_std()?)?);
             self.worker = worker;
