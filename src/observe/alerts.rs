@@ -175,20 +175,24 @@ impl Notifier {
                 observation.last.mono = now.mono;
             }
         }
+
         self.last_tick = now.mono;
         self.owner_since = is_owner.then(|| self.owner_since.unwrap_or(now.mono));
         self.merge_stored(stored);
+
         open.retain(|problem| self.alert.on.contains(&problem.kind));
         self.has_no_problems = open.iter().all(Problem::is_event);
         if self.alert.format == AlertFormat::Heartbeat {
             open.clear();
         }
+
         self.observe(open, now);
         self.change(now.mono, |this| {
             this.begin(now);
             this.refresh(now);
             this.end(now);
         });
+
         let has_unsent = self.log.marks.values().any(|entry| !entry.is_told);
         self.unsent_since = has_unsent.then(|| self.unsent_since.unwrap_or(now.mono));
     }
@@ -198,6 +202,7 @@ impl Notifier {
         if self.unsaved_since.is_none() || self.saving.is_some() || now < self.saves.not_before {
             return None;
         }
+
         self.log.writer = self.id;
         self.saving = Some(self.log.clone());
         Some(NotificationLogWrite {
@@ -224,6 +229,7 @@ impl Notifier {
         if !self.acts(now) || !is_saved || self.sending.is_some() || now < self.sends.not_before {
             return None;
         }
+
         let is_collected = self
             .unsent_since
             .is_some_and(|since| now.since(since) >= self.alert.wait);
@@ -237,6 +243,7 @@ impl Notifier {
             .marks
             .values()
             .filter(|entry| !entry.is_told || is_repeated(entry));
+
         let is_due = match self.alert.format {
             AlertFormat::Heartbeat => self.has_no_problems && now >= self.next_repeat,
             AlertFormat::Alertmanager => {
@@ -250,6 +257,7 @@ impl Notifier {
         if !is_due {
             return None;
         }
+
         let entries: Vec<NotificationEntry> = entries.cloned().collect();
         self.sending = Some(entries.clone());
         self.next_repeat = now.after(REPEAT_INTERVAL);
@@ -267,6 +275,7 @@ impl Notifier {
     pub fn handle_sent(&mut self, result: Result<(), NotificationError>, now: Now) {
         let sent = self.sending.take().unwrap_or_default();
         self.unsaved_since.get_or_insert(now.mono);
+
         match result {
             Ok(()) => {
                 self.log.mark_notified(&sent);
@@ -329,6 +338,7 @@ impl Notifier {
                 now.mono.since(observation.last.mono) < HOUR
             }
         });
+
         let new = |problem: &Problem| ObservedProblem {
             problem: problem.clone(),
             first: now.mono,
@@ -343,6 +353,7 @@ impl Notifier {
             observation.problem = problem;
             observation.last = now;
         }
+
         // Also track open problems that only other nodes observed. Their resolution delay starts
         // now.
         for (key, entry) in entries.iter().filter(|(_, entry)| entry.is_open()) {
@@ -379,6 +390,7 @@ impl Notifier {
         if !self.acts(now.mono) || self.sending.is_some() {
             return;
         }
+
         for ObservedProblem { problem, last, .. } in self.observations.values() {
             let Some(entry) = self
                 .log
@@ -388,6 +400,7 @@ impl Notifier {
             else {
                 continue;
             };
+
             let is_editable = !entry.is_told && self.sends.failures == 0;
             if *last != now {
                 // The delay limits the log writes of a flapping problem.
@@ -400,6 +413,7 @@ impl Notifier {
                 }
                 continue;
             }
+
             entry.absent_since = None;
             // Nodes disagree slightly on when one occurrence began.
             let has_recurred = problem.since.since(entry.problem.since) >= LASTING_OUTAGE;
@@ -412,6 +426,7 @@ impl Notifier {
                 && problem.since > entry.problem.since
                 && (problem.since.since(entry.problem.since) >= self.alert.wait
                     || Some(problem.since) > self.log.delivered);
+
             if entry.is_told && (is_new_rollout || (has_recurred && is_lasting_outage)) {
                 self.log.open(problem, now.wall);
             } else if is_editable {
@@ -425,6 +440,7 @@ impl Notifier {
         if !self.acts(now.mono) {
             return;
         }
+
         let alert = &self.alert;
         self.log.marks.retain(|_, entry| {
             let is_old = entry.is_told
@@ -435,6 +451,7 @@ impl Notifier {
                 && alert.format != AlertFormat::Heartbeat
                 && alert.on.contains(&entry.problem.kind)
         });
+
         let resolving: Vec<_> = self
             .log
             .marks
@@ -453,6 +470,7 @@ impl Notifier {
                 (entry.is_open() && entry.is_told).then_some((entry, last.wall, overdue))
             })
             .collect();
+
         // Batch resolutions before recording them, then send immediately. Otherwise a problem that
         // recurred in between would be notified twice.
         if self.sending.is_none()

@@ -128,6 +128,7 @@ impl ComponentState {
         if self.available == 0 && self.placement_fault.is_some() {
             return self.placement_fault;
         }
+
         let expected = if self.has_start_failure {
             0
         } else {
@@ -152,6 +153,7 @@ pub fn scaling_limit(
         Some(name) => format!("Increase it with `maelctl comp set {name} {flag}`"),
         None => format!("Increase `{key}` in the Compose file and run `maelctl deploy`"),
     };
+
     let (min, max) = allowed.into_inner();
     if instances.iter().sum::<u32>() >= max {
         let key = if min == max {
@@ -187,6 +189,7 @@ pub fn root_cause(
     if own == Fault::Missing.rank() {
         return None;
     }
+
     dependencies(component, &uses)
         .into_iter()
         .filter_map(|name| fault(&name).map(|fault| (name, fault)))

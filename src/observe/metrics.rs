@@ -70,6 +70,7 @@ impl MetricCounters {
         add((&mut self.cold_starts, &other.cold_starts));
         add((&mut self.processor_micros, &other.processor_micros));
         self.times.add(&other.times);
+
         self.peak = Gauges {
             instances: level(self.peak.instances, other.peak.instances),
             in_flight: level(self.peak.in_flight, other.peak.in_flight),

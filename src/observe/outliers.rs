@@ -134,6 +134,7 @@ impl PassiveHealth {
         let Some(mut history) = self.history.try_lock() else {
             return;
         };
+
         let ended = sample.ended();
         if sample.outcome != Outcome::Failure {
             // A peak takes two samples: a single expensive request says nothing about the backend.
@@ -143,6 +144,7 @@ impl PassiveHealth {
             self.latency_nanos.store(average.max(latency), Relaxed);
             self.last_response.store(ended.0, Relaxed);
         }
+
         history.samples.truncate(WINDOW - 1);
         history.samples.push_front(sample);
     }
@@ -228,6 +230,7 @@ impl History {
         let bad = self.count(last, |sample| !sample.is_good());
         let starts = self.samples.iter().take(last).map(|sample| sample.started);
         let since = starts.min().unwrap_or_default();
+
         // A backend that fails fast fills its window before the others have responded at all.
         let span = if all == WINDOW {
             REFERENCE_SPAN
@@ -241,6 +244,7 @@ impl History {
         };
         let others_all = others().count();
         let others_bad = others().filter(|sample| !sample.is_good()).count();
+
         bad >= STREAK
             && others_all >= REFERENCE_MIN
             && others_bad * 4 <= others_all
@@ -273,6 +277,7 @@ pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<usize> {
         if !backend.is_suspect() && history.ejection.is_none() {
             continue;
         }
+
         let others: Vec<Sample> = (0..backends.len())
             .filter(|other| *other != index && !backends[*other].is_ejected())
             .flat_map(|other| histories[other].samples.iter().copied())
@@ -288,15 +293,18 @@ pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<usize> {
             }
             continue;
         };
+
         let others_good = others.iter().filter(|sample| sample.is_good()).count();
         let has_recovered = history.count(STREAK, |sample| !sample.is_good()) == 0;
         if has_recovered || others_good * 2 <= others.len() {
             backend.reset();
             continue;
         }
+
         let has_passed =
             |sample: &Sample| sample.started >= ejection.last_probe && sample.is_good();
         backend.eject(ejection, history.count(1, has_passed) == 1, now);
+
         let first_probe = ejection.since.after(PROBE_INTERVAL_MIN);
         let has_failed = |sample: &Sample| sample.started >= first_probe && !sample.is_good();
         let failed_probes = history.count(WINDOW, has_failed);

@@ -85,6 +85,7 @@ impl AlertMessage {
             }
             alert
         });
+
         json!({
             "version": "4",
             "status": status(self.has_open()),
@@ -112,6 +113,7 @@ impl AlertMessage {
         let subject = self
             .title()
             .replace(|sign: char| !matches!(sign, ' '..='~'), "?");
+
         format!(
             "To: {to}\nSubject: [Maelstrom] {subject}\nMessage-ID: <{id:016x}@maelstrom.invalid>\n\
              Auto-Submitted: auto-generated\nMIME-Version: 1.0\nContent-Type: text/plain; charset=utf-8\n\
@@ -145,6 +147,7 @@ impl AlertMessage {
         if let ([only], 0) = (&*self.marks, self.more) {
             return details(only);
         }
+
         let mut parts = Vec::new();
         let mut length = 0;
         for entry in self.sorted() {
@@ -154,6 +157,7 @@ impl AlertMessage {
                 parts.push(part);
             }
         }
+
         let left_out = self.marks.len() + self.more - parts.len();
         if left_out > 0 {
             parts.push(format!(
@@ -230,6 +234,7 @@ fn alert(entry: &NotificationEntry) -> Value {
             ProblemKind::Clock,
         ]
         .contains(&entry.problem.kind);
+
     let mut alert = json!({
         "labels": {
             "alertname": format!("Maelstrom{}", kind.split('-').map(capital).collect::<String>()),
@@ -244,6 +249,7 @@ fn alert(entry: &NotificationEntry) -> Value {
         },
         "startsAt": since.to_string(),
     });
+
     if let Some(component) = component {
         alert["labels"]["component"] = json!(component);
     }

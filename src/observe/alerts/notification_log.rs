@@ -115,6 +115,7 @@ impl NotificationLog {
         }
         self.delivered = self.delivered.max(other.delivered);
         self.writer = 0;
+
         for (key, entry) in other.marks {
             match self.marks.entry(key) {
                 Entry::Occupied(mut ours) => ours.get_mut().merge(entry),
@@ -134,6 +135,7 @@ impl NotificationLog {
                 return false;
             }
         }
+
         let earlier = earlier.filter(|entry| now.since(entry.first) <= HOUR);
         let entry = NotificationEntry {
             problem: Problem {

@@ -82,6 +82,7 @@ impl MergedEventLog {
             block.incarnation,
             (block.first + block.entries.len() as u64).saturating_sub(1),
         );
+
         let mut added = self.put(node, block);
         if let Some(reported) = reported {
             added.retain(|record| (record.incarnation, record.number) > reported);
@@ -141,6 +142,7 @@ impl MergedEventLog {
                 // Another node has reported the same event.
                 continue;
             }
+
             let record = Arc::new(EventRecord {
                 node,
                 name: block.name.clone(),
@@ -151,6 +153,7 @@ impl MergedEventLog {
             known.insert((incarnation, number), Arc::clone(&record));
             added.push(record);
         }
+
         while known.len() > ENTRIES_PER_NODE
             && let Some((_, record)) = known.pop_first()
         {
@@ -197,6 +200,7 @@ impl MergedEventLog {
             past.retain(|entry| {
                 now.is_none_or(|(incarnation, _)| entry.incarnation < *incarnation)
             });
+
             let runs =
                 past.chunk_by(|a, b| (a.incarnation, a.number + 1) == (b.incarnation, b.number));
             for run in runs {

@@ -102,6 +102,7 @@ impl EventRing {
             .and_then(|block| block.entries.last())
             .filter(|last| last.at.since(entry.at) <= BACKWARD_CLOCK_STEP_MAX);
         entry.at = entry.at.max(last.map_or(Wall(0), |last| last.at));
+
         let is_full =
             |block: &EventBlock| block.entries.len() >= BLOCK_ENTRIES || self.bytes >= BLOCK_BYTES;
         let next = self
@@ -123,6 +124,7 @@ impl EventRing {
                 entries: Vec::new(),
             });
         }
+
         self.bytes += size(&entry);
         let index = self.block_count.saturating_sub(1) % BLOCKS_PER_NODE as u64;
         let newest = self.blocks.len() - 1;

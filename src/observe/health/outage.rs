@@ -56,6 +56,7 @@ impl Episode {
         if new.requests > 0 {
             self.window.push_front((now, new));
         }
+
         let mut sum = Counts::default();
         self.window.retain(|(at, counts)| {
             let is_kept = now.since(*at) < WINDOW || sum.requests < WINDOW_REQUESTS;
@@ -106,6 +107,7 @@ impl OutageDetector {
             episode.last_failure = now.mono;
             episode.error = error;
         }
+
         let Some(episode) = &mut self.0 else {
             return;
         };
@@ -115,6 +117,7 @@ impl OutageDetector {
             shed: outcomes.shed,
         };
         episode.slide(new, now.mono);
+
         let Counts { failed, shed, .. } = episode.sum;
         if episode.is_over(now.mono) {
             self.0 = None;

@@ -91,6 +91,7 @@ impl MetricsRange {
         if !(self.since..self.until).contains(&block.at) {
             return;
         }
+
         let is_selected = |record: &&ComponentRecord| {
             self.component
                 .as_ref()
@@ -100,6 +101,7 @@ impl MetricsRange {
         for record in block.records.iter().filter(is_selected) {
             found.add(&record.sums);
         }
+
         if !found.is_empty() {
             let at = Wall(block.at.0 - block.at.0 % self.step_ms.max(1));
             steps.entry(at).or_default().append(&found);

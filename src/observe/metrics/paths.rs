@@ -93,6 +93,7 @@ impl PathMeter {
                 count = SAMPLE_RATIO;
             }
         }
+
         let template = PathTemplate::new(method, path);
         let table = if is_error {
             Some(self.current.lock())
@@ -112,6 +113,7 @@ impl PathMeter {
         if now.since(since) < SLOT {
             return;
         }
+
         history.current_since = Some(now);
         let table = std::mem::take(&mut *self.current.lock());
         history.slots.push((since, table.summary()));
@@ -150,6 +152,7 @@ impl SpaceSaving {
         let hash = hash64(template.as_bytes());
         let known = self.index.iter().position(|(known, _)| *known == hash);
         let at = known.unwrap_or_else(|| self.admit(hash, template));
+
         let added = micros.saturating_add(if is_error { FAILURE_WEIGHT } else { 1 });
         let weight = &mut self.index[at].1;
         let entry = &mut self.entries[at];
@@ -172,6 +175,7 @@ impl SpaceSaving {
             self.entries.push(entry);
             return self.entries.len() - 1;
         }
+
         let lightest = (0..CAPACITY)
             .min_by_key(|at| self.index[*at].1)
             .unwrap_or(0);

@@ -63,6 +63,7 @@ impl Recorder {
         let minute = Wall(now.wall.0 - now.wall.0 % MINUTE_MS);
         let ended = (minute != self.minute).then(|| self.take_minute());
         self.minute = minute;
+
         for (name, mut sums) in samples.clone() {
             self.components.entry(name.clone()).or_default();
             sums.peak.in_flight += std::mem::take(&mut sums.peak.connections);
@@ -71,6 +72,7 @@ impl Recorder {
         for (name, series) in &mut self.components {
             series.record(&samples.remove(name).unwrap_or_default(), now);
         }
+
         ended.filter(|block| !block.records.is_empty())
     }
 

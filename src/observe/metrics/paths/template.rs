@@ -35,6 +35,7 @@ impl PathTemplate {
             "OPTIONS" => b"OPTIONS ",
             _ => b"OTHER ",
         });
+
         let path = path.strip_prefix('/').unwrap_or(path).as_bytes();
         let mut is_secret = false;
         for (index, segment) in path.split(|byte| *byte == b'/').enumerate() {
@@ -102,6 +103,7 @@ fn is_word(word: &[u8]) -> bool {
             _ => return false,
         }
     }
+
     match (uppercase, digits) {
         (0, 0) => word.len() < 16,
         (_, 0) => word.len() <= 24 && uppercase <= 1 + word.len() / 5,
