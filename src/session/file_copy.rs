@@ -32,6 +32,7 @@ pub fn pack(source: &str, follow: bool, output: impl Write) -> io::Result<()> {
     } else {
         source.into()
     };
+
     let mut archive = Builder::new(output);
     let mut pending = vec![(path.clone(), Path::new(".").join(root_name(source)))];
     while let Some((next, name)) = pending.pop() {
@@ -59,6 +60,7 @@ pub fn pack(source: &str, follow: bool, output: impl Write) -> io::Result<()> {
         };
         append().map_err(at(&next))?;
     }
+
     archive.into_inner()?.flush()
 }
 
@@ -89,6 +91,7 @@ impl Destination<'_> {
         };
         let needs_dir = self.name.is_empty()
             || !is_into && (self.path.ends_with('/') || self.path.ends_with("/."));
+
         let budget = Cell::new(HEADERS_MAX);
         let mut archive = Archive::new(Limited(input, &budget));
         // A directory gets its attributes after its children, since it may be read-only.
@@ -99,10 +102,12 @@ impl Destination<'_> {
             if kind.is_pax_global_extensions() {
                 continue;
             }
+
             let target = self.resolve(&root, &entry.path()?)?;
             while let Some((dir, header)) = open.pop_if(|(dir, _)| !target.starts_with(dir)) {
                 self.set_attributes(&dir, &header).map_err(at(&dir))?;
             }
+
             budget.set(entry.size());
             if kind.is_dir() {
                 if create_dir(&target)? {
@@ -115,9 +120,11 @@ impl Destination<'_> {
             }
             budget.set(HEADERS_MAX);
         }
+
         for (dir, header) in open.iter().rev() {
             self.set_attributes(dir, header).map_err(at(dir))?;
         }
+
         // Consume the padding, so that the sender does not see a broken pipe.
         io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
     }
@@ -129,6 +136,7 @@ impl Destination<'_> {
                 "the archive entry points outside the destination",
             ))
         };
+
         let relative = name.strip_prefix(".").unwrap_or(name);
         let mut path = root.to_owned();
         for part in relative
@@ -158,6 +166,7 @@ impl Destination<'_> {
                 "exists and is not a regular file",
             )?;
         }
+
         let staged = target.with_file_name(format!(".maelctl-cp-{}", std::process::id()));
         let link = entry.link_name()?.unwrap_or_default().into_owned();
         let mut write = || {
@@ -190,6 +199,7 @@ impl Destination<'_> {
             }
             fs::rename(&staged, target)
         };
+
         write().inspect_err(|_| drop(fs::remove_file(&staged)))
     }
 

@@ -144,6 +144,7 @@ impl Frame {
         else {
             return Ok(None);
         };
+
         let length = usize::try_from(u32::from_be_bytes(length)).map_err(|_| MalformedFrame)?;
         if length > CHUNK {
             return Err(MalformedFrame);
@@ -151,6 +152,7 @@ impl Frame {
         if rest.len() < length {
             return Ok(None);
         }
+
         received.advance(FRAME_HEADER_LEN);
         let mut rest = received.split_to(length).freeze();
         Ok(Some(match (kind, length) {
