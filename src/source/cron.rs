@@ -104,6 +104,7 @@ impl CronDriver {
             }
             None => None,
         };
+
         let mut schedule = before.unwrap_or_else(|| ScheduleTask::new(&self, &partition));
         schedule.reporter = partition.reporter.clone();
         schedule.work(&mut partition).await;
@@ -111,6 +112,7 @@ impl CronDriver {
             return;
         }
         tracing::info!(source = %name, "schedule moved to another node; waiting for active runs to finish on this node");
+
         let resume = CancellationToken::new();
         let resumed = resume.clone();
         let rest = partition.background.track_future(async move {
@@ -118,6 +120,7 @@ impl CronDriver {
             schedule
         });
         let rest = telemetry::spawn("scheduled runs", rest);
+
         let mut unfinished = unfinished();
         unfinished.retain(|_, (_, rest)| !rest.is_finished());
         unfinished.insert(name, (resume, rest));
@@ -173,6 +176,7 @@ impl ScheduleTask {
         let defined = self.define(partition);
         self.handle(defined);
         self.stop = Some(partition.stop.clone());
+
         let mut input = Input::Start;
         while !self.handle(input) {
             input = tokio::select! {
@@ -217,6 +221,7 @@ impl ScheduleTask {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             Some(done) = self.tasks.join_next() => match done {
                 Ok(input) => input,
@@ -235,6 +240,7 @@ impl ScheduleTask {
         if let Input::Ended(key, _) = &input {
             self.requests.remove(key);
         }
+
         let name = self.source.name.clone();
         let mut context = self.records.worker_context(&self.source);
         // Treat the cluster view as stale if the partition must be released, since another node may
@@ -247,6 +253,7 @@ impl ScheduleTask {
         {
             context.current_since = None;
         }
+
         self.worker.handle(input, &context);
         let mut is_released = false;
         while let Some(output) = self.worker.poll_output() {
@@ -277,6 +284,7 @@ impl ScheduleTask {
         let Trigger::Cron(cron) = &self.source.trigger else {
             return;
         };
+
         let key = run.key();
         let event = event(&self.source, cron, run);
         let event_sender = self.event_sender.clone();
@@ -287,6 +295,7 @@ impl ScheduleTask {
         let sent = cron.request.body.clone();
         let start_deadline = Duration::from_secs(cron.start_deadline.as_secs());
         let start_by = event_sender.now().after(start_deadline);
+
         let request = self.tasks.spawn(async move {
             let result = event_sender.send(event, RESPONSE_MAX).await;
             let outcome = match &result {
@@ -301,6 +310,7 @@ impl ScheduleTask {
                 }
                 Err(failure) => failure_outcome(failure),
             };
+
             // Do not dead-letter a failure that this node's shutdown may have caused; the run is
             // retried on another node.
             let context = records.worker_context(&source);
@@ -358,6 +368,7 @@ impl ScheduleTask {
         let Some(request) = self.requests.remove(&key) else {
             return;
         };
+
         request.abort();
         let id = delivery(&self.source, key);
         let event_sender = self.event_sender.clone();
@@ -390,6 +401,7 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
                 .map(|value| (name, value)),
         );
     };
+
     add(SOURCE, source.name.to_string());
     add(SCHEDULED_AT_HEADER, run.id().planned.to_string());
     add(RUN_ID, identity.clone());
@@ -432,6 +444,7 @@ fn outcome(response: &EventResponse) -> Outcome {
         .get(from..)
         .filter(|text| !text.is_empty())
         .map(str::to_owned);
+
     Outcome {
         status: match problem {
             None => Status::Ok,

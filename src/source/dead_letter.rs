@@ -49,6 +49,7 @@ impl DeadLetter<'_> {
             },
             "responsePayload": self.response,
         });
+
         let json = HeaderValue::from_static("application/json");
         DeferredRequest {
             method: "POST".to_owned(),

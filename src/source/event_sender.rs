@@ -82,6 +82,7 @@ impl Event {
             Trigger::Sqs(_) => "queue",
         };
         event_headers.insert(EVENT, HeaderValue::from_static(cause));
+
         // No header is dropped here: user headers were validated when the source was stored, and
         // `identity` contains only names, numbers and timestamps.
         let header = |name: &str, value: &str| {
@@ -98,6 +99,7 @@ impl Event {
         if let Some((name, value)) = header("idempotency-key", identity) {
             headers.entry(name).or_insert(value);
         }
+
         Self {
             source: source.name.clone(),
             component: source.component.clone(),
@@ -215,6 +217,7 @@ impl EventSender {
         if !live.0.sleeps_with_project() {
             return Ok(None);
         }
+
         let purpose = Purpose::Wake(cause.into());
         let project_use = purpose.begin(&live.1);
         let deadline = admission.now().after(WAKE_TIMEOUT + live.0.start_timeout);
@@ -329,6 +332,7 @@ impl EventSender {
             timeout: None,
             delivery: Some(delivery),
         };
+
         let response = if may_have_begun {
             self.send_again(event, 0).await
         } else {
@@ -366,6 +370,7 @@ impl EventSender {
         let (Err(failure), Some(delivery)) = (&sent, delivery) else {
             return sent;
         };
+
         let is_lost = matches!(
             failure,
             Failure::NodeLost { .. } | Failure::Upstream { sent: true, .. }
@@ -393,6 +398,7 @@ impl EventSender {
         let default_limit = definition.as_ref().map(|found| found.request_timeout);
         let limit = event.timeout.or(default_limit);
         let end_grace = definition.map_or(Duration::ZERO, |found| found.kind.end_grace());
+
         let exchange = async {
             let run = event.event_headers.get(RUN_ID).cloned();
             let started_at = self.now();
@@ -401,11 +407,13 @@ impl EventSender {
             let exit_code = response.extensions().get().map(|ExitCode(code)| *code);
             let (head, body) = response.into_parts();
             let body = read(body, keep).await;
+
             if let (Some(Ok(run)), Some(timing)) = (run.as_ref().map(HeaderValue::to_str), &timing)
             {
                 let took = self.now().since(started_at).saturating_sub(timing.wait);
                 self.logs.run(run, &timing.instance, took);
             }
+
             let (body, is_cut) = body.map_err(|reason| Failure::Upstream {
                 component: component.clone(),
                 sent: true,
@@ -420,6 +428,7 @@ impl EventSender {
                 exit_code,
             })
         };
+
         match limit {
             // No timeout is needed: the component does not exist, so `exchange` fails.
             None => exchange.await,
@@ -452,6 +461,7 @@ impl EventSender {
             timeout,
             delivery,
         } = event;
+
         let live = self.components.live(&component);
         let is_job = live
             .as_ref()
@@ -461,6 +471,7 @@ impl EventSender {
         {
             event_headers.insert(DELIVERY_ID, id);
         }
+
         let target = RouteTarget {
             source: Some(source),
             port: self.port,
@@ -476,6 +487,7 @@ impl EventSender {
                 reason: format!("cannot convert the event to an HTTP request: {error}"),
             })?;
         *request.headers_mut() = headers;
+
         if let Some((component, _)) = &target.live
             && !request.headers().contains_key(header::HOST)
         {
@@ -487,6 +499,7 @@ impl EventSender {
                 request.headers_mut().insert(header::HOST, host);
             }
         }
+
         self.forwarder
             .call(&target, request, event_headers, timeout)
             .await

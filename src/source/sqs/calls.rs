@@ -43,6 +43,7 @@ pub(super) async fn receive(
         .set_receive_request_attempt_id(receive.attempt)
         .message_system_attribute_names(MessageSystemAttributeName::All)
         .message_attribute_names("All");
+
     let pace = tokio::time::sleep(EMPTY_RECEIVE_MIN);
     match call.send().await {
         Ok(answer) => {
@@ -100,6 +101,7 @@ fn message(raw: aws_sdk_sqs::types::Message) -> Option<Message> {
                 },
             )
         });
+
     Some(Message {
         id: raw.message_id?,
         receipt: Arc::from(raw.receipt_handle?),
@@ -132,6 +134,7 @@ pub(super) async fn delete(
         // Cannot fail, because both required fields are set.
         entry.receipt_handle(&**receipt).build().ok()
     });
+
     let call = client.delete_message_batch().queue_url(&queue.url);
     let response = call
         .set_entries(Some(entries.collect()))
@@ -158,6 +161,7 @@ pub(super) async fn change(
                 .build()
                 .ok()
         });
+
     let call = client
         .change_message_visibility_batch()
         .queue_url(&queue.url);
@@ -179,12 +183,14 @@ pub(super) async fn send_to_dead_letter_queue(
     let Some(redrive) = redrive else {
         return Ok(Vec::new());
     };
+
     let target = inspect::dead_letters(client, redrive).await?;
     let text = String::from_utf8_lossy(&message.body).into_owned();
     let mut call = client
         .send_message()
         .queue_url(&target.url)
         .message_body(text);
+
     for (name, attribute) in &message.attributes {
         let value = MessageAttributeValue::builder()
             .data_type(&attribute.kind)
@@ -200,12 +206,14 @@ pub(super) async fn send_to_dead_letter_queue(
             call = call.message_attributes(name, value);
         }
     }
+
     if queue.name.ends_with(".fifo") {
         // Let the queue deduplicate a retry after a lost response.
         call = call
             .set_message_group_id(message.group.as_deref().map(str::to_owned))
             .message_deduplication_id(&message.id);
     }
+
     let sent = call.send().await;
     sent.map_err(|error| SqsError::of("SendMessage", &target.name, &error))?;
     Ok(vec![EntryResult::Done])

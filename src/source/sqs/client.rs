@@ -167,6 +167,7 @@ impl Clients {
             .identity_cache(IdentityCache::no_cache())
             .region(Region::new(region.to_owned()));
         config.set_endpoint_url(sqs.endpoint.clone());
+
         let config = match sqs.credentials.clone() {
             Some(secret) => config.credentials_provider(SourceCredentials {
                 components: sender.components(),
@@ -182,6 +183,7 @@ impl Clients {
                 "placeholder",
             )),
         };
+
         let Some((server, port)) = sqs.server() else {
             return Self::from_config(&config, http);
         };

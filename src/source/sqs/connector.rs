@@ -48,11 +48,13 @@ impl ComponentConnector {
             port,
             ..RouteTarget::direct(self.server, live)
         };
+
         let mut headers = HeaderMap::new();
         headers.insert(EVENT, HeaderValue::from_static("call"));
         // SQS has no streaming requests.
         let body = Bytes::copy_from_slice(request.body().bytes().unwrap_or_default());
         let request = request.try_into_http1x()?.map(|_| Payload::from(body));
+
         let call = self
             .forwarder
             .call(&target, request, headers, Some(LONG_POLL_TIMEOUT));

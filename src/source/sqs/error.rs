@@ -108,6 +108,7 @@ impl SqsError {
                 format!("the SQS endpoint is unreachable: {chain}"),
             ),
         };
+
         Self {
             cause,
             action,
@@ -219,6 +220,7 @@ fn chain(error: &dyn Error) -> String {
         }
         cause = error.source();
     }
+
     if text.is_empty() {
         error.to_string()
     } else {

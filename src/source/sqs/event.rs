@@ -54,6 +54,7 @@ pub(super) fn event(
     let mut event_headers = HeaderMap::new();
     event_headers.insert(EVENT, HeaderValue::from_static("queue"));
     add_header(&mut event_headers, "maelstrom-queue", &origin.queue);
+
     let body = if is_batch {
         headers.insert(
             header::CONTENT_TYPE,
@@ -71,6 +72,7 @@ pub(super) fn event(
             .map(|message| single(message, &mut headers, &mut event_headers))
             .unwrap_or_default()
     };
+
     Event {
         source: source.clone(),
         component: component.clone(),
@@ -98,6 +100,7 @@ fn single(message: &Message, headers: &mut HeaderMap, event_headers: &mut Header
         "text/plain; charset=utf-8"
     };
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+
     if let Ok(id) = HeaderValue::from_str(&message.id) {
         headers.insert("idempotency-key", id);
     }
@@ -109,6 +112,7 @@ fn single(message: &Message, headers: &mut HeaderMap, event_headers: &mut Header
     if let Some(sent) = message.sent {
         add_header(event_headers, "maelstrom-sent-at", &format!("{sent:.3}"));
     }
+
     let named = [
         ("MessageGroupId", "maelstrom-group"),
         ("MessageDeduplicationId", "maelstrom-deduplication-id"),
@@ -121,6 +125,7 @@ fn single(message: &Message, headers: &mut HeaderMap, event_headers: &mut Header
             add_header(event_headers, header, value);
         }
     }
+
     let first = message
         .system
         .get("ApproximateFirstReceiveTimestamp")
@@ -139,6 +144,7 @@ fn single(message: &Message, headers: &mut HeaderMap, event_headers: &mut Header
     {
         headers.insert("x-amzn-trace-id", trace);
     }
+
     let mut remaining = ATTRIBUTES_MAX;
     for (name, attribute) in &message.attributes {
         let value = match attribute {
@@ -156,6 +162,7 @@ fn single(message: &Message, headers: &mut HeaderMap, event_headers: &mut Header
             add_header(event_headers, &name, &value);
         }
     }
+
     message.body.clone()
 }
 
@@ -192,6 +199,7 @@ fn record(message: &Message, origin: &SourceQueue) -> Value {
             (name.clone(), value)
         })
         .collect();
+
     let mut record = json!({
         "messageId": message.id,
         "receiptHandle": &*message.receipt,

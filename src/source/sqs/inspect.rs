@@ -44,6 +44,7 @@ impl SqsClientCache {
         if !sqs.uses_node_credentials() {
             return Clients::for_source(source, sqs, &self.sender);
         }
+
         let location = &location(sqs);
         let known = |cache: &BTreeMap<Location, Clients>| cache.get(location).cloned();
         if let Some(clients) = known(&self.clients.lock()) {
@@ -96,6 +97,7 @@ pub async fn find(client: &Client, source: &Sqs) -> Result<Vec<ResolvedQueue>, S
         found.sort_by(|a, b| a.name.cmp(&b.name));
         return Ok(found);
     }
+
     if source.queue.contains("://") {
         return Ok(vec![named(&source.queue)]);
     }
@@ -165,6 +167,7 @@ pub async fn attributes(
         .send()
         .await
         .map_err(|error| SqsError::of("GetQueueAttributes", &queue.name, &error))?;
+
     let text = |name: QueueAttributeName| {
         response
             .attributes()

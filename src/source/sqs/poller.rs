@@ -82,6 +82,7 @@ pub(super) async fn run(
     let now = me.event_sender.now();
     let partitions = *partition.partitions.borrow();
     let mut rng = Rng::from_seed(me.event_sender.random());
+
     let mut task = PollerTask {
         prefix: format!("{:016x}", rng.next_u64()),
         name: source.name.clone(),
@@ -114,6 +115,7 @@ impl PollerTask {
         });
         let mut grace_ended = false;
         let mut is_disabled = false;
+
         loop {
             let now = self.me.event_sender.now();
             if let Some(component) = self.me.event_sender.component(&self.component) {
@@ -122,12 +124,14 @@ impl PollerTask {
                     .saturating_mul(component.max_instances);
                 self.poller.handle_capacity(capacity.get());
             }
+
             while let Some(output) = self.poller.poll_output(now) {
                 self.handle_output(output);
             }
             if self.poller.is_done() {
                 return;
             }
+
             if self.status_changed && self.status_updated_at.after(STATUS_INTERVAL) <= now {
                 self.update_status(now);
             }
@@ -135,6 +139,7 @@ impl PollerTask {
             if self.status_changed {
                 due = due.min(self.status_updated_at.after(STATUS_INTERVAL));
             }
+
             tokio::select! {
                 Some(done) = self.work.join_next(), if !self.work.is_empty() => {
                     // Drain all other completed tasks, so that one loop iteration handles them
@@ -238,6 +243,7 @@ impl PollerTask {
             .map(|queue| queue.found.name.clone())
             .collect();
         self.problems.retain(|name, _| known.contains(name));
+
         let list = async move {
             let found = inspect::find(&clients.calls, &settings).await?;
             let mut lookups = Vec::new();
@@ -248,6 +254,7 @@ impl PollerTask {
                     async move { (inspect::attributes(&clients.calls, &queue).await, queue) },
                 );
             }
+
             let mut new = Vec::new();
             let mut errors = BTreeMap::new();
             for (attributes, queue) in inspect::run_buffered(lookups).await {
@@ -272,6 +279,7 @@ impl PollerTask {
         let Some(queue) = self.poller.queue(&name) else {
             return;
         };
+
         let clients = self.clients.clone();
         let found = queue.found.clone();
         let attributes = queue.attributes.as_ref();
@@ -346,6 +354,7 @@ impl PollerTask {
         let source = &self.name;
         let component = &self.component;
         let event = event::event(source, component, settings, &origin, &messages, is_batch);
+
         let key = (origin.queue.clone(), delivery);
         let is_new = messages.iter().all(|message| message.receives <= 1);
         let handle = self.work.spawn(async move {
@@ -377,6 +386,7 @@ impl PollerTask {
                 return false;
             }
         };
+
         let now = self.me.event_sender.now();
         self.status_changed = true;
         match done {
@@ -440,6 +450,7 @@ impl PollerTask {
         if !self.poller.handle_list_failed(now) {
             return tracing::debug!(source = %self.name, %error, "cannot list SQS queues");
         }
+
         if self.problem.as_ref() != Some(&error) {
             tracing::warn!(
                 source = %self.name, %error, hint = error.hint(),
@@ -447,6 +458,7 @@ impl PollerTask {
             );
             self.partition.reporter.failed(&error.with_hint());
         }
+
         // No delay is needed, because the poller backs off before listing again.
         self.renew_credentials(&error, Duration::ZERO);
         self.problem = Some(error);
@@ -502,6 +514,7 @@ impl PollerTask {
                 .map(SqsError::with_hint),
             counters: queue.consumer.counters(),
         };
+
         let mut statuses: Vec<QueueStatus> = self.poller.queues().map(status).collect();
         if statuses.is_empty() {
             statuses.push(QueueStatus {
@@ -512,6 +525,7 @@ impl PollerTask {
                 ..QueueStatus::default()
             });
         }
+
         self.status_updated_at = now;
         // Keep refreshing the status while messages are in flight, since their age keeps growing.
         self.status_changed = statuses.iter().any(|status| status.in_flight > 0);

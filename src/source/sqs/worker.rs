@@ -73,6 +73,7 @@ impl SourceWorker for SqsSourceWorker {
             let work = poller::run(self, partition, stopping.clone());
             let mut work =
                 maelstrom_io::telemetry::spawn("queue poller", background.track_future(work));
+
             let released = async {
                 stopping.cancelled().await;
                 tokio::time::sleep(DRAIN_TIMEOUT).await;
