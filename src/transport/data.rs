@@ -97,6 +97,7 @@ pub(super) async fn open(
     {
         return Ok(DataStream::new(halves, &usage));
     }
+
     // Boxed, or every request would allocate and copy the state of a dial and a relay search.
     Box::pin(open_slow(inner, node, address, deadline)).await
 }
@@ -149,11 +150,13 @@ pub(super) async fn open_direct(
             Err(_) => {}
         }
     }
+
     let dials = dials(inner, node, kind);
     if dials.is_unreachable.load(Ordering::Relaxed) {
         dial_in_background(inner, &dials, node, kind, address);
         return Err(DialError::Backoff);
     }
+
     let dialled = dial_unless_gone(inner, &dials, node, kind, address).await;
     // The handshake has a timeout of its own, which may expire before the caller's deadline.
     if matches!(dialled, Err(DialError::TimedOut)) {
@@ -178,6 +181,7 @@ fn dial_in_background(
     if dials.is_dialling.swap(true, Ordering::AcqRel) {
         return;
     }
+
     let inner = Arc::clone(inner);
     let dials = Arc::clone(dials);
     telemetry::spawn("peer data dial", async move {
@@ -251,6 +255,7 @@ async fn dial(
     {
         return Ok(found);
     }
+
     {
         let table = inner.table.lock();
         if table.stopping {
@@ -265,6 +270,7 @@ async fn dial(
         // later callers.
         return Err(DialError::Backoff);
     }
+
     // Prefer the control connection's address, which is known to work even through NAT. The
     // advertised one may be wrong or unreachable.
     let proven = inner
@@ -280,6 +286,7 @@ async fn dial(
         let usage = register(&inner, kind, connection.clone());
         Ok((connection, usage))
     };
+
     // A connection stays on the runtime that dialed it.
     let task = {
         let worker = workers::runtime();
@@ -320,6 +327,7 @@ pub(super) fn register(
     let max = streams * settings::STREAMS_GROWTH;
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
     connection.set_receive_window(VarInt::from_u32(settings::DATA_WINDOW));
+
     dials(inner, node, kind)
         .is_unreachable
         .store(false, Ordering::Relaxed);
@@ -330,6 +338,7 @@ pub(super) fn register(
         connection: connection.clone(),
         usage: Arc::clone(&usage),
     });
+
     telemetry::spawn(
         "peer data usage",
         usage::monitor(
@@ -338,6 +347,7 @@ pub(super) fn register(
             Weak::clone(&inner.reader),
         ),
     );
+
     let inner = Arc::clone(inner);
     let own = Arc::clone(&usage);
     telemetry::spawn("peer data", async move {
@@ -357,6 +367,7 @@ pub(super) fn register(
                 break;
             }
         }
+
         // Do not mark the node unreachable if we closed the connection: the node was known to be
         // gone, and must be dialed normally if it returns.
         let is_ours = matches!(

@@ -60,6 +60,7 @@ impl Inner {
             }
             self.start_dial(&mut table, node, address)?
         };
+
         let outcome = dial
             .wait_for(Option::is_some)
             .await
@@ -89,6 +90,7 @@ impl Inner {
         if table.banned.contains(&node) {
             return Err(DialError::BannedByPeer(node));
         }
+
         let peer = table.peer(node);
         if let Some(dial) = &peer.dial {
             return Ok(dial.clone());
@@ -96,6 +98,7 @@ impl Inner {
         if peer.backing_off {
             return Err(DialError::Backoff);
         }
+
         let (sender, receiver) = watch::channel(None);
         peer.dial = Some(receiver.clone());
         // The caller may be a request on a worker.
@@ -115,11 +118,13 @@ impl Inner {
     ) {
         let dialled = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.dial(address, Some(node))).await;
         let result = dialled.unwrap_or(Err(DialError::TimedOut)).map(|_| ());
+
         let delay = self
             .table
             .lock()
             .dialled(node, result.as_ref().err(), self.random());
         let _ = outcome.send(Some(result));
+
         if let Some(delay) = delay {
             tokio::time::sleep(delay).await;
             self.table.lock().end_backoff(node);
@@ -160,6 +165,7 @@ impl Inner {
                 why: error.to_string(),
             },
         };
+
         let connected = async {
             let connecting = self
                 .endpoint
@@ -176,6 +182,7 @@ impl Inner {
                 peer => Ok((connection, peer?)),
             }
         };
+
         let connected = tokio::select! {
             connected = connected => connected,
             () = self.port_prober.until_closed(address, FIRST_PROBE_DELAY, PROBE_INTERVAL) => Err(DialError::PortClosed),
@@ -213,6 +220,7 @@ impl Inner {
     ) -> Result<(), DialError> {
         let link = Arc::new(Link::new(connection, peer, dialled));
         let node = link.peer.node;
+
         // Reserve queue capacity first, so that events are ordered like the table updates.
         let mut capacity = self.events.reserve_many(2).await.ok();
         let mut report = |incoming| {
@@ -220,6 +228,7 @@ impl Inner {
                 Permit::send(permit, incoming);
             }
         };
+
         {
             let mut table = self.table.lock();
             if table.banned.contains(&node) {
@@ -229,6 +238,7 @@ impl Inner {
                 );
                 return Err(DialError::BannedByPeer(node));
             }
+
             let added = table.add(&link);
             if let Some(old) = added.stale.last() {
                 report(TransportEvent::Closed {
@@ -245,12 +255,15 @@ impl Inner {
                     peer: link.peer.clone(),
                 });
             }
+
             for bytes in added.waiting {
                 link.expect_ack();
                 // Ignore errors: datagrams are unreliable, so one that exceeds the current size
                 // limit is dropped.
                 let _ = link.connection.send_datagram(bytes);
             }
+
+            // A node closes only connections that it dialed, so neither closes the one that the other uses.
             let current = table.current(node).cloned();
             let spare = table
                 .peers
@@ -266,6 +279,7 @@ impl Inner {
                 telemetry::spawn("peer spare", Arc::clone(self).retire(Arc::clone(spare)));
             }
         }
+
         telemetry::spawn_supervised("peer", Arc::clone(self).serve(link));
         Ok(())
     }
@@ -274,6 +288,7 @@ impl Inner {
     async fn retire(self: Arc<Self>, link: Arc<Link>) {
         tokio::time::sleep(LINGER).await;
         link.drained().await;
+
         let in_use = self
             .table
             .lock()
@@ -291,10 +306,12 @@ impl Inner {
             "peer probe",
             async move { inner.port_prober.learn(seen).await },
         );
+
         link::serve(&link, &self.events, &self.port_prober).await;
         if let Some(reason) = link.connection.close_reason() {
             self.report_rejection(&DialError::of(&reason), link.peer.seen);
         }
+
         let capacity = self.events.reserve().await.ok();
         let mut table = self.table.lock();
         if table.remove(&link) {
@@ -322,6 +339,7 @@ impl Inner {
                 let _ = incoming.retry();
                 continue;
             }
+
             // An unvalidated address may be spoofed, so it must not use up its owner's quota.
             let client = if incoming.remote_address_validated() {
                 incoming.remote_address().ip()
@@ -334,6 +352,7 @@ impl Inner {
                 incoming.ignore();
                 continue;
             }
+
             let inner = Arc::clone(&self);
             let worker = settings::is_data_cid(&incoming.orig_dst_cid()).then(workers::runtime);
             let _runtime = worker.as_ref().map(tokio::runtime::Handle::enter);
@@ -358,6 +377,7 @@ impl Inner {
                 }
             });
         }
+
         // The accept loop may exit only at shutdown. Any other exit means that quinn's driver died
         // and no peer can reach this node.
         if self.table.lock().stopping {
@@ -372,11 +392,13 @@ impl Inner {
         let Some(address) = self.table.lock().holder(claimant) else {
             return false;
         };
+
         // An empty call is a ping that every release supports.
         let request = bytes::Bytes::new();
         let transport = Transport(Arc::clone(self));
         let response = transport.call(claimant.node, address, request, HOLDER_TIMEOUT);
         let is_alive = response.await.is_ok();
+
         // The ping response counts only if it came from the existing process, not from the new
         // process claiming the same ID.
         let table = self.table.lock();
@@ -398,6 +420,7 @@ impl Inner {
         };
         let connecting = accepted.map_err(|error| DialError::of(&error))?;
         let connection = connecting.await.map_err(|error| DialError::of(&error))?;
+
         let handshake = connection
             .handshake_data()
             .and_then(|any| any.downcast::<HandshakeData>().ok());
@@ -414,6 +437,7 @@ impl Inner {
             }
             Some(_) | None => ConnectionKind::Control,
         };
+
         let connection = PeerConnection::authenticate(connection)?;
         let is_banned = |node| self.table.lock().banned.contains(&node);
         let own = self.hello();
@@ -427,6 +451,7 @@ impl Inner {
             &*self.clock,
         );
         let (peer, mut reply) = received.await?;
+
         if self.is_taken(&peer).await {
             return Err(hello::reject_duplicate(&connection));
         }

@@ -61,6 +61,7 @@ pub(super) async fn read(
     if length > limit {
         return Err(FrameError::TooLong(length));
     }
+
     let capacity = Arc::clone(budget)
         .acquire_many_owned(budget_units(length))
         .await
@@ -79,6 +80,7 @@ pub(super) async fn read(
     })
     .await
     .map_err(|_| FrameError::TooSlow)??;
+
     Ok(Bytes::from_owner(BudgetedBytes {
         bytes: body,
         _permit: capacity,

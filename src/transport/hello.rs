@@ -119,6 +119,7 @@ pub(super) async fn greet(
         );
         return Err(DialError::OtherNode { expected, found });
     }
+
     let (mut send, mut receive) = connection
         .open_bi()
         .await
@@ -149,12 +150,14 @@ pub(super) async fn receive_hello(
         );
         return Err(DialError::BannedByPeer(found));
     }
+
     let (send, mut receive) = connection
         .accept_bi()
         .await
         .map_err(|error| DialError::of(&error))?;
     let hello = read(connection, &mut receive).await?;
     let received = clock();
+
     if is_checking_identity && hello.node == own.node && hello.start != own.start {
         let reason = "possible duplicate node ID: the peer has just started with this node's ID";
         connection.close(CloseCode::Unused.number(), reason.as_bytes());
@@ -192,6 +195,7 @@ fn check(
         );
         return Err(reject(connection, &reason));
     }
+
     let is_version = (1..=VERSION_MAX).contains(&hello.version.len())
         && hello.version.bytes().all(|b| b.is_ascii_graphic());
     if !is_version {
@@ -199,6 +203,7 @@ fn check(
             format!("invalid peer version: expected 1 to {VERSION_MAX} printable ASCII characters");
         return Err(reject(connection, &reason));
     }
+
     if hello.node != own.node {
         return Ok(());
     }

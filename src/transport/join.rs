@@ -149,6 +149,7 @@ impl JoinToken {
         let endpoint = quinn::Endpoint::client(own).map_err(|error| failed(&error))?;
         let tls = trust::joining(self.cluster, self.authority, trust::ALPN_JOIN)
             .map_err(|error| failed(&error))?;
+
         let exchange = async {
             let connecting =
                 endpoint.connect_with(quinn::ClientConfig::new(tls), address, SERVER_NAME);
@@ -164,6 +165,7 @@ impl JoinToken {
                             failed(&error)
                         }
                     })?;
+
             let (mut send, mut receive) =
                 connection.open_bi().await.map_err(|error| failed(&error))?;
             let sent = frame::write(&mut send, &self.ticket.to_bytes().into()).await;
@@ -174,6 +176,7 @@ impl JoinToken {
             wire::decode::<Result<[u8; 32], JoinError>, RESPONSE_MAX>(&response)
                 .map_err(|error| failed(&error))
         };
+
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
             .await
             .map_err(|_| failed(&DialError::TimedOut))??;
@@ -209,6 +212,7 @@ impl FromStr for AnyToken {
             Err(TokenError::NotAToken) => return text.parse().map(Self::Secret),
             unpacked => unpacked?,
         };
+
         let parse = || {
             let (cluster, rest) = bytes.split_first_chunk()?;
             let (authority, ticket) = rest.split_first_chunk()?;
@@ -240,6 +244,7 @@ pub(super) async fn handle_join(
     let (mut send, mut receive) = connection.accept_bi().await.ok()?;
     let ticket = frame::read_unshared(&mut receive, TICKET_LEN, RESPONSE_TIMEOUT).await;
     let ticket = JoinTicket::from_bytes(&ticket.ok()?)?;
+
     let from = super::hello::seen(connection);
     let (reply, response) = oneshot::channel();
     requests
@@ -249,6 +254,7 @@ pub(super) async fn handle_join(
             reply,
         })
         .ok()?;
+
     let response = response.await.ok()?.map(|secret| *secret.as_bytes());
     frame::write(&mut send, &wire::encode(&response).ok()?.into())
         .await

@@ -190,10 +190,12 @@ impl Transport {
             configs.server.clone(),
             socket,
         )?;
+
         let local = endpoint.local_addr()?;
         if hello.address.port() == 0 {
             hello.address.set_port(local.port());
         }
+
         let (events, incoming) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (data_streams, data_arrived) = mpsc::channel(settings::DATA_ACCEPT_BACKLOG);
         let (joins, joins_arrived) = mpsc::channel(join::JOINS_MAX);
@@ -232,6 +234,7 @@ impl Transport {
             watches: Mutex::default(),
             watch_path,
         });
+
         telemetry::spawn("transport", Arc::clone(&inner).accept());
         Ok((Self(inner), incoming))
     }
@@ -298,6 +301,7 @@ impl Transport {
             link.expect_ack();
             return link.connection.send_datagram(bytes).is_ok();
         }
+
         if self.0.start_dial(&mut table, node, address).is_err() {
             return false;
         }
@@ -313,6 +317,7 @@ impl Transport {
         if bytes.len() > MESSAGE_MAX {
             return Err(PushError::TooLong(bytes.len()));
         }
+
         let capacity = {
             let mut table = self.0.table.lock();
             if table.current(node).is_none() {
@@ -323,6 +328,7 @@ impl Transport {
                 .try_acquire_many_owned(frame::budget_units(bytes.len()))
                 .map_err(|_| PushError::Full)?
         };
+
         let inner = Arc::clone(&self.0);
         telemetry::spawn("peer send", async move {
             let sent = push(&inner, node, address, &bytes).await;
@@ -349,12 +355,14 @@ impl Transport {
         if bytes.len() > MESSAGE_MAX {
             return Err(CallError::TooLong(bytes.len()));
         }
+
         let responded = async {
             if (self.0.is_cut_off(node, address) || relay::is_in_use(&self.0, node))
                 && let Some(response) = relay::call_via_relay(&self.0, node, address, &bytes).await
             {
                 return Ok(response);
             }
+
             let mut link = self.0.link(node, address).await?;
             let mut response = link.call(&bytes, deadline).await;
             // A connection is retired only once the calls that it accepted have been answered, so
@@ -363,6 +371,7 @@ impl Transport {
                 link = self.0.link(node, address).await?;
                 response = link.call(&bytes, deadline).await;
             }
+
             response.map_err(|error| match error {
                 FrameError::Ended if !link.is_open() => {
                     CallError::NoResponse(link.ending().to_string())
@@ -377,6 +386,7 @@ impl Transport {
                 }
             })
         };
+
         tokio::time::timeout(deadline, responded)
             .await
             .unwrap_or(Err(CallError::Deadline))
@@ -400,6 +410,7 @@ impl Transport {
             let response = link.call(&Bytes::new(), deadline).await;
             response.map(drop).map_err(|_| DialError::Silent)
         };
+
         tokio::time::timeout(deadline, ping)
             .await
             .unwrap_or(Err(DialError::TimedOut))
@@ -466,6 +477,7 @@ impl Transport {
             }
             nodes.contains(node)
         });
+
         for node in nodes {
             let inner = Arc::clone(&self.0);
             watches.entry(*node).or_insert_with(|| {
@@ -501,6 +513,7 @@ impl Transport {
                 ConnectionView::new(link.peer.node, &link.connection, ConnectionKind::Control)
             })
             .collect();
+
         let data_links = self.0.data_links.lock();
         let data = data_links
             .iter()
@@ -562,6 +575,7 @@ impl Transport {
         // Cap the flush at half the deadline, so one stalled peer cannot block notifying the
         // others.
         let _ = tokio::time::timeout(deadline / 2, sent).await;
+
         self.0
             .endpoint
             .close(CloseCode::Goodbye.number(), b"goodbye");

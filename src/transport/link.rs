@@ -237,6 +237,7 @@ async fn datagrams(link: &Link, events: &Sender<TransportEvent>) {
             Err(TrySendError::Full(_)) => dropped += 1,
             Err(TrySendError::Closed(_)) => return,
         }
+
         if dropped > FLOOD_LIMIT {
             tracing::warn!(node = %link.peer.node, seen = %link.peer.seen, "connection to a peer closed: too many incoming datagrams");
             link.end(
@@ -292,6 +293,7 @@ async fn take_call(
         stream: Some(send),
         carrier: ReplyPath::Link(Arc::clone(&link), link.calls.token()),
     };
+
     match frame::read(&mut receive, MESSAGE_MAX, &link.budget, MESSAGE_TIMEOUT).await {
         // The caller sends the request again on the surviving connection.
         Ok(_) if link.is_retired() => {}
@@ -345,6 +347,7 @@ impl Reply {
         let Some(mut stream) = self.stream.take() else {
             return;
         };
+
         telemetry::spawn("peer reply", async move {
             if let ReplyPath::Link(link, _) = &self.carrier {
                 link.expect_ack();

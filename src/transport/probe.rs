@@ -74,6 +74,7 @@ async fn is_closed(address: SocketAddr) -> bool {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
+
     let probe = async {
         let socket = UdpSocket::bind((any, 0)).await?;
         socket.connect(address).await?;
@@ -87,6 +88,7 @@ async fn is_closed(address: SocketAddr) -> bool {
             }
         }
     };
+
     let response = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
     matches!(response, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }

@@ -119,6 +119,7 @@ async fn through(
         TrafficClass::Call => RelayStreamKind::CallTo,
     };
     let relay_policy = &data::dials(inner, node, ConnectionKind::Data).relay_policy;
+
     // Retry once with a new relay if the current one fails.
     for _ in 0..2 {
         let relay = {
@@ -155,6 +156,7 @@ async fn search(
         peers.rotate_left(first);
         peers.truncate(SEARCH_FANOUT);
     }
+
     let probes: FuturesUnordered<_> = peers
         .into_iter()
         .map(|peer| probe_relay(&inner, peer, node, address))
@@ -169,6 +171,7 @@ async fn search(
         .await
         .ok()
         .flatten();
+
     if relay_policy.handle_search(relay, inner.started_at.elapsed()) {
         tracing::warn!(
             %node, %address,
@@ -236,6 +239,7 @@ async fn relay(inner: Arc<Inner>, peer: NodeId, mut from: DataStream) {
     } else {
         None
     };
+
     match head {
         Some((RelayStreamKind::Stream, node, address)) => {
             let opened = data::open_direct(&inner, node, ConnectionKind::Data, address);
@@ -310,11 +314,13 @@ async fn copy_stream(mut from: RecvStream, mut to: SendStream) {
     let stopped = to.stopped();
     tokio::pin!(stopped);
     let mut chunks = [const { Bytes::new() }; 16];
+
     loop {
         let read = tokio::select! {
             read = from.read_chunks(&mut chunks) => read,
             _ = &mut stopped => break,
         };
+
         match read {
             Ok(Some(count)) => {
                 let written = to.write_all_chunks(&mut chunks[..count]).await;

@@ -123,8 +123,10 @@ impl QuicConfigs {
         server.transport_config(Arc::new(transport(CONTROL_IDLE_TIMEOUT, None)));
         let mut data_server = server.clone();
         data_server.transport_config(Arc::new(data_transport(CONTROL_IDLE_TIMEOUT, None)));
+
         let mut control = quinn::ClientConfig::new(trust.client(ALPN_CONTROL, Arc::clone(&clock))?);
         control.transport_config(Arc::new(transport(CONTROL_IDLE_TIMEOUT, Some(KEEP_ALIVE))));
+
         let streams = Arc::new(data_transport(DATA_LIVENESS_TIMEOUT, Some(DATA_KEEP_ALIVE)));
         let mut data = quinn::ClientConfig::new(trust.client(ALPN_DATA, Arc::clone(&clock))?);
         data.transport_config(Arc::clone(&streams));
@@ -133,6 +135,7 @@ impl QuicConfigs {
         for config in [&mut data, &mut relay] {
             config.initial_dst_cid_provider(Arc::new(data_cid));
         }
+
         Ok(Self {
             server,
             data_server: Arc::new(data_server),
@@ -247,6 +250,7 @@ impl LogRateLimiter {
         {
             return false;
         }
+
         if lines.len() >= LOG_LINES_MAX
             && let Some(oldest) = lines
                 .iter()

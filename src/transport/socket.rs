@@ -45,6 +45,7 @@ pub(super) fn endpoint(
         is_readable: AtomicBool::new(true),
         is_full: AtomicBool::new(false),
     });
+
     let (sender, mut driver) = oneshot::channel();
     let endpoint = quinn::Endpoint::new_with_abstract_socket(
         config,
@@ -52,6 +53,7 @@ pub(super) fn endpoint(
         Arc::<Socket>::clone(&socket),
         Arc::new(CapturingRuntime(Mutex::new(Some(sender)))),
     )?;
+
     let reader = SocketReader {
         socket,
         driver: Mutex::new(Some(driver.try_recv().map_err(io::Error::other)?)),
@@ -107,6 +109,7 @@ impl SocketReader {
                 event.clear_ready();
                 is_readable = true;
             }
+
             let mut driver = self.driver.lock();
             if is_readable {
                 self.socket.is_readable.store(true, Ordering::Relaxed);
@@ -175,6 +178,7 @@ impl AsyncUdpSocket for Socket {
         if !self.is_readable.load(Ordering::Relaxed) {
             return Poll::Pending;
         }
+
         let (count, has_more) = match self.state.recv((&self.io).into(), bufs, meta) {
             // A partial batch has drained the socket, which saves the call that would block.
             Ok(count) => (count, count == bufs.len()),
@@ -221,6 +225,7 @@ impl UdpPoller for WritePoller {
             };
             self.readiness = Some(readiness);
         }
+
         if let Some(readiness) = &self.readiness {
             ready!(readiness.poll_write_ready(cx))?.retain_ready();
         }

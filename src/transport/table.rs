@@ -146,6 +146,7 @@ impl PeerTable {
             .into_iter()
             .partition(|old| old.peer.start == start);
         peer.links = same;
+
         let first = peer.links.is_empty();
         peer.links.push(Arc::clone(link));
         peer.failures = 0;
@@ -163,6 +164,7 @@ impl PeerTable {
         let Some(peer) = self.peers.get_mut(&node) else {
             return false;
         };
+
         let before = peer.links.len();
         peer.links.retain(|other| !Arc::ptr_eq(other, link));
         let last = before > peer.links.len() && peer.links.is_empty();
@@ -201,6 +203,7 @@ impl PeerTable {
     ) -> Option<Duration> {
         let peer = self.peer(node);
         peer.dial = None;
+
         let delay = if peer.links.is_empty() {
             failed.map(|error| {
                 peer.waiting.clear();
@@ -217,6 +220,7 @@ impl PeerTable {
         } else {
             None
         };
+
         if delay.is_none() {
             self.remove_idle(node);
         }

@@ -152,6 +152,7 @@ pub(super) fn unpack(
             },
         );
     };
+
     decode(rest)
         .and_then(|bytes| split(&bytes, length))
         .ok_or(TokenError::Damaged)
@@ -162,6 +163,7 @@ fn split(bytes: &[u8], length: usize) -> Option<(Vec<u8>, Vec<String>)> {
     if sum != checksum(body) {
         return None;
     }
+
     let (head, mut rest) = body.split_at_checked(length)?;
     let mut seeds = Vec::new();
     while let Some((&length, after)) = rest.split_first() {

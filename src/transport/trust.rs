@@ -140,6 +140,7 @@ impl TlsIdentity {
             self.earlier
                 .push([earlier.der().clone(), signed.der().clone()]);
         }
+
         params.serial_number = Some(SerialNumber::from_slice(EXPIRED_SERIAL));
         for secret in expired {
             let earlier = node_authority(self.cluster, secret)?;
@@ -157,6 +158,7 @@ impl TlsIdentity {
                 .is_ok_and(|certificate| certificate.serial() == EXPIRED_SERIAL)
         };
         let live: Vec<_> = chain.iter().filter(|der| !is_ended(der)).cloned().collect();
+
         let verify = || {
             let (leaf, signed) = live.split_first()?;
             let verifier =
@@ -171,6 +173,7 @@ impl TlsIdentity {
                     .verify_server_cert(leaf, signed, &name, &[], now),
             )
         };
+
         live.len() < chain.len() && matches!(verify(), Some(Err(_)))
     }
 
@@ -213,6 +216,7 @@ impl TlsIdentity {
             .allow_unauthenticated()
             .build()
             .map_err(tls)?;
+
         let mut config = rustls::ServerConfig::builder_with_details(provider(), clock)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(tls)?
@@ -222,6 +226,7 @@ impl TlsIdentity {
                 self.private_key(),
             )
             .map_err(tls)?;
+
         config.alpn_protocols = vec![
             ALPN_CONTROL.to_vec(),
             ALPN_DATA.to_vec(),
@@ -372,6 +377,7 @@ pub fn api_certificate(secret: &Secret) -> Result<(CaPublicKey, CertifiedKey), T
         named::API_CA_NAME,
         &derive(secret, b"maelstrom admin API", &[])?,
     )?;
+
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     let mut params = CertificateParams::new(vec![format!("*.{}", named::API_DOMAIN)])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -394,6 +400,7 @@ fn leaf(
     params
         .distinguished_name
         .push(DnType::CommonName, format!("maelstrom node {node}"));
+
     // Clamp an implausible clock value to before the year 4000, so that the date arithmetic cannot
     // overflow.
     let now = Duration::from_millis(wall.0.min(60_000_000_000_000));
@@ -405,6 +412,7 @@ fn leaf(
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
+
     let certificate = params.signed_by(&key, authority)?;
     Ok((
         certificate.der().clone(),

@@ -86,10 +86,13 @@ pub(super) async fn monitor(
                 }
             }
         }
+
         tokio::select! {
             _ = connection.closed() => return,
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
+
+        // The thread of a busy connection reads the socket itself, which saves a wake-up per packet.
         let now = counts(&connection);
         if now.0 - received < BUSY_DATAGRAMS {
             lease = None;
@@ -99,6 +102,7 @@ pub(super) async fn monitor(
             let task = telemetry::spawn("peer socket", reader.lease());
             lease = Some(AbortOnDropHandle::new(task));
         }
+
         if now.0 != received {
             (received, probes) = now;
         }

@@ -54,6 +54,7 @@ pub(super) async fn keep(inner: Arc<Inner>, node: NodeId) {
             tokio::time::sleep(LINK_POLL_INTERVAL).await;
             continue;
         };
+
         if let Ok(Ok(mut stream)) =
             tokio::time::timeout(CONNECT_TIMEOUT, connect(target, inner.watch_path)).await
         {
@@ -70,6 +71,7 @@ pub(super) async fn keep(inner: Arc<Inner>, node: NodeId) {
                 continue;
             }
         }
+
         check_process(&inner, node).await;
         failures += 1;
         tokio::time::sleep(RETRY.pause(failures, inner.random())).await;
