@@ -506,6 +506,7 @@ impl Client {
             .timeout
             .map_or(INVOKE_DEFAULT_TIMEOUT, |timeout| timeout + INVOKE_GRACE);
         let response = self.send(request, limit).await?;
+
         let header = |name| {
             response
                 .headers()
@@ -521,6 +522,7 @@ impl Client {
                 "the response has no `maelstrom-status` header; is another server listening on this address?",
             ));
         };
+
         let headers = api::unpack(response.headers())?;
         Ok(InvokeResponse {
             status,
@@ -562,6 +564,7 @@ impl Client {
             timeout_ms: timeout.map(|timeout| timeout.try_into().unwrap_or(u32::MAX)),
             ..query
         };
+
         let path = ["invoke", component];
         let mut request = self.request(Method::POST, &path, &query, event.body.clone())?;
         api::pack(&event.headers, request.headers_mut());

@@ -21,6 +21,7 @@ pub fn default_dir() -> PathBuf {
     if rustix::process::geteuid().is_root() {
         return PathBuf::from("/var/lib/maelstrom");
     }
+
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/share"));
     let base = std::env::var_os("XDG_DATA_HOME")
         .map(PathBuf::from)
@@ -42,6 +43,7 @@ pub fn default_node_name(host_name: &str) -> String {
         })
         .take(maelstrom_base::id::NAME_MAX)
         .collect();
+
     let name = sanitized.trim_start_matches(['-', '_']).to_owned();
     if name.is_empty() {
         "node".to_owned()

@@ -201,6 +201,7 @@ async fn run(shared: Arc<ServerContext>, tcp: Option<TcpListener>, unix: Option<
             shared.connections.accept(|| unix.accept(), serve).await;
         }
     };
+
     tokio::join!(tcp, unix);
     shared.connections.drain(async {}).await;
 }
@@ -228,9 +229,11 @@ async fn handshake_and_serve(
     let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
         return;
     };
+
     let Some(tls) = shared.options.tls.clone() else {
         return connection(shared, stream, Origin::Tcp { peer, local }, Some(admitted)).await;
     };
+
     let handshake = tokio::time::timeout(
         HEAD_TIMEOUT,
         tokio_rustls::TlsAcceptor::from(tls).accept(stream),
@@ -261,6 +264,7 @@ async fn connection<S>(
     };
     let stream = AbortableStream::new(stream, &remote.end);
     let is_public = shared.options.is_public || matches!(origin, Origin::Tls(_));
+
     let service = service_fn(|mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(remote.clone());
         let active = admitted.as_ref().map(|admitted| {
@@ -275,6 +279,7 @@ async fn connection<S>(
                 let headers = response.headers_mut();
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
+
             // Capture the activity guard in this closure, so that the request counts as active
             // until the response body is dropped.
             let keep = move |error| {
@@ -284,12 +289,14 @@ async fn connection<S>(
             Ok::<_, Infallible>(response.map(|body| body.map_err(keep)))
         }
     });
+
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(BUFFER_MAX);
     let serving = http.serve_connection(TokioIo::new(stream), service);
     let mut serving = pin!(serving.with_upgrades());
+
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
         () = shared.connections.lingered() => {
@@ -297,6 +304,7 @@ async fn connection<S>(
             serving.await
         }
     };
+
     if let Err(error) = ended {
         tracing::debug!(%error, "{} connection closed with an error", shared.options.limits.name);
     }
@@ -316,6 +324,7 @@ async fn handle_request(
     } else {
         origin_check::check(request.headers())
     };
+
     let mut response = match checked {
         Err(rejection) => rejection.into_response(),
         Ok(()) => {
@@ -326,6 +335,7 @@ async fn handle_request(
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         response = wrong_method(&method, &path, response.headers().get(ALLOW));
     }
+
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     // Prevent browsers from sniffing log or error text as HTML.

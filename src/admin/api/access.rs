@@ -66,6 +66,7 @@ impl FromStr for ApiToken {
                 addresses,
             })
         };
+
         parse().ok_or_else(|| {
             ApiError::new(
                 super::ErrorCode::Unauthorized,

@@ -45,6 +45,7 @@ pub(crate) fn arguments(arguments: &[String]) -> HeaderValue {
             }
         }
     }
+
     // The fallback is unreachable, because printable ASCII is always a valid header value.
     HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static("[]"))
 }
@@ -120,6 +121,7 @@ pub fn unpack(from: &HeaderMap) -> Result<HeaderMap, ApiError> {
         let at = line.iter().position(|&b| b == b':');
         let (name, value) = line.split_at(at.unwrap_or(line.len()));
         let value = value.strip_prefix(b":").unwrap_or(value).trim_ascii();
+
         match (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) {
             (Ok(name), Ok(value)) if at.is_some() => headers.append(name, value),
             _ => {

@@ -59,6 +59,7 @@ async fn tcp(
     // Disable Nagle's algorithm: terminals send single keystrokes.
     stream.set_nodelay(true)?;
     let peer = stream.peer_addr()?;
+
     let authority = match (is_tls, token) {
         (true, Some(token)) => token.authority,
         (true, None) => {
@@ -73,6 +74,8 @@ async fn tcp(
         }
         (false, _) => return port_owner::check(peer).map(|()| Box::new(stream) as _),
     };
+
+    // The token's CA is the only root, so a certificate from a public CA is not accepted.
     let roots = vec![TrustAnchor {
         subject: CaPublicKey::subject(authority::API_CA_NAME).into(),
         subject_public_key_info: authority.public_key_info().into(),
@@ -85,6 +88,7 @@ async fn tcp(
     .map_err(io::Error::other)?
     .with_root_certificates(rustls::RootCertStore { roots })
     .with_no_client_auth();
+
     let name = ServerName::try_from(authority.api_name()).map_err(io::Error::other)?;
     let connected = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config))
         .connect(name, stream)

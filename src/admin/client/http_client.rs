@@ -80,6 +80,7 @@ impl Client {
         if targets.is_empty() {
             return Err(ApiError::invalid("no node specified"));
         }
+
         Ok(Self {
             sessions: targets.iter().map(|_| ssh::Session::default()).collect(),
             targets,
@@ -128,6 +129,7 @@ impl Client {
                 answer => return answer,
             };
         }
+
         let request = self.request(Method::GET, path, query, "")?;
         self.request_json(request, RESPONSE_TIMEOUT).await
     }
@@ -140,6 +142,7 @@ impl Client {
         let mut request = self.request(Method::GET, &[], &(), "")?;
         let invalid = |_| ApiError::invalid(format!("invalid request path {target:?}"));
         *request.uri_mut() = target.parse().map_err(invalid)?;
+
         for _ in 1..self.targets.len() {
             match self.send(request.clone(), FAILOVER_TIMEOUT).await {
                 Err(ClientError::Timeout { .. }) => self.current.fetch_add(1, Ordering::Relaxed),
@@ -196,6 +199,7 @@ impl Client {
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => RESPONSE_TIMEOUT,
         };
+
         let mut request = self.request(method, path, query, body)?;
         let headers = request.headers_mut();
         match precondition {
@@ -210,6 +214,7 @@ impl Client {
                 headers.insert(http::header::IF_MATCH, tag);
             }
         }
+
         self.request_json(request, timeout).await
     }
 
@@ -237,6 +242,7 @@ impl Client {
             HeaderValue::from_static("upgrade"),
         );
         headers.insert(http::header::UPGRADE, HeaderValue::from_static(protocol));
+
         let upgraded = hyper::upgrade::on(self.send(request, timeout).await?).await;
         let failed = |error| self.protocol(format!("HTTP connection upgrade failed: {error}"));
         upgraded.map(Connection::new).map_err(failed)
@@ -254,9 +260,11 @@ impl Client {
         })?;
         let mark = if query.is_empty() { "" } else { "?" };
         let path = path_of(path);
+
         let mut request = Request::new(Full::new(body.into()));
         *request.method_mut() = method;
         *request.uri_mut() = format!("{path}{mark}{query}").parse().unwrap_or_default();
+
         if let Some(Ok(mut value)) = self
             .token
             .as_ref()
@@ -274,6 +282,7 @@ impl Client {
                 .headers_mut()
                 .extend(id.ok().map(|id| (CALL_ID_HEADER, id)));
         }
+
         Ok(request)
     }
 
@@ -318,18 +327,21 @@ impl Client {
             http::header::HOST,
             host.unwrap_or(HeaderValue::from_static("localhost")),
         );
+
         let result = async {
             connect::exchange(stream, request).await.map_err(|error| {
                 self.protocol(format!("the connection was lost: {}", with_causes(&error)))
             })
         };
         let response = self.within(timeout, result).await?;
+
         if response.headers().contains_key(UNREPLICATED_HEADER) {
             self.unreplicated.store(true, Ordering::Relaxed);
         }
         if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
         }
+
         let status = response.status();
         let body = self
             .within(RESPONSE_TIMEOUT, self.read_body(response.into_body()))
@@ -373,6 +385,7 @@ impl Client {
                 Err(error) => failed = Some(error),
             }
         }
+
         Err(failed.unwrap_or_else(|| unreachable!("a client has at least one node")))
     }
 

@@ -15,6 +15,7 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
     let Ok(listeners) = tcp_table::listeners("self") else {
         return Ok(());
     };
+
     let owners: Vec<_> = listeners
         .iter()
         .filter(|socket| {
@@ -24,6 +25,7 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
         })
         .map(|socket| socket.uid)
         .collect();
+
     let me = rustix::process::geteuid().as_raw();
     let text = match owners.iter().find(|user| ![0, me].contains(user)) {
         Some(user) => format!(

@@ -86,6 +86,7 @@ impl Client {
         // Keep the channel open after the body is dropped, so the stall timeout also covers the
         // response.
         let _kept = sent.clone();
+
         let mut request = self.request(Method::PUT, &["blobs", &digest.to_string()], &(), "")?;
         request
             .headers_mut()
@@ -95,6 +96,7 @@ impl Client {
             left: size,
             on_chunk: move |bytes: u64| sent.send_modify(|sent| *sent += bytes),
         });
+
         let result = self.request_json::<BlobList>(request, CHANGE_TIMEOUT);
         let stalled = async {
             while tokio::time::timeout(STALL_TIMEOUT, changes.changed())

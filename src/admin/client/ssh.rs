@@ -74,6 +74,7 @@ impl Session {
         {
             return Ok(stream);
         }
+
         *session = None;
         let mut command = ssh_command(destination, port, &[]);
         command.args(["maelctl", DIAL_COMMAND]);
@@ -82,6 +83,7 @@ impl Session {
                 .iter()
                 .flat_map(|path| ["--node".to_owned(), format!("'unix:{path}'")]),
         );
+
         let timed_out = |_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -106,6 +108,7 @@ async fn log_in(mut command: Command) -> io::Result<(SendRequest<Empty<Bytes>>, 
     else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
+
     let mut output = BufReader::new(output).take(CAPTURED_OUTPUT_MAX);
     let mut printed = Vec::new();
     while !printed.ends_with(GREETING.as_bytes()) {
@@ -122,6 +125,7 @@ async fn log_in(mut command: Command) -> io::Result<(SendRequest<Empty<Bytes>>, 
             ));
         }
     }
+
     spawn(async move { tokio::io::copy(&mut errors, &mut tokio::io::sink()).await });
     let pipes = TokioIo::new(tokio::io::join(output.into_inner(), input));
     let mut http = http2::Builder::new(TokioExecutor::new());
@@ -142,6 +146,7 @@ fn explain(code: Option<i32>, errors: &str) -> io::Error {
     let message = own
         .or_else(|| lines.next_back())
         .unwrap_or("exited without an error message");
+
     let (kind, text) = match code {
         Some(127) => (
             io::ErrorKind::NotFound,
@@ -165,6 +170,7 @@ async fn tunnel(sender: &mut SendRequest<Empty<Bytes>>) -> io::Result<Box<dyn St
     let response = tokio::time::timeout(OPEN_TIMEOUT, sender.send_request(request))
         .await?
         .map_err(io::Error::other)?;
+
     if response.status() != StatusCode::OK {
         return Err(io::Error::new(
             io::ErrorKind::ConnectionRefused,
@@ -184,6 +190,7 @@ async fn tunnel(sender: &mut SendRequest<Empty<Bytes>>) -> io::Result<Box<dyn St
 /// The initial connection to the node fails.
 pub async fn serve_stdio(client: &Client) -> Result<(), ClientError> {
     drop(client.connect().await?);
+
     let mut output = tokio::io::stdout();
     let greeted = async {
         output
@@ -194,6 +201,7 @@ pub async fn serve_stdio(client: &Client) -> Result<(), ClientError> {
     greeted
         .await
         .map_err(|error| client.protocol(error.to_string()))?;
+
     let service = hyper::service::service_fn(|request| {
         let client = client.clone();
         async move {
@@ -215,6 +223,7 @@ pub async fn serve_stdio(client: &Client) -> Result<(), ClientError> {
             Ok::<_, Infallible>(response)
         }
     });
+
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     http.initial_stream_window_size(FLOW_CONTROL_WINDOW)
         .initial_connection_window_size(16 * FLOW_CONTROL_WINDOW);

@@ -92,6 +92,7 @@ impl<T: DeserializeOwned> LineStream<T> {
                     ))
                 });
             }
+
             self.scanned = self.rest.len();
             if self.rest.len() > LogLine::ENCODED_MAX {
                 return Err(self

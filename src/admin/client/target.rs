@@ -54,6 +54,7 @@ impl FromStr for Target {
         let invalid = |problem: &str| TargetError {
             problem: problem.to_owned(),
         };
+
         if let Some(path) = text.strip_prefix("unix:") {
             let path = path.strip_prefix("//").unwrap_or(path);
             if !path.starts_with('/') {
@@ -64,6 +65,7 @@ impl FromStr for Target {
         if let Some(rest) = text.strip_prefix("ssh://") {
             return ssh(rest).map_err(invalid);
         }
+
         let after_scheme = match text.split_once("://") {
             Some(("http" | "https", rest)) => rest,
             Some((scheme, _)) => return Err(invalid(&format!("unknown scheme {scheme:?}"))),
@@ -77,6 +79,7 @@ impl FromStr for Target {
                 "credentials are not allowed in the URL (set `MAEL_TOKEN` instead)",
             ));
         }
+
         let bracketed = authority.host();
         let host = bracketed
             .strip_prefix('[')
@@ -85,6 +88,7 @@ impl FromStr for Target {
         if host.is_empty() {
             return Err(invalid("the host is missing"));
         }
+
         let given = authority.as_str().len() > authority.host().len();
         let port = match authority.port_u16() {
             Some(0) => return Err(invalid("the port cannot be 0")),
@@ -92,6 +96,7 @@ impl FromStr for Target {
             None if given => return Err(invalid("the port is invalid")),
             None => DEFAULT_PORT,
         };
+
         Ok(Self::Tcp {
             host: host.to_owned(),
             port,
@@ -113,6 +118,7 @@ fn ssh(text: &str) -> Result<Target, &'static str> {
         }
         _ => (address, None),
     };
+
     // Prevent ssh option injection and remote shell injection.
     let is_plain = |text: &str| {
         text.bytes()
@@ -125,6 +131,7 @@ fn ssh(text: &str) -> Result<Target, &'static str> {
     {
         return Err("invalid user or host");
     }
+
     Ok(Target::Ssh {
         destination: destination.to_owned(),
         port,

@@ -30,11 +30,13 @@ impl<R: AsyncRead + Unpin, F: Fn(u64) + Unpin> Body for UploadBody<R, F> {
         if self.left == 0 {
             return Poll::Ready(None);
         }
+
         let mut bytes = vec![0; self.left.min(CHUNK_SIZE) as usize];
         let mut buffer = ReadBuf::new(&mut bytes);
         ready!(Pin::new(&mut self.from).poll_read(task, &mut buffer))?;
         let read = buffer.filled().len();
         bytes.truncate(read);
+
         self.left -= read as u64;
         (self.on_chunk)(read as u64);
         Poll::Ready(match read {

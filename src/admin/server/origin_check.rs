@@ -27,6 +27,7 @@ pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
         )
         .hint(hint));
     }
+
     if let Some(origin) = headers.get(ORIGIN) {
         let origin = origin.to_str().unwrap_or_default();
         if origin
@@ -36,6 +37,7 @@ pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
             return Err(cross_site(&format!("origin {origin:?}")));
         }
     }
+
     let site = headers
         .get("sec-fetch-site")
         .map(|value| value.to_str().unwrap_or_default());
@@ -73,6 +75,7 @@ fn is_local(host: &str) -> bool {
     let Ok(authority) = host.parse::<http::uri::Authority>() else {
         return false;
     };
+
     let name = authority.host();
     let address = name
         .strip_prefix('[')

@@ -53,6 +53,7 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for LimitedBody<MAX> {
             .extensions()
             .get::<Weak<Admitted>>()
             .and_then(Weak::upgrade);
+
         let mut body = Limited::new(request.into_body(), MAX);
         let mut whole = Vec::new();
         let mut held = Vec::new();
@@ -66,6 +67,7 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for LimitedBody<MAX> {
             Ok::<_, BoxError>(())
         };
         let read = tokio::time::timeout(REQUEST_TIMEOUT, read).await;
+
         match read.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(()) => Ok(Self(whole.into())),
             Err(error) if error.is::<LengthLimitError>() => Err(ApiError::new(
@@ -104,6 +106,7 @@ impl<S: Sync> FromRequest<S> for JsonBody {
             return Err(ApiError::invalid("the request has no body")
                 .hint("send the definition as a JSON object"));
         }
+
         serde_json::from_slice(&bytes).map(Self).map_err(|error| {
             ApiError::invalid(format!("the request body is not valid JSON: {error}"))
         })
@@ -118,6 +121,7 @@ impl<S: Sync> FromRequestParts<S> for VersionPrecondition {
             let value = parts.headers.get(name);
             value.map(|value| value.to_str().unwrap_or_default())
         };
+
         match (header(IF_MATCH), header(IF_NONE_MATCH)) {
             (None, None) => Ok(Self::Any),
             (None, Some("*")) => Ok(Self::Absent),

@@ -96,6 +96,7 @@ impl<S: Sync> FromRequestParts<S> for StreamPermit {
                     "internal error: no concurrency limit is configured for streaming requests",
                 )
             })?;
+
         let permits = match parts.extensions.get::<StreamOwner>() {
             Some(StreamOwner(name)) => vec![
                 acquire(limit.of_token(name), "this token", MAX_STREAMS_PER_TOKEN)?,
@@ -134,6 +135,7 @@ impl StreamPermit {
             frame.extend(after.bytes());
             Ok::<_, serde_json::Error>(frame)
         });
+
         let body = self.body(Body::from_stream(frames.take_until(stopped)));
         ([(CONTENT_TYPE, HeaderValue::from_static(kind))], body).into_response()
     }

@@ -50,12 +50,14 @@ impl Upgrade {
                 ApiError::invalid("this endpoint requires a connection upgrade").hint(hint),
             );
         };
+
         let (decision_tx, decision_rx) = oneshot::channel();
         let served = self.permit.during(serve(PendingUpgrade {
             decision_tx,
             upgraded,
         }));
         telemetry::spawn("upgraded connection", served);
+
         let stopping = |_| ApiError::new(ErrorCode::Unavailable, "this node is shutting down");
         decision_rx.await.map_err(stopping)??;
         let headers = [(CONNECTION, "upgrade"), (UPGRADE, protocol)];
