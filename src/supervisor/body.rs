@@ -43,6 +43,7 @@ pub(super) async fn collect(
             all.extend_from_slice(&data);
         }
     }
+
     let whole = if all.is_empty() { first } else { all.freeze() };
     Ok((length <= max).then_some(whole))
 }

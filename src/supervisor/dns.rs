@@ -80,6 +80,7 @@ impl DnsTable {
         let [query] = &request.queries[..] else {
             return Some(response(request, ResponseCode::FormErr));
         };
+
         let name = key(&query.name);
         let kind = query.query_type;
         let shared = self.shared_aliases.get(&name);
@@ -100,6 +101,7 @@ impl DnsTable {
             return (is_host && name.contains('.') && self.hides(&name))
                 .then(|| response(request, ResponseCode::NXDomain));
         };
+
         let mut found = response(request, ResponseCode::NoError);
         found.metadata.authoritative = true;
         let record = |data| Record::from_rdata(query.name.clone(), TTL, data);
@@ -137,6 +139,7 @@ impl DnsTable {
             };
             self.hides(&key(&record.name)) && record.data.ip_addr().is_some_and(is_local)
         };
+
         Message::from_vec(response).is_ok_and(|response| response.answers.iter().any(leaks))
     }
 }
@@ -146,11 +149,13 @@ pub(super) fn start(dir: &Path) -> io::Result<()> {
     if !dir.join(TABLE_FILE).exists() {
         return Ok(());
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let udp = runtime.block_on(UdpSocket::bind(RESPONDER))?;
     let tcp = runtime.block_on(TcpListener::bind(RESPONDER))?;
+
     let dir = dir.to_owned();
     let run = move || {
         let responder = Rc::new(Responder {
@@ -207,6 +212,7 @@ impl Responder {
             let Some(request) = parse(&buffer[..size]) else {
                 continue;
             };
+
             let size_max = request.max_payload();
             if let Some(answer) = self.table().answer(&request) {
                 let _ = socket.send_to(&encode(&answer, size_max), client).await;
@@ -338,6 +344,7 @@ fn subnets() -> Option<Vec<(Ipv4Addr, Ipv4Addr)>> {
         let mask = column(7)?;
         gateway.is_unspecified().then_some((destination, mask))
     };
+
     let routes = fs::read_to_string("/proc/net/route").ok()?;
     Some(routes.lines().filter_map(parse).collect())
 }

@@ -116,12 +116,14 @@ fn serve(exec: &Exec) -> io::Result<()> {
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let (child, stdio) = start(exec)?;
     send(&Frame::Started);
+
     // The channel has one slot for each of the three events, which are sent once each.
     let (events, event_rx) = sync_channel(3);
     let spawn_reporting = |work: Box<dyn FnOnce() -> SessionEvent + Send>| {
         let events = events.clone();
         thread::spawn(move || events.send(work()));
     };
+
     // Buffer a full flow control window of input, plus one slot for EOF.
     let (input, waiting) = sync_channel(INPUT_WINDOW + 1);
     let is_terminal = stdio.terminal.is_some();
@@ -132,6 +134,7 @@ fn serve(exec: &Exec) -> io::Result<()> {
             send(&Frame::Heartbeat);
         }
     });
+
     spawn_reporting(Box::new(move || {
         read_client(&input, stdio.terminal.as_ref());
         SessionEvent::ClientGone
@@ -165,6 +168,7 @@ fn serve(exec: &Exec) -> io::Result<()> {
             thread::spawn(move || send(&Frame::Exit(code)));
         }
     }
+
     if code.is_none() {
         for signal in [Signal::HUP, Signal::CONT] {
             _ = rustix::process::kill_process_group(child, signal);
@@ -184,6 +188,7 @@ fn start(exec: &Exec) -> io::Result<(Pid, ChildStdio)> {
     // Do not pass on the supervisor configuration variable, which is set in job containers.
     command.env_remove(VARIABLE);
     command.envs(exec.term.iter().map(|term| ("TERM", term)));
+
     let file = |end: OwnedFd| File::from(end);
     let stdio = if let Some(size) = exec.terminal {
         let (ours, theirs) = open_terminal(size)
@@ -208,6 +213,7 @@ fn start(exec: &Exec) -> io::Result<(Pid, ChildStdio)> {
             terminal: None,
         }
     };
+
     Ok((Pid::from_child(&command.spawn()?), stdio))
 }
 
@@ -238,6 +244,7 @@ fn become_command(command: &[OsString]) -> u8 {
     if io::stdin().is_terminal() {
         _ = rustix::process::ioctl_tiocsctty(io::stdin());
     }
+
     let (name, error) = match command.split_first() {
         Some((program, arguments)) => {
             let error = Command::new(program).args(arguments).exec();
@@ -248,6 +255,7 @@ fn become_command(command: &[OsString]) -> u8 {
             ("a shell".into(), Command::new("/bin/sh").exec())
         }
     };
+
     _ = writeln!(io::stderr(), "cannot run {name}: {error}");
     start_failure(&error)
 }
@@ -323,6 +331,7 @@ fn kill_children() {
         for child in ids.filter_map(Pid::from_raw) {
             _ = rustix::process::kill_process(child, Signal::KILL);
         }
+
         loop {
             match rustix::process::wait(WaitOptions::NOHANG) {
                 Ok(Some(_)) => {}

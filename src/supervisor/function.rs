@@ -42,6 +42,7 @@ const BACKLOG: u32 = 1024;
 pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8, SupervisorError> {
     let mut signals = Signals::new()?;
     let reaper = Reaper::start()?;
+
     let listen = |error| SupervisorError::Listen(settings.listen, error);
     let socket = bind(settings.listen).map_err(listen)?;
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -51,12 +52,14 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let address = api
         .local_addr()
         .map_err(|error| SupervisorError::Listen(any_port, error))?;
+
     let instance = Rc::new(FunctionInstance::new(settings.function.clone()));
     let calls = Rc::clone(&instance);
     tokio::task::spawn_local(async move {
         let connection = |stream| runtime_api::connection(Rc::clone(&calls), stream);
         let _: Infallible = server::accept(api, connection).await;
     });
+
     let variables = environment::variables(&instance.settings, command, address);
     tokio::task::spawn_local(runtime_process::keep_running(
         Rc::clone(&instance),
@@ -64,6 +67,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         command.to_vec(),
         variables,
     ));
+
     let result = tokio::select! {
         failure = instance.failure() => {
             log::note(&failure.reason);
@@ -79,6 +83,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         }
         result = serve(&instance, socket, settings) => result.map_err(listen),
     };
+
     instance.kill();
     result
 }

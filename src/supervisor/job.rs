@@ -101,6 +101,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let listener = listen(settings)
         .await
         .map_err(|error| SupervisorError::Listen(settings.listen, error))?;
+
     let (sender, event) = oneshot::channel();
     let slot = Rc::new(EventSlot {
         secret: settings.secret.clone(),
@@ -116,16 +117,19 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         end_signal: Cell::new(Signal::TERM),
         sent: Cell::new(0),
     });
+
     let opened = Rc::clone(&slot);
     tokio::task::spawn_local(async move {
         let connection = |stream| Rc::clone(&opened).connection(stream);
         let _: Infallible = server::accept(listener, connection).await;
     });
+
     let event = tokio::select! {
         Ok(event) = event => event,
         () = signals.next_end() => return Ok(0),
         () = tokio::time::sleep(EVENT_WAIT) => return Ok(0),
     };
+
     let limits = TerminationPolicy::of(&event.headers);
     let mut reply = ResponseWriter::new(&event.headers, event.reply);
     let mut job = Command::new(&command[0]);
@@ -134,6 +138,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         .env_remove(settings::VARIABLE)
         .env("MAELSTROM_EVENT", "http")
         .envs(variables(&event.headers));
+
     let code = match reaper.spawn(&mut job, true) {
         Ok(process) => {
             let group = process.group;
@@ -150,12 +155,14 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
             start_failure(&error)
         }
     };
+
     // Store the exit code before responding, so that an observed result is never lost.
     settings.store_exit_code(code);
     let is_disconnected = slot.is_closed.get();
     let result = reply.finish(code).await;
     slot.result.replace(Some(result));
     slot.response_sent().await;
+
     if limits.has_id && (is_disconnected || slot.was_polled.get()) {
         _ = tokio::time::timeout(ORPHAN_TIMEOUT, slot.fetched.notified()).await;
     }
@@ -228,11 +235,13 @@ async fn end_early(group: ProcessGroup, limits: TerminationPolicy, slot: Rc<Even
         while limits.has_id && polled().await.is_ok() {}
         signal
     };
+
     let (signal, why) = tokio::select! {
         () = timed_out => (Signal::TERM, "timeout exceeded"),
         () = slot.end.notified() => (slot.end_signal.get(), "cancellation requested"),
         signal = caller_is_gone => (signal, "the caller disconnected"),
     };
+
     log::note(&format!("terminating the job: {why}"));
     group.signal(signal);
     tokio::time::sleep(GRACE).await;
@@ -252,6 +261,7 @@ async fn run_to_completion(
         outputs,
         mut ended,
     } = process;
+
     let incomplete = Rc::new(Cell::new(false));
     if let Some(input) = input {
         tokio::task::spawn_local(input::feed(body, input, group, Rc::clone(&incomplete)));
@@ -261,6 +271,7 @@ async fn run_to_completion(
             group.signal(signals.next().await);
         }
     });
+
     let mut buffer = vec![0; CHUNK];
     let code = loop {
         tokio::select! {
@@ -271,6 +282,7 @@ async fn run_to_completion(
             code = &mut ended => break code.unwrap_or(SUPERVISOR_ERROR_CODE),
         }
     };
+
     // Drain without waiting for EOF, since orphaned children may hold the pipes open.
     for _ in 0..DRAIN_CHUNKS_MAX {
         let Some((stream, count)) = outputs.rest(&mut buffer) else {
@@ -279,6 +291,7 @@ async fn run_to_completion(
         log::write(stream, &buffer[..count]);
         reply.push(stream, &buffer[..count]).await;
     }
+
     forwarding.abort();
     group.signal(Signal::KILL);
     if incomplete.get() {
@@ -323,6 +336,7 @@ impl EventSlot {
             self.handle_request(request, &purpose)
         })
         .await;
+
         match purpose.get() {
             RequestKind::StatusQuery => {}
             RequestKind::Event => {
@@ -344,6 +358,7 @@ impl EventSlot {
         if id.is_none() || id != *self.delivery.borrow() {
             return taken(StatusCode::OK, if is_taken { "yes" } else { "no" });
         }
+
         self.was_polled.set(true);
         self.polled.notify_one();
         if let Some(signal) = query.get(TERMINATE_HEADER) {
@@ -355,6 +370,7 @@ impl EventSlot {
             self.end_signal.set(signal);
             self.end.notify_one();
         }
+
         let mut response = match &*self.result.borrow() {
             Some(result) => {
                 purpose.set(RequestKind::Result);
@@ -377,6 +393,7 @@ impl EventSlot {
         if head.headers.contains_key(STATUS_QUERY_HEADER) {
             return Ok(self.handle_status_query(&head.headers, purpose));
         }
+
         let arguments = match head.headers.get(ARGUMENTS) {
             Some(list) => serde_json::from_slice(list.as_bytes()),
             None => Ok(Vec::new()),
@@ -385,12 +402,14 @@ impl EventSlot {
             let text = format!("the `{ARGUMENTS}` header must be a JSON array of strings\n");
             return Ok(full_response(StatusCode::BAD_REQUEST, text));
         };
+
         let Some(sender) = self.event.take() else {
             return Ok(taken(StatusCode::SERVICE_UNAVAILABLE, "yes"));
         };
         purpose.set(RequestKind::Event);
         self.delivery
             .replace(head.headers.get(DELIVERY_ID).cloned());
+
         let (reply, reply_rx) = oneshot::channel();
         _ = sender.send(JobEvent {
             headers: head.headers,

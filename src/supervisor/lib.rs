@@ -64,6 +64,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     if arguments.first().is_some_and(exec::is_role) {
         return ExitCode::from(exec::run(&arguments));
     }
+
     let code = supervise(arguments).unwrap_or_else(|error| {
         log::note(&with_causes(&error));
         SUPERVISOR_ERROR_CODE
@@ -78,6 +79,7 @@ fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
     if is_parked {
         command.remove(0);
     }
+
     let settings = match Settings::from_environment() {
         // A parked service without service names needs no settings in its environment.
         Err(SupervisorError::NoSettings) if is_parked => Settings::parse(br#"{"kind":"exec"}"#),
@@ -86,21 +88,25 @@ fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
     if command.is_empty() {
         return Err(SupervisorError::NoCommand);
     }
+
     if settings.kind == SupervisorMode::Keeper {
         let kept = socket_holder::run_process(command[0].as_ref(), command.len() > 1);
         return kept
             .map(|()| 0)
             .map_err(|error| SupervisorError::System("start maelstrom-keeper", error));
     }
+
     if let Some(calls) = &settings.calls {
         prepare_mesh(calls, settings.kind)?;
     }
     if is_parked && !parking::wait() {
         return Ok(SUPERVISOR_ERROR_CODE);
     }
+
     if settings.kind == SupervisorMode::Exec {
         return Ok(exec(&command, &settings));
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -113,6 +119,7 @@ fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
             SupervisorMode::Check | SupervisorMode::Exec | SupervisorMode::Keeper => Ok(0),
         }
     });
+
     // Persist the exit code. For a job that ran, this repeats the write made before its response
     // was sent.
     settings.store_exit_code(*result.as_ref().unwrap_or(&SUPERVISOR_ERROR_CODE));
@@ -126,6 +133,7 @@ fn prepare_mesh(calls: &MeshSettings, kind: SupervisorMode) -> Result<(), Superv
             SupervisorError::System("mount a hosts file for this instance", error)
         })?;
     }
+
     let started = match &calls.folder {
         Some(dir) if kind == SupervisorMode::Exec => socket_holder::start_process(dir),
         Some(dir) => socket_holder::start_thread(dir, calls),
@@ -141,6 +149,7 @@ fn exec(command: &[OsString], settings: &Settings) -> u8 {
     if let Some(arg0) = &settings.arg0 {
         program.arg0(arg0);
     }
+
     let error = program.exec();
     log::note(&format!("cannot start {}: {error}", command[0].display()));
     start_failure(&error)

@@ -31,6 +31,7 @@ fn separate_mounts() -> io::Result<()> {
         }
         result => result?,
     }
+
     // Propagate mounts one way only, from the host into this namespace.
     let changes = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     Ok(mount_change("/", changes)?)

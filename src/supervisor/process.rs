@@ -68,18 +68,21 @@ fn is_ending(stat: &str) -> bool {
     /// The kernel's `PF_EXITING` flag.
     const EXITING: u64 = 4;
     const KILLED: u64 = 1 << (Signal::KILL.as_raw() - 1);
+
     // The command name is parenthesized and may itself contain parentheses.
     let fields: Vec<&str> = stat
         .rsplit_once(')')
         .map_or("", |(_, fields)| fields)
         .split_whitespace()
         .collect();
+
     // `fields` starts at the state, which is field 3 in proc(5).
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let flags = field(9);
     let pending = field(31);
     let exit_code = field(52);
     let stops = Signal::STOP.as_raw() as u64..=Signal::TTOU.as_raw() as u64;
+
     flags.is_some_and(|flags| flags & EXITING != 0)
         || pending.is_some_and(|pending| pending & KILLED != 0)
         // Newer kernels set the exit code as soon as the signal is sent. Stop signals set it too.
@@ -108,6 +111,7 @@ impl Reaper {
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
             .map_err(|error| fault(error.into()))?;
         let mut ended = signal(SignalKind::child()).map_err(fault)?;
+
         let reaper = Rc::new(Self::default());
         let reaping = Rc::clone(&reaper);
         tokio::task::spawn_local(async move {
@@ -139,6 +143,7 @@ impl Reaper {
                 if orphans.is_empty() {
                     return;
                 }
+
                 for orphan in orphans.into_iter().filter_map(Pid::from_raw) {
                     _ = rustix::process::kill_process(orphan, Signal::KILL);
                 }
@@ -160,11 +165,13 @@ impl Reaper {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
+
         let pid = Pid::from_child(&child);
         let (sender, ended) = oneshot::channel();
         // The supervisor is single-threaded, so the child cannot be reaped before this function
         // returns.
         self.waiting.borrow_mut().insert(pid.as_raw_pid(), sender);
+
         let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) else {
             return Err(io::ErrorKind::BrokenPipe.into());
         };
@@ -268,6 +275,7 @@ impl Signals {
             Signal::USR2,
             Signal::WINCH,
         ];
+
         let listen = |kind: Signal| Ok((kind, signal(SignalKind::from_raw(kind.as_raw()))?));
         let received: io::Result<_> = kinds.into_iter().map(listen).collect();
         received

@@ -88,6 +88,7 @@ pub(super) async fn serve_without_shutdown<F>(
         let response = is_allowed.then(|| handler(request));
         async move { response.ok_or(IncompleteBody)?.await }
     });
+
     // Ignore connection errors: the client and the request handler each observe the failure
     // themselves.
     _ = http1::Builder::new()

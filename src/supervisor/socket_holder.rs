@@ -67,6 +67,7 @@ pub(super) fn start_thread(dir: &Path, mesh: &MeshSettings) -> io::Result<()> {
     dns::start(dir)?;
     let invoke_api = mesh.invoke_api.map(TcpListener::bind).transpose()?;
     let held = invoke_api.into_iter().map(OwnedFd::from).collect();
+
     let dir = dir.to_owned();
     let (ready, ready_rx) = std::sync::mpsc::sync_channel(1);
     let thread = std::thread::Builder::new().stack_size(STACK);
@@ -106,6 +107,7 @@ pub(super) fn run_process(dir: &Path, detaches: bool) -> io::Result<()> {
     if detaches {
         return command(dir).spawn().map(drop);
     }
+
     dns::start(dir)?;
     // Ignore termination signals, which scripts and init programs send to all processes. The
     // handlers stay installed after their streams are dropped.
@@ -120,6 +122,7 @@ pub(super) fn run_process(dir: &Path, detaches: bool) -> io::Result<()> {
     ] {
         drop(signal(kind)?);
     }
+
     // Signal readiness to the parent on stdout. Only the first write has a reader; later writes
     // fail harmlessly.
     let ready = || _ = rustix::io::write(io::stdout(), &[Message::Go as u8]);
@@ -147,6 +150,7 @@ fn serve(
         send(daemon, Some(socket))?;
     }
     send(daemon, None)?;
+
     loop {
         let mut message = [0];
         daemon.read_exact(&mut message)?;
@@ -175,6 +179,7 @@ fn send(daemon: &UnixStream, socket: Option<&OwnedFd>) -> io::Result<()> {
         Some(socket) if rights.push(SendAncillaryMessage::ScmRights(socket)) => Message::Socket,
         _ => Message::End,
     };
+
     let message = [message as u8];
     net::sendmsg(
         daemon,

@@ -40,6 +40,7 @@ pub(super) fn variables(
         Some(handler) => handler.into(),
         None => command.last().cloned().unwrap_or_default(),
     };
+
     let fixed: [(&str, OsString); 8] = [
         ("AWS_LAMBDA_FUNCTION_NAME", name.into()),
         ("AWS_LAMBDA_FUNCTION_VERSION", "$LATEST".into()),
@@ -59,6 +60,7 @@ pub(super) fn variables(
         ("AWS_LAMBDA_RUNTIME_API", api.to_string().into()),
         ("_HANDLER", handler),
     ];
+
     let defaults: [(&str, OsString); 12] = [
         ("AWS_REGION", region.clone().into()),
         ("AWS_DEFAULT_REGION", region.into()),
@@ -73,6 +75,7 @@ pub(super) fn variables(
         ("PATH", "/usr/local/bin:/usr/bin:/bin:/opt/bin".into()),
         ("TZ", ":UTC".into()),
     ];
+
     let mut variables = BTreeMap::new();
     for (name, value) in defaults {
         if std::env::var_os(name).is_none_or(|value| value.is_empty()) {
@@ -80,16 +83,19 @@ pub(super) fn variables(
         }
     }
     variables.extend(fixed.map(|(name, value)| (name.into(), value)));
+
     if function.concurrency > 1 {
         let concurrency = function.concurrency.to_string();
         variables.insert("AWS_LAMBDA_MAX_CONCURRENCY".into(), concurrency.into());
     }
+
     // The SDKs send no request without credentials, although the Invoke API needs none.
     if lacks_credentials(function.is_metadata_blocked, |name| std::env::var_os(name)) {
         for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
             variables.insert(name.into(), "maelstrom-placeholder".into());
         }
     }
+
     variables.extend(no_proxy(|name| std::env::var_os(name)));
     variables
 }
@@ -126,6 +132,7 @@ fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Vec<(OsString, OsStr
     if !has_proxy {
         return Vec::new();
     }
+
     let names = ["NO_PROXY", "no_proxy"].into_iter();
     let extended = names.map(|name| {
         let mut hosts = variable(name).unwrap_or_default();

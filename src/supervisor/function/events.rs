@@ -61,11 +61,13 @@ pub(super) async fn connection(
 ) {
     let raw_head = RawHead::default();
     raw_head.expect_next();
+
     let is_half_closed = Cell::new(false);
     let reader = InspectReader::new(&mut stream, |bytes| {
         is_half_closed.set(bytes.is_empty());
         raw_head.record(bytes);
     });
+
     let last = LastEvent::default();
     let reply = |request| handle_request(&instance, request, &raw_head, &last);
     server::serve_without_shutdown(reader, true, secret.as_deref(), reply).await;
@@ -86,6 +88,7 @@ async fn handle_request(
         last.responded.set(Some(clock::now()));
         return Ok(full_response(StatusCode::NO_CONTENT, ""));
     }
+
     let is_series = last
         .responded
         .get()
@@ -93,6 +96,7 @@ async fn handle_request(
     let over = CancellationToken::new();
     last.over.set(Some(over.clone()));
     let mut response = invoke(instance, request, raw_head, over.clone().drop_guard()).await?;
+
     if is_series {
         _ = tokio::time::timeout(SERIES_WAIT, over.cancelled()).await;
     }
@@ -121,6 +125,7 @@ async fn invoke(
             "the event is too large\n",
         ));
     };
+
     // Prefer the run ID, which unlike the request ID is stable across retries.
     let key = text("maelstrom-run-id").or_else(|| text("maelstrom-request-id"));
     let id = key.map_or_else(id::random_uuid, id::request_id);
@@ -132,6 +137,7 @@ async fn invoke(
         _ if body.is_empty() => Bytes::from_static(b"{}"),
         _ => body,
     };
+
     // Ignore Invoke API headers from untrusted HTTP clients.
     let of_caller = |name| if is_http { None } else { text(name) };
     let left = text("maelstrom-deadline-ms").and_then(|left| left.parse().ok());
@@ -147,10 +153,12 @@ async fn invoke(
         reply: sender,
         in_progress,
     });
+
     if !is_queued {
         let text = "this function is not accepting invocations\n";
         return Ok(full_response(StatusCode::SERVICE_UNAVAILABLE, text));
     }
+
     let InvocationResponse { outcome, log } = reply.await.map_err(|_| IncompleteBody)?;
     if is_http {
         return Ok(http_response::response(
@@ -159,6 +167,7 @@ async fn invoke(
             outcome,
         ));
     }
+
     let mut response = plain_response(outcome);
     if let Ok(log) = HeaderValue::try_from(BASE64_STANDARD.encode(log))
         && !log.is_empty()
@@ -182,6 +191,7 @@ fn plain_response(outcome: InvocationOutcome) -> Response<ResponseBody> {
             (StatusCode::INTERNAL_SERVER_ERROR, json, body)
         }
     };
+
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
@@ -211,6 +221,7 @@ fn scheduled(headers: &HeaderMap, id: &str) -> Bytes {
     );
     let region = environment::region();
     let rule = text_of(headers, "maelstrom-cron-source").unwrap_or("schedule");
+
     let event = json!({
         "version": "0",
         "id": id,

@@ -66,6 +66,7 @@ impl Extension {
         if !self.wants_invoke || self.is_busy() || !self.events.is_empty() {
             return;
         }
+
         let event = json!({
             "eventType": "INVOKE", "deadlineMs": deadline.0, "requestId": id,
             "invokedFunctionArn": arn, "tracing": {"type": "X-Amzn-Trace-Id", "value": trace},
@@ -113,6 +114,7 @@ pub(super) async fn next(instance: &FunctionInstance, id: &str) -> Option<Bytes>
             Some(())
         })
     };
+
     set_waiting(true)?;
     let _open = OnDrop(|| _ = set_waiting(false));
     Some(
@@ -154,6 +156,7 @@ pub(super) async fn start(
                     ),
                 }
             })?;
+
         let name = path
             .file_name()
             .unwrap_or_default()
@@ -162,6 +165,7 @@ pub(super) async fn start(
         instance.update(|state| state.external.insert(name.clone(), process.group));
         tokio::task::spawn_local(monitor(Rc::clone(instance), name, process));
     }
+
     let all_registered = |state: &mut FunctionState| {
         let is_registered = |name: &String| {
             state
@@ -186,12 +190,14 @@ async fn monitor(instance: Rc<FunctionInstance>, name: String, process: Process)
         code = process.ended => code.unwrap_or_default(),
         () = log.copy() => 0,
     };
+
     log.catch_up();
     process.group.signal(Signal::KILL);
     let is_shutting_down = instance.update(|state| {
         state.external.remove(&name);
         state.is_shutting_down
     });
+
     if !is_shutting_down {
         instance.fail(
             1,
@@ -211,6 +217,7 @@ fn executables(dir: Option<&Path>) -> Vec<PathBuf> {
         metadata
             .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
     };
+
     let mut paths: Vec<PathBuf> = entries
         .map(|entry| entry.path())
         .filter(is_executable)

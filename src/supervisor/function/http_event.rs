@@ -41,6 +41,7 @@ pub(super) fn event(
     // REST APIs treat all bodies as text unless binary media types are configured.
     let is_text = format == EventFormat::V1 || is_text(&head.headers);
     let (body, is_base64) = encode(body, is_text);
+
     let headers = &head.headers;
     let forwarded_host = first(headers, "x-forwarded-host").or_else(|| first(headers, "host"));
     let host = forwarded_host.unwrap_or_default();
@@ -58,6 +59,7 @@ pub(super) fn event(
         body,
         is_base64,
     };
+
     let event = match format {
         EventFormat::V2 => sent.function_url(),
         EventFormat::V1 => sent.rest_api(),
@@ -96,6 +98,7 @@ impl RequestInfo<'_> {
             },
             "isBase64Encoded": self.is_base64,
         });
+
         let cookies: Vec<String> = self
             .head
             .headers
@@ -104,6 +107,7 @@ impl RequestInfo<'_> {
             .flat_map(|value| value.as_bytes().split(|byte| *byte == b';'))
             .map(|cookie| String::from_utf8_lossy(cookie.trim_ascii()).into_owned())
             .collect();
+
         let mut add = |name: &str, value: Json| event[name] = value;
         if !cookies.is_empty() {
             add("cookies", cookies.into());
@@ -132,6 +136,7 @@ impl RequestInfo<'_> {
             (None, proxy) => ("/{proxy+}", json!({"proxy": proxy})),
         };
         let parameters = query(uri.query(), decode);
+
         json!({
             "resource": resource,
             "path": path,
@@ -178,6 +183,7 @@ impl RequestInfo<'_> {
             "body": self.body.as_deref().unwrap_or_default(),
             "isBase64Encoded": self.is_base64,
         });
+
         // AWS's load balancers have no path parameters, so these fields follow REST APIs.
         if let Some(resource) = self.resource() {
             event["resource"] = resource.into();

@@ -88,6 +88,7 @@ fn from_result(
         Err(error) if looks_like_response(&result) => return Err(InvalidResponse::Json(error)),
         _ => Response::new(ResponseBody::Full(result)),
     };
+
     response
         .headers_mut()
         .entry(header::CONTENT_TYPE)
@@ -108,6 +109,7 @@ fn replace_lone_surrogates(json: &[u8]) -> Cow<'_, [u8]> {
         let digits = json.get(at..at + 6)?.strip_prefix(b"\\u")?;
         u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
     };
+
     let mut whole = Cow::Borrowed(json);
     let mut at = 0;
     while let Some(found) = json[at..].iter().position(|byte| *byte == b'\\') {
@@ -139,6 +141,7 @@ fn from_stream(
             .insert(header::CONTENT_TYPE, content_type);
         return Ok(response);
     };
+
     let head: Map<String, Json> = serde_json::from_slice(&head).map_err(InvalidResponse::Head)?;
     let mut response = from_head(format, &head, body)?;
     let bytes = HeaderValue::from_static("application/octet-stream");
@@ -172,6 +175,7 @@ fn from_head(
         *response.status_mut() =
             status_code(status).ok_or_else(|| InvalidResponse::Status(status.clone()))?;
     }
+
     let headers = response.headers_mut();
     for (name, value) in fields(head, "headers") {
         insert(headers, name, value, false)?;
@@ -192,6 +196,7 @@ fn from_head(
             }
         }
     }
+
     RESERVED_HEADERS
         .iter()
         .for_each(|name| _ = headers.remove(name));
@@ -230,11 +235,13 @@ fn insert(
     if value.is_null() {
         return Ok(());
     }
+
     let text = value
         .as_str()
         .map_or_else(|| value.to_string(), str::to_owned);
     let header = HeaderName::from_bytes(name.as_bytes()).map_err(|_| fault())?;
     let value = HeaderValue::from_bytes(text.as_bytes()).map_err(|_| fault())?;
+
     // Append cookies instead of replacing them: to send several through a single-value header map,
     // libraries vary the name's case (`Set-Cookie`, `sEt-cookie`).
     let is_cookie = header == header::SET_COOKIE;
@@ -246,6 +253,7 @@ fn insert(
     } else {
         headers.insert(header, value);
     }
+
     // `HeaderMap` panics when it is full, and the search for duplicate cookies is linear.
     if headers.len() > FIELDS_MAX {
         return Err(InvalidResponse::TooManyHeaders);

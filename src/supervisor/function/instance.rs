@@ -74,14 +74,17 @@ impl FunctionInstance {
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut FunctionState) -> T) -> T {
         let mut state = self.state.borrow_mut();
         let result = change(&mut state);
+
         if state.pending_polls > 0 && !state.extensions.iter().any(Extension::is_busy) {
             state.after_response = None;
         }
+
         let is_idle = self.log.telemetry.is_idle() && state.is_idle(self.settings.concurrency);
         if self.settings.freeze && is_idle {
             state.signal_all(Signal::STOP);
             state.is_frozen = true;
         }
+
         drop(state);
         self.changed.notify_waiters();
         result
@@ -152,10 +155,12 @@ impl FunctionInstance {
             state.pending_polls += 1;
             Some(state.generation)
         })?;
+
         let _poll_guard = PollGuard {
             instance: self,
             generation,
         };
+
         let take = |state: &mut FunctionState| {
             let is_busy = is_serial && state.extensions.iter().any(Extension::is_busy);
             if state.generation != generation || state.is_shutting_down || is_busy {
@@ -166,6 +171,7 @@ impl FunctionInstance {
             if state.waiting.is_empty() || state.runtime.as_ref().is_none_or(has_ended) {
                 return None;
             }
+
             let now = clock::now();
             let is_wanted = |invocation: &Invocation| {
                 !invocation.reply.is_closed()
@@ -173,6 +179,7 @@ impl FunctionInstance {
             };
             std::iter::from_fn(|| state.waiting.pop_front()).find(is_wanted)
         };
+
         let invocation = self.until(take).await;
         Some(self.begin(invocation))
     }
@@ -189,10 +196,12 @@ impl FunctionInstance {
             reply,
             in_progress,
         } = invocation;
+
         let started = clock::now();
         let limit = Duration::from_millis(self.settings.timeout_ms);
         let limit = expires.map_or(limit, |expires| limit.min(expires - started));
         let deadline = Timestamp(Timestamp::now().0 + limit.as_millis() as u64);
+
         // Borrow the state directly: `update` would freeze the function, which appears idle until
         // this invocation is recorded as running.
         let mut state = self.state.borrow_mut();
@@ -205,16 +214,19 @@ impl FunctionInstance {
         }
         let generation = state.generation;
         drop(state);
+
         let instance = Rc::clone(self);
         let timed = id.clone();
         let timer = tokio::task::spawn_local(async move {
             tokio::time::sleep(limit).await;
             instance.time_out(&timed, limit, generation);
         });
+
         self.log.start(&id);
         self.log
             .telemetry
             .platform("start", || json!({"requestId": id, "version": "$LATEST"}));
+
         self.update(|state| {
             if let Some(runtime) = &mut state.runtime {
                 runtime.had_event = true;
@@ -234,6 +246,7 @@ impl FunctionInstance {
             };
             state.running.insert(id.clone(), running);
         });
+
         InvocationEvent {
             id,
             json,
@@ -265,6 +278,7 @@ impl FunctionInstance {
         let Some((event, init)) = found else {
             return false;
         };
+
         if self.settings.concurrency <= 1 {
             self.update(|state| {
                 state.last_timer = Some(event.timer);
@@ -274,6 +288,7 @@ impl FunctionInstance {
             // A poll cannot be attributed to one of several invocations, so each ends here.
             event.timer.abort();
         }
+
         let finished = FinishedInvocation {
             id: id.to_owned(),
             duration: clock::now() - event.started,
@@ -283,6 +298,7 @@ impl FunctionInstance {
                 InvocationOutcome::Result(_) | InvocationOutcome::Stream { .. } => None,
             },
         };
+
         let reply = |log| {
             // The receiver may have been dropped.
             _ = event
@@ -307,6 +323,7 @@ impl FunctionInstance {
         if let Some(runtime) = &self.state.borrow().runtime {
             runtime.log.catch_up();
         }
+
         let FinishedInvocation {
             id,
             duration,
@@ -318,10 +335,12 @@ impl FunctionInstance {
             Some(error) if error.kind == "Sandbox.Timedout" => "timeout",
             Some(_) => "error",
         };
+
         if let Some(error) = error {
             let line = format!("{}: {}\n", error.kind, error.message);
             self.log.write(line.as_bytes());
         }
+
         let report = InvocationReport {
             id,
             duration: *duration,
@@ -331,6 +350,7 @@ impl FunctionInstance {
             status,
         };
         self.log.write(report.lines().as_bytes());
+
         let ms = duration.as_secs_f64() * 1000.0;
         let telemetry = &self.log.telemetry;
         telemetry.platform(
@@ -350,9 +370,11 @@ impl FunctionInstance {
         let seconds = limit.as_secs_f64();
         let message = format!("RequestId: {id} Error: Task timed out after {seconds:.2} seconds");
         let error = FunctionError::new("Sandbox.Timedout", message);
+
         // Measure memory usage now, because the process is killed before the report is written.
         self.update(FunctionState::measure_memory);
         let has_run = self.finish(id, InvocationOutcome::Error(error));
+
         self.update(|state| {
             state.after_response = None;
             if has_run {
@@ -360,6 +382,7 @@ impl FunctionInstance {
             } else {
                 state.extensions.iter_mut().for_each(|extension| extension.give_up(id));
             }
+
             let is_stuck = !has_run && state.generation == generation && state.pending_polls == 0;
             if is_stuck {
                 log::note("terminating the function: timed out waiting for the runtime to request the next invocation");

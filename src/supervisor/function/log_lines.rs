@@ -99,6 +99,7 @@ impl ProcessLog {
             };
             self.write(stream, &buffer[..count]);
         }
+
         for stream in [Stream::Stdout, Stream::Stderr] {
             if self.is_open[index(stream)].get() {
                 self.write(stream, b"\n");
@@ -111,6 +112,7 @@ impl ProcessLog {
         if let Some(last) = text.last() {
             self.is_open[index(stream)].set(*last != b'\n');
         }
+
         let partial = &mut self.partial[index(stream)].borrow_mut();
         let text = whole_lines(partial, text, bytes.len() == CHUNK);
         if text.is_empty() {
@@ -131,6 +133,7 @@ fn whole_lines(partial: &mut Vec<u8>, text: Vec<u8>, is_full_read: bool) -> Vec<
     if partial.is_empty() && !is_full_read {
         return text;
     }
+
     let end = match text.iter().rposition(|byte| *byte == b'\n') {
         Some(at) => partial.len() + at + 1,
         None if partial.len() >= LINE_MAX => partial.len(),
@@ -139,6 +142,7 @@ fn whole_lines(partial: &mut Vec<u8>, text: Vec<u8>, is_full_read: bool) -> Vec<
             return Vec::new();
         }
     };
+
     partial.extend(text);
     let rest = partial.split_off(end);
     std::mem::replace(partial, rest)
@@ -183,6 +187,7 @@ impl InvocationReport<'_> {
              Memory Size: {memory_size} MB\tMax Memory Used: {memory_used} MB\t",
             ms.ceil(),
         );
+
         if let Some(init) = self.init {
             text += &format!("Init Duration: {:.2} ms\t", init.as_secs_f64() * 1000.0);
         }

@@ -66,6 +66,7 @@ async fn handle_request(
                 runtime.init_error = Some(error);
                 Some(runtime.group)
             });
+
             if let Some(group) = is_starting {
                 tokio::task::spawn_local(async move {
                     tokio::time::sleep(INIT_ERROR_EXIT_MAX).await;
@@ -115,6 +116,7 @@ async fn next(instance: &Rc<FunctionInstance>) -> Response<ResponseBody> {
         trace,
         client_context,
     } = event;
+
     let mut response = json_response(StatusCode::OK, json);
     let texts = [
         ("lambda-runtime-aws-request-id", id),
@@ -128,6 +130,7 @@ async fn next(instance: &Rc<FunctionInstance>) -> Response<ResponseBody> {
             headers.insert(name, value);
         }
     }
+
     // Omit the header if unset; some clients fail on an empty value.
     if let Some(context) = client_context {
         headers.insert("lambda-runtime-client-context", context);
@@ -148,6 +151,7 @@ async fn response(
         || content_type
             .as_ref()
             .is_some_and(|kind| kind == stream::PRELUDE_CONTENT_TYPE);
+
     let is_known = if is_stream {
         let content_type =
             content_type.unwrap_or(HeaderValue::from_static("application/octet-stream"));
@@ -163,6 +167,7 @@ async fn response(
         };
         instance.finish(id, InvocationOutcome::Result(result))
     };
+
     Ok(if is_known {
         accepted()
     } else {
@@ -191,6 +196,7 @@ async fn register(
     struct Registration {
         events: Vec<String>,
     }
+
     let json = collect(body, BODY_MAX).await?.unwrap_or_default();
     let registration: Registration = serde_json::from_slice(&json).unwrap_or_default();
     let Some(name) = text_of(headers, "lambda-extension-name") else {
@@ -201,6 +207,7 @@ async fn register(
             text,
         ));
     };
+
     let id = extensions::register(instance, name, &registration.events);
     let function_info = json!({
         "functionName": instance.settings.name, "functionVersion": "$LATEST",

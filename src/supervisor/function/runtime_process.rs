@@ -45,17 +45,20 @@ pub(super) async fn keep_running(
                 reason: format!("cannot start {}: {error}", command[0].display()),
             }),
         };
+
         is_restart = true;
         Rc::clone(&reaper).end_orphans();
         if instance.update(|state| state.is_shutting_down) {
             return;
         }
+
         if let Ok(false) = result {
             // The runtime process exited without handling an event. Restart it on demand to avoid a
             // crash loop.
             instance.until(FunctionInstance::has_waiting).await;
         }
     }
+
     if let Err(FatalError { exit_code, reason }) = result {
         instance.fail(exit_code, reason);
     }
@@ -94,6 +97,7 @@ async fn monitor(
             init_error: None,
         }))
     });
+
     let watched = Rc::clone(instance);
     let limit = RESTART_INIT_TIMEOUT + Duration::from_millis(instance.settings.timeout_ms);
     let watch = tokio::task::spawn_local(async move {
@@ -102,19 +106,23 @@ async fn monitor(
             group.signal(Signal::KILL);
         }
     });
+
     let code = tokio::select! {
         code = process.ended => code.unwrap_or_default(),
         () = log.copy() => 0,
     };
+
     watch.abort();
     log.catch_up();
     group.signal(Signal::KILL);
+
     let (runtime, events) = instance.update(|state| state.set_runtime(None));
     for id in events {
         let message = format!("RequestId: {id} Error: {}", exit_text(code));
         let error = FunctionError::new("Runtime.ExitError", message);
         instance.finish(&id, InvocationOutcome::Error(error));
     }
+
     match runtime {
         Some(runtime) if runtime.has_polled => Ok(runtime.had_event),
         runtime => {

@@ -23,10 +23,12 @@ impl FunctionInstance {
             (state.running.is_empty() && !works_on).then_some(())
         })
         .await;
+
         let (has_extensions, has_external) = self.update(|state| {
             state.thaw();
             (!state.extensions.is_empty(), !state.external.is_empty())
         });
+
         if has_extensions {
             self.update(|state| {
                 if let Some(runtime) = &state.runtime {
@@ -41,6 +43,7 @@ impl FunctionInstance {
             let ended = self.until(|state| state.runtime.is_none().then_some(()));
             _ = tokio::time::timeout(limit, ended).await;
         }
+
         if has_external {
             let deadline = Timestamp(Timestamp::now().0 + EXTENSION_GRACE.as_millis() as u64);
             self.update(|state| {

@@ -33,6 +33,7 @@ pub(super) async fn forward(
     let Some((reply, is_http)) = instance.stream(id) else {
         return false;
     };
+
     let (parts, response_body) = ResponseBody::parts();
     let has_head = is_http && content_type == PRELUDE_CONTENT_TYPE;
     let mut reply = Some(reply);
@@ -43,6 +44,7 @@ pub(super) async fn forward(
         } else {
             (None, Bytes::new())
         };
+
         // The function continues even if the receiver was dropped.
         let outcome = InvocationOutcome::Stream {
             content_type,
@@ -50,6 +52,7 @@ pub(super) async fn forward(
             body: response_body,
         };
         send(reply.take(), outcome);
+
         if !rest.is_empty() {
             _ = parts.send(BodyChunk::Data(rest)).await;
         }
@@ -61,11 +64,13 @@ pub(super) async fn forward(
         }
         Ok::<(), FunctionError>(())
     };
+
     let result = tokio::select! {
         result = transfer => Some(result),
         // The invocation timed out or its process exited.
         () = instance.finished(id) => None,
     };
+
     // Send an error if no response has been sent yet. Otherwise the node would retry an event that
     // the function already received.
     let error = match &result {
@@ -73,6 +78,7 @@ pub(super) async fn forward(
         Some(Ok(())) | None => broken(),
     };
     send(reply, InvocationOutcome::Error(error));
+
     let Some(result) = result else { return false };
     let outcome = match result {
         Ok(()) => {
@@ -96,6 +102,7 @@ async fn read_head(body: &mut Incoming) -> Result<(Bytes, Bytes), FunctionError>
         let Ok(data) = frame.map_err(|_| broken())?.into_data() else {
             continue;
         };
+
         let from = read.len().saturating_sub(PRELUDE_DELIMITER.len() - 1);
         read.extend_from_slice(&data);
         let end = read[from..]
@@ -109,6 +116,7 @@ async fn read_head(body: &mut Incoming) -> Result<(Bytes, Bytes), FunctionError>
             break;
         }
     }
+
     let message =
         "the response stream is missing the delimiter (eight null bytes) after the metadata"
             .to_owned();

@@ -85,6 +85,7 @@ impl Telemetry {
         if uri.scheme_str() != Some("http") {
             return Err(SubscribeError::NotHttp);
         }
+
         let mut subscribers = self.0.borrow_mut();
         // Replace any subscription from a previous runtime process and stop its task.
         let earlier = subscribers.extract_if(.., |subscriber| subscriber.uri == uri);
@@ -92,6 +93,7 @@ impl Telemetry {
         if subscribers.len() >= SUBSCRIBERS_MAX {
             return Err(SubscribeError::TooMany);
         }
+
         let subscriber = Rc::new(Subscriber {
             // Destination hostnames resolve to localhost, both on AWS and in containers.
             address: (Ipv4Addr::LOCALHOST, uri.port_u16().unwrap_or(80)).into(),
@@ -173,6 +175,7 @@ impl Subscriber {
                 self.added.notified().await;
                 continue;
             }
+
             self.is_sending.set(true);
             // Delivery is best effort, as on AWS.
             _ = tokio::time::timeout(DELIVERY_TIMEOUT, self.post(Json::from(records).to_string()))
@@ -188,6 +191,7 @@ impl Subscriber {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(Bytes::from(records)))
             .ok()?;
+
         tokio::select! {
             _ = connection => None,
             answer = sender.send_request(request) => answer.ok().map(drop),

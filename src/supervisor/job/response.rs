@@ -132,6 +132,7 @@ impl ResponseWriter {
             }),
             reason: TailBuffer::new(REASON_MAX),
         };
+
         if let ResponseMode::Trailers | ResponseMode::Frames = mode {
             let kind = if mode == ResponseMode::Frames {
                 MULTIPLEXED_CONTENT_TYPE
@@ -183,6 +184,7 @@ impl ResponseWriter {
             self.send(Bytes::copy_from_slice(bytes)).await;
             return;
         }
+
         self.output.push(bytes);
         if self.mode != ResponseMode::Result && self.output.len() > BUFFERED_OUTPUT_MAX {
             let output = self.output.take();
@@ -213,6 +215,7 @@ impl ResponseWriter {
             _ => (StatusCode::INTERNAL_SERVER_ERROR, self.reason.take_lines()),
         };
         let result = JobResult { status, code, body };
+
         if self.head.is_none() {
             if self.mode == ResponseMode::Frames {
                 self.send(frame(EXIT_FRAME, code.to_string().as_bytes()))
@@ -227,6 +230,7 @@ impl ResponseWriter {
             }
             return result.kept();
         }
+
         let mut reply = result.clone();
         if self.mode == ResponseMode::Client && code != 0 {
             reply.body = Bytes::new();
