@@ -44,6 +44,7 @@ impl CascadeDeletes {
             let Some((component, restores)) = definitions.restore(key) else {
                 continue;
             };
+
             if self.0.len() == RETAINED_MAX {
                 self.0.pop_front();
             }
@@ -66,6 +67,7 @@ impl CascadeDeletes {
                     && siblings.any(|other| other.row.is_none() && other.dot == removed.by)
             })
         };
+
         let (back, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.0)
             .into_iter()
             .partition(has_survived);

@@ -52,6 +52,7 @@ impl Edit {
 
         let change = Change::of_writes(definitions, &outcome.writes)?;
         change.check(&outcome.principal, now)?;
+
         // The last row gives the outcome its version.
         let records = change.record_owners(&outcome.principal)?;
         outcome.writes.splice(..0, records);

@@ -81,6 +81,7 @@ impl Definitions {
         let Some(name) = self.project_using(volume) else {
             return jobs;
         };
+
         // An empty cache is no reason to repeat what was done to the database.
         let is_concerned = |name: &ComponentName| {
             self.wants_snapshots(volume)
@@ -95,6 +96,7 @@ impl Definitions {
         let is_job = |name: &&ComponentName| component(name).is_some_and(|it| it.kind == Kind::Job);
         let is_completed =
             |name: &&ComponentName| component(name).is_some_and(|it| it.is_completed());
+
         for later in self.projects[name].releases() {
             if release.is_some_and(|it| it.id == later.id) {
                 return jobs;
@@ -104,6 +106,7 @@ impl Definitions {
                 jobs.extend(later.put.iter().filter(is_completed).cloned());
             }
         }
+
         // The data is older than the history.
         if let Some(current) = self.current_content(name)
             && self.projects[name].halted().is_none()
@@ -177,6 +180,7 @@ impl Recovery {
             .iter()
             .map(|job| overrides::rerun(definitions, job, now))
             .collect();
+
         for (volume, data) in &self.rewound {
             let rewind = Some(Rewind {
                 epoch,
@@ -186,6 +190,7 @@ impl Recovery {
             let edit = snapshots::update([volume.clone()], move |_, it, _| it.rewind = rewind);
             writes.extend(edit.check(definitions, now)?.writes.into_iter().map(Ok));
         }
+
         if let Some((project, sources)) = &self.clones {
             for (volume, source) in sources {
                 let owner = Owner {

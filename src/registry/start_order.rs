@@ -45,6 +45,7 @@ impl Definitions {
             let Some(entry) = self.component(next) else {
                 continue;
             };
+
             let dependency = &entry.value;
             let is_awaited = match dependency.kind {
                 Kind::Service => true,
@@ -53,6 +54,7 @@ impl Definitions {
                 }
                 Kind::Job | Kind::Function => false,
             };
+
             if !is_awaited || dependency.is_completed() {
                 if seen.insert(next) {
                     pending.extend(self.dependencies(next).into_iter().flatten());
@@ -71,6 +73,7 @@ impl Definitions {
         let Some(project) = service.and_then(|it| it.value.locality().project()) else {
             return Vec::new();
         };
+
         let declared = self.all_dependencies(name);
         let mut others = Vec::new();
         for other in self.colocated_services(project) {
@@ -92,6 +95,7 @@ impl Definitions {
             let (Some(target), Stage::Rolling) = (target, &release.stage) else {
                 return false;
             };
+
             let is_undo = release.undo_to.is_some();
             names.difference(&release.put).any(|name| {
                 let mut stops = target.plan.forward.components(Operation::Stop);

@@ -39,6 +39,7 @@ fn clients<T: Ord + Clone>(
         .map(|name| reachable(name, &depends_on))
         .collect();
     let used: Vec<_> = running.iter().map(|name| reachable(name, both)).collect();
+
     let precedes = |client: usize, server: usize| {
         declared[client].contains(&running[server])
             || (used[client].contains(&running[server]) && !used[server].contains(&running[client]))

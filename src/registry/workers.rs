@@ -35,6 +35,7 @@ pub fn checked(
              event sources first: `maelctl es rm {sources}`"
         )));
     }
+
     let before = definitions.component(&new.name);
     let was_worker = before.is_some_and(|before| before.value.kind == Kind::Worker);
     let stays = was_worker && !has_explicit_kind && sources.is_empty();

@@ -17,6 +17,7 @@ fn neighbors<'a>(
     if !caller.has_peers() {
         return BTreeSet::new();
     }
+
     let aliases = caller.network_aliases.iter();
     let networks: BTreeSet<_> = aliases.map(|alias| &alias.network).collect();
     networks
@@ -58,6 +59,7 @@ pub fn visible_names(
             names.entry(name).or_insert_with(|| member.clone());
         }
     }
+
     for link in &caller.network_links {
         if let Some(member) = names.get(&link.name).cloned() {
             names.insert(link.alias.clone(), member);
@@ -118,6 +120,7 @@ pub(super) fn check_invoke(
     {
         return Ok(());
     }
+
     Err(Denied {
         message: format!(
             "component {caller} may not invoke {function}, which is in another project"

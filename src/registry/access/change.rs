@@ -99,10 +99,12 @@ impl<'a> Change<'a> {
         }
         self.operated.extend(target.external_jobs().cloned());
         self.seeded.extend(target.seeds.keys().cloned());
+
         let current = self.before.projects.of(owner);
         let members = current.iter().flat_map(|row| &row.members.components);
         let affected = members.chain(target.components.keys());
         self.before.require_readable(affected)?;
+
         let present = current.iter().flat_map(|row| &row.members.settings);
         let wanted = target.members().settings;
         for name in present.chain(&wanted) {
@@ -115,6 +117,7 @@ impl<'a> Change<'a> {
                 self.settings.insert(key, wanted.contains(name));
             }
         }
+
         for (name, wanted) in &target.components {
             let new = self
                 .before

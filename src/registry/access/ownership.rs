@@ -125,6 +125,7 @@ impl Change<'_> {
             | Reference::Queue(_)
             | Reference::Route(_) => return None,
         };
+
         let mut projects = self.owners(reference).into_iter();
         (rivals.iter().all(|rival| before.owner_of(rival) == owner)
             && projects.all(|other| other == owner || before.privilege_of(other).is_none()))
@@ -143,6 +144,7 @@ impl Change<'_> {
         let Some(project) = self.project.as_ref().map(|name| name.as_str()) else {
             return BTreeSet::new();
         };
+
         let mut found = BTreeSet::new();
         for reference in self.new_references(project) {
             // A missing setting may become a secret.
@@ -178,6 +180,7 @@ impl Change<'_> {
                 }
                 Reference::Route(new) => format!("hostname:{}", new.host.as_deref().unwrap_or("*")),
             };
+
             match self.holder(&reference) {
                 Holder::Cluster(_) => _ = found.insert(what),
                 Holder::Projects(owners) => {
@@ -186,6 +189,7 @@ impl Change<'_> {
                 }
             }
         }
+
         for name in self.components.keys() {
             // Admins can read the old logs anyway.
             let reveals = !self.before.image_volumes.of(name).is_empty()
@@ -211,6 +215,7 @@ impl Change<'_> {
             if is_due {
                 records.insert(resource, Owner::new(project));
             }
+
             let old = || Some(&*self.before.component(name)?.value);
             let component = new.as_ref().or_else(old).into_iter();
             for reference in component.flat_map(|component| self.of_component(component)) {
@@ -223,6 +228,7 @@ impl Change<'_> {
                 }
             }
         }
+
         let records = records.iter();
         records
             .map(|(resource, owner)| owners::write(resource, Some(owner)))

@@ -136,10 +136,12 @@ impl Change<'_> {
         if self.settings.keys().any(|key| key.component.is_none()) {
             return Err(token.deny("change a shared setting", "add --component NAME"));
         }
+
         for project in self.projects() {
             token.may_change(self.before, project)?;
             self.check_references(Scope::Token(token), project)?;
         }
+
         for new in self.components.values().flatten() {
             if let Some(privilege) = new.privilege()
                 && !token.is_privileged
@@ -162,6 +164,7 @@ impl Change<'_> {
             Err(token.deny(&what, hint))
         };
         let is_outside = |owner: &str| token.may_change(before, owner).is_err();
+
         let owner = before.name_owner(name);
         if let Some(owner) = owner.filter(|owner| is_outside(owner)) {
             return deny(&format!("belongs to project {owner}"));
@@ -169,12 +172,14 @@ impl Change<'_> {
         if before.project_of(name) == project || covers(&token.only, name.as_str()) {
             return Ok(());
         }
+
         if !name.as_str().starts_with(&format!("{project}-")) {
             return deny(&format!("does not start with {project}-"));
         }
         if before.settings.own(name).next().is_some() {
             return deny("has settings that may be meant for another project");
         }
+
         // What refers to a name that the project has had before is meant for it.
         if owner.is_none()
             && let Some(other) = self.referrers(name).iter().find(|other| is_outside(other))
@@ -219,6 +224,7 @@ impl Change<'_> {
                     .keys()
                     .any(|name| name.as_str() == project)
         };
+
         for project in self.projects().into_iter().filter(|name| is_preview(name)) {
             let scope = Scope::Preview(project);
             for new in self.components.values().flatten() {
@@ -263,6 +269,7 @@ impl Change<'_> {
             let (project, Some(privilege)) = (self.project_of(&new.name), new.privilege()) else {
                 continue;
             };
+
             let ordinary = |project| self.before.ordinary_token(project, now);
             let of_project = match ordinary(project) {
                 Some(token)
@@ -273,12 +280,14 @@ impl Change<'_> {
                 }
                 _ => None,
             };
+
             // Until a component joins a project, its name is a project of its own.
             let earlier = self.before.project_of(&new.name);
             let of_name = match ordinary(earlier) {
                 Some(token) if earlier != project && self.is_prepared(&new.name) => Some(token),
                 _ => None,
             };
+
             let found = of_project
                 .zip(Some(project))
                 .or_else(|| of_name.zip(Some(earlier)));
@@ -315,6 +324,7 @@ impl Change<'_> {
         let has_leftovers = |new: &Component| {
             self.is_prepared(&new.name) || self.of_component(new).iter().any(exists)
         };
+
         let mut new = self.components.values().flatten();
         before.members(project).next().is_none()
             && !new.any(|component| is_ours(&component.name) && has_leftovers(component))
@@ -338,6 +348,7 @@ impl Change<'_> {
             .old_sources()
             .map(|it| (&it.component, self.of_source(it)));
         let is_name = |it: &Reference<'_>| matches!(it, Reference::Component(used) if used == name);
+
         components
             .chain(planned)
             .chain(sources)

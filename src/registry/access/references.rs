@@ -148,6 +148,7 @@ impl Scope<'_> {
             }
             Holder::Cluster(reason) => return deny(reason),
         };
+
         // These further rules do not apply to admins.
         match *reference {
             Reference::Volume { name, .. } | Reference::Network { name, .. }
@@ -190,6 +191,7 @@ impl Scope<'_> {
             }
             Reference::Component(_) | Reference::Setting { .. } | Reference::Queue(_) => {}
         }
+
         let is_outside = |owner: &&str| match self {
             Self::Token(token) => token.may_change(before, owner).is_err(),
             Self::Preview(name) => *owner != name,
@@ -297,12 +299,14 @@ impl Change<'_> {
         let mut wanted: Vec<_> = components
             .flat_map(|component| self.of_component(component))
             .collect();
+
         let new_sources = self
             .sources
             .values()
             .flatten()
             .filter(|source| is_ours(&source.component));
         wanted.extend(new_sources.flat_map(|source| self.of_source(source)));
+
         // A release changes the settings before the sources, and its author can stall it in between.
         let remaining = sources
             .iter()
@@ -338,6 +342,7 @@ impl Change<'_> {
                 is_written: !volume.read_only || volume.seed.is_some(),
             })
             .collect();
+
         all.extend(
             component
                 .network_aliases
@@ -347,6 +352,7 @@ impl Change<'_> {
                     alias: &alias.name,
                 }),
         );
+
         let used = component.uses.iter().chain(&component.peers);
         let callees = used
             .map(|dependency| &dependency.component)
@@ -358,6 +364,7 @@ impl Change<'_> {
                 .map(Reference::Component),
         );
         all.extend(host_ports(component).map(Reference::Port));
+
         let settings = component
             .cfg
             .iter()
@@ -375,6 +382,7 @@ impl Change<'_> {
             .map(|name| Reference::Setting { name, queue })
             .collect();
         all.extend(source.dependency().map(Reference::Component));
+
         all.extend(match &source.trigger {
             Trigger::Http(http) => Some(Reference::Route(http)),
             Trigger::Tcp(tcp) => tcp.listen.map(|port| Reference::Port(port.get())),

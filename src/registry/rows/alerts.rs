@@ -59,6 +59,7 @@ pub fn put(name: AlertName, row: Row, expect: WritePrecondition) -> Edit {
                 "a cluster can have at most {ALERTS_MAX} alerts; remove one with `maelctl alert rm`"
             )));
         }
+
         let write = AlertRows::write_if(&name, Some(row), expect)?;
         Ok(EditOutcome {
             created,

@@ -69,6 +69,7 @@ pub fn remove(name: String) -> Edit {
                 all.keys().map(String::as_str),
             ));
         }
+
         let write = CertificateRows::write(&name, None)?;
         Ok(EditOutcome::of([write]).logged(audit(EventKind::Removed, &name, "removed")))
     })
@@ -85,6 +86,7 @@ pub fn save(
         if definitions.certificates.0.get(&name) != before.as_ref() {
             return Err(EditError::Conflict);
         }
+
         let edit_outcome =
             EditOutcome::of([CertificateRows::write(&name, after.as_ref().map(json_row))?]);
         let before = before.unwrap_or_default();
@@ -93,6 +95,7 @@ pub fn save(
         let issued = after
             .certificate
             .filter(|certificate| Some(certificate) != before.certificate.as_ref());
+
         Ok(match (issued, new) {
             (Some(certificate), _) => {
                 let text = format!(

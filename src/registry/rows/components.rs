@@ -53,6 +53,7 @@ impl Rows for ComponentRows {
         definitions
             .node_bindings
             .set_mounts(&name, before.1, after.1);
+
         let Self(all, networks) = &mut definitions.components;
         for alias in all.get(&name).into_iter().flat_map(|old| &old.aliases) {
             if let Some(members) = networks.get_mut(&alias.network) {
@@ -62,6 +63,7 @@ impl Rows for ComponentRows {
                 }
             }
         }
+
         for alias in lazy.iter().flat_map(|new| &new.aliases) {
             networks
                 .entry(alias.network.clone())
@@ -144,6 +146,7 @@ impl LazyComponent {
         let summary = serde_json::from_slice::<ComponentSummary>(&row.bytes).unwrap_or_default();
         let publishes_ports = !summary.publish.is_empty();
         let is_kept = publishes_ports || summary.kind == "worker" || summary.instances.global;
+
         let uses = summary.cfg.iter();
         let mut constraints = summary
             .constraints
@@ -152,6 +155,7 @@ impl LazyComponent {
         let volumes = summary.volumes.iter();
         let named = volumes.filter(|volume| volume["type"] == "volume");
         let mounts = named.filter_map(|volume| volume["source"].as_str());
+
         Some(Self {
             register: register.clone(),
             has_minimum: summary.instances.min.map_or(is_kept, |min| min > 0)

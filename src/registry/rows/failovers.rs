@@ -100,6 +100,7 @@ impl Definitions {
         let mut named = group.volumes.clone();
         named.extend(lease.iter().flat_map(|it| it.volumes.clone()));
         let epochs = volume_restores::epochs(self, &named).into_iter();
+
         let diverged = named.iter().filter_map(|volume| {
             let last = self.volume_moves.get(volume)?;
             let point = last.failover_point.clone()?;
@@ -114,6 +115,7 @@ impl Definitions {
                 Workload::Image(image) => Some(image.resolved_reference()),
                 Workload::Command(_) => None,
             });
+
         Facts {
             lease: self.failover_lease(project),
             state,
@@ -154,6 +156,7 @@ impl Definitions {
         if project.release.is_open() {
             return Some("a release is in progress".to_owned());
         }
+
         let members = &project.members.components;
         for volume in volumes {
             if self.is_moving(volume) {
@@ -166,6 +169,7 @@ impl Definitions {
                 return Some(format!("volume {volume} is shared with {other}"));
             }
         }
+
         self.project_components(name)
             .find_map(|it| obstacles(it).into_iter().next())
     }
@@ -190,6 +194,7 @@ pub fn publish(project: ProjectName, offer: Offer) -> Edit {
         if offer.terms.offered().is_some() && offer.epochs.keys().any(has_left) {
             return Err(EditError::Conflict);
         }
+
         let state = FailoverState {
             offer: Some(offer),
             claim: 0,

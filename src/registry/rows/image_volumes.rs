@@ -63,6 +63,7 @@ pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
              to one instance unless a maximum instance count (`max`) is set",
             paths.join(", ")
         );
+
         let known = definitions.image_volumes.of(&name);
         let is_new = |target: &String| known.iter().all(|volume| volume.target != *target);
         let new: Vec<Volume> = volumes
@@ -73,6 +74,7 @@ pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
         if new.is_empty() {
             return Ok(EditOutcome::default());
         }
+
         let all = [known, &new].concat();
         let mut writes = Vec::new();
         // Bind in the same edit, or the component would start on an arbitrary node first.
@@ -87,6 +89,7 @@ pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
                 writes = definitions.node_bindings.replaced(&name, &binding)?;
             }
         }
+
         writes.push(write(&name, all.iter())?);
         Ok(EditOutcome::of(writes).logged(AuditEntry::put(definitions, &name, text)))
     })
@@ -98,11 +101,13 @@ pub fn forget(volume: String, node: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let mut writes = definitions.node_bindings.without(&volume, node)?;
         writes.extend(definitions.volume_moves.without(&volume)?);
+
         let all = &definitions.image_volumes;
         for (name, _) in all.iter().filter(|(_, mount)| mount.source == volume) {
             let others = all.of(name).iter().filter(|mount| mount.source != volume);
             writes.push(write(name, others)?);
         }
+
         if let Some(mut owner) = definitions.owners.of_volume(&volume).cloned() {
             // The next volume of this name is no clone, and so must not be refreshed.
             owner.clone_of = None;

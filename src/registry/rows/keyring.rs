@@ -66,6 +66,7 @@ pub fn demote(registry: &mut Registry, own: [u8; 32], now: Wall) -> Result<Vec<C
     let Some(row) = stored.and_then(|stored| demoted(own, &stored)) else {
         return Ok(Vec::new());
     };
+
     let write = KeyringRows::write(&ROW.to_owned(), Some(json_row(&row)))?;
     Ok(registry.write(vec![write], now)?.changed)
 }

@@ -63,9 +63,11 @@ pub fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBinding) -> 
             // Lost the race to another node, or the definition changed.
             return Ok(EditOutcome::default());
         }
+
         let mut writes = volume_claims::follow(definitions, component, binding.node)?;
         writes.extend(definitions.node_bindings.replaced(&name, &binding)?);
         let edit_outcome = EditOutcome::of(writes);
+
         let text = match from {
             // No audit entry: the user chose this node with a constraint.
             _ if !binding.locates_data() => return Ok(edit_outcome),
@@ -167,6 +169,7 @@ impl NodeBindingRows {
         let before = old_binding.iter().flat_map(|binding| &binding.volumes);
         let after = binding.iter().flat_map(|binding| &binding.volumes);
         super::reindex(&mut self.having, &name, before.clone(), after.clone());
+
         let mounting = before
             .chain(after)
             .filter_map(|volume| self.mounting.get(volume));
@@ -275,6 +278,7 @@ impl NodeBindingRows {
         if component.volumes.is_empty() || component.named_node().is_some() {
             return None;
         }
+
         let volumes = component.named_volumes();
         let having = volumes.filter_map(|volume| self.having.get(&volume.source));
         let node_bindings = having.flatten().filter_map(|name| self.all.get(name));

@@ -58,6 +58,7 @@ pub fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
             .map(|name| format!("name {name}"))
             .chain(labels)
             .collect();
+
         let mut all = definitions
             .node_labels
             .0
@@ -66,6 +67,7 @@ pub fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
             .unwrap_or_default();
         all.name = change.name.or(all.name);
         all.labels.extend(change.labels);
+
         let entry = AuditEntry::new(
             EventKind::Put,
             Subject::Node(name),

@@ -121,6 +121,7 @@ pub fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: bool) -
             let problem = format!("node {node} was removed from the cluster");
             return Err(EditError::Rejected(problem));
         }
+
         let (kind, text) = match mode {
             NodeMode::Draining if keeps_bound => (
                 EventKind::Drain,

@@ -101,6 +101,7 @@ impl Definitions {
         let Some(row) = self.observations.0.get(&component.name) else {
             return 0;
         };
+
         let current = self.fingerprint(component);
         let count = row
             .completed
@@ -128,6 +129,7 @@ pub fn complete(id: InstanceId, fingerprint: String) -> Edit {
         if !definitions.awaits_completion(&name, &fingerprint) {
             return Ok(EditOutcome::default());
         }
+
         // Earlier revisions stay completed, so that a rollback does not repeat an old migration.
         let history = definitions.revisions(&name).unwrap_or_default();
         let write = definitions.observations.update(&name, |row| {

@@ -152,12 +152,14 @@ pub fn configure(config: Option<OffsiteConfig>) -> Edit {
             &RowName::Config,
             config.as_ref().map(json_row),
         )?];
+
         let both = definitions.offsite.config.as_ref().zip(config.as_ref());
         if both.is_none_or(|(old, new)| old.repository_id != new.repository_id) {
             let edit =
                 update_replicas(|all| all.retain(|replica| replica.location != Location::Offsite));
             writes.extend(edit.check(definitions, now)?.writes);
         }
+
         let (kind, text) = if config.is_some() {
             (EventKind::Put, "configured")
         } else {
@@ -179,6 +181,7 @@ pub fn update_status(
             let reason = "the off-site backup was reconfigured in the meantime";
             return Err(EditError::Rejected(reason.to_owned()));
         }
+
         change(&mut status, now);
         let write = OffsiteRows::write(&RowName::Status, Some(json_row(&status)))?;
         Ok(EditOutcome::of([write]))

@@ -68,11 +68,13 @@ pub fn stop(name: ComponentName, is_stopped: bool) -> Edit {
         if overrides.is_stopped == is_stopped && !runs_again {
             return Ok(EditOutcome::default());
         }
+
         let (kind, text) = if is_stopped {
             (EventKind::Disabled, "stopped until manually started")
         } else {
             (EventKind::Enabled, "started")
         };
+
         let mut writes = vec![write(&name, overrides.stop(is_stopped))?];
         if runs_again {
             let fingerprint = definitions.fingerprint(component);
@@ -99,6 +101,7 @@ pub(crate) fn rerun(
             .observations
             .reset_completions(name, &fingerprint);
     }
+
     let mut overrides = definitions.overrides.of(name);
     overrides.rerun = Some(Rerun {
         requested: now,
@@ -114,6 +117,7 @@ pub fn end_rerun(name: ComponentName, run: Rerun, result: Result<(), String>) ->
         if overrides.rerun.take() != Some(run) {
             return Ok(EditOutcome::default());
         }
+
         let (kind, text) = match result {
             Ok(()) => (
                 EventKind::Action,

@@ -102,6 +102,7 @@ pub fn inherit(volume: String, source: String) -> Edit {
         if definitions.has_data(&volume) || !definitions.users(&volume).is_empty() {
             return Ok(EditOutcome::default());
         }
+
         // An image volume has no row.
         let project = match definitions.owners.of_volume(&source) {
             Some(owner) => Some(&*owner.project),

@@ -105,6 +105,7 @@ impl Definitions {
             });
             nodes.extend(others.filter_map(|other| Some(other.home.as_ref()?.node)));
         }
+
         let endpoints = members.iter().flat_map(|member| &member.network_options);
         for entry in endpoints.flat_map(|endpoint| &endpoint.network.subnets) {
             let others = self.components().map(|other| &other.value).filter(|other| {
@@ -127,6 +128,7 @@ impl Definitions {
             let number = u32::try_from(wanted.doc["host_number"].as_u64()?).ok()?;
             Some((name.clone(), number))
         });
+
         // A service gets another number if a static address takes its own.
         let current = self
             .colocated_services(project)
@@ -156,6 +158,7 @@ pub fn relocate(project: ProjectName, from: Option<NodeId>, to: NodeId, name: St
         if definitions.project_nodes.node(&project) != from {
             return Ok(EditOutcome::default());
         }
+
         let subject = Subject::Project(project.to_string());
         let text = format!("its direct services move to node {name}");
         let entry = AuditEntry::new(EventKind::Moved, subject, None, text);

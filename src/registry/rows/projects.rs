@@ -194,6 +194,7 @@ impl Definitions {
         let (None, ReleaseOwner::Component(name)) = (self.projects.of(owner), owner) else {
             return self.projects.of(owner).cloned();
         };
+
         let created = self.revisions(name)?.iter().next()?.at();
         let release = Release {
             stage: Stage::Done,
@@ -368,6 +369,7 @@ impl From<BeginRelease> for Edit {
             {
                 return Err(EditError::Conflict);
             }
+
             let release = &begin.release;
             let what = match release.undo_to {
                 Some(_) => " (rollback)",
@@ -397,6 +399,7 @@ impl BeginRelease {
                 definitions.history(&self.name),
                 definitions.project_state(&members, &[]),
             );
+
             let Release {
                 id, began, driver, ..
             } = self.release;
@@ -407,6 +410,7 @@ impl BeginRelease {
                 author: self.release.author,
                 ..Release::new(self.base.0.as_deref(), id, began, driver)
             };
+
             // The last write gives the edit its version.
             outcome.writes.splice(..0, self.writes(definitions)?);
             Ok(outcome)
@@ -442,6 +446,7 @@ impl BeginRelease {
         {
             return Err(EditError::Conflict);
         }
+
         let project = Project::begin(previous.as_deref(), release, members);
         let rows = |id: u64| {
             [ReleaseSide::Target, ReleaseSide::Before].map(|side| side.row_name(&name, id))
@@ -461,6 +466,7 @@ impl BeginRelease {
         let mut writes = old
             .map(|row| ReleaseRows::write(row, None))
             .collect::<Result<Vec<_>, _>>()?;
+
         if let Some(preview) = &target.preview {
             writes.push(preview.write(definitions)?);
         }
@@ -470,6 +476,7 @@ impl BeginRelease {
                 writes.push(project_nodes::write(project, *node, node_name)?);
             }
         }
+
         for (volume, update) in &target.policies {
             let old = definitions.snapshot_policies.get(volume);
             if let Some(write) = definitions.snapshot_policies.updated(volume, update)?
@@ -479,6 +486,7 @@ impl BeginRelease {
                 before.policies.insert(volume.clone(), new.diff(&old));
             }
         }
+
         let mut contents: Vec<_> = rows(project.release.id)
             .into_iter()
             .zip([&target, &before])
@@ -491,6 +499,7 @@ impl BeginRelease {
                 &before,
             ));
         }
+
         for (row_name, content) in contents {
             let row = json_row(content);
             if row.bytes.len() > ROW_MAX {
@@ -523,6 +532,7 @@ pub(super) fn failed_since(
     else {
         return Ok(None);
     };
+
     for release in std::iter::once(&mut row.release).chain(&mut row.history) {
         if release.stage == Stage::Done && release.began > since {
             release.stage = Stage::Failed(ReleaseFailure::of(name, problem));
@@ -554,6 +564,7 @@ impl ObservedRelease {
             };
             let found = definitions.projects.of(&name).filter(is_same);
             let mut project = Project::clone(found.ok_or(EditError::Conflict)?);
+
             let mut edit_outcome = edit
                 .map(|edit| edit.check(definitions, now))
                 .transpose()?
@@ -561,6 +572,7 @@ impl ObservedRelease {
             if matches!(project.release.stage, Stage::GoingBack(_)) {
                 edit_outcome.principal = Principal::Rollback;
             }
+
             change(definitions, &mut project);
             project.release.generation += u64::from(!edit_outcome.writes.is_empty());
             edit_outcome
@@ -634,6 +646,7 @@ impl ObservedRelease {
                 edit_outcome.writes.retain(|other| other.key != write.key);
                 edit_outcome.writes.push(write);
             }
+
             let present = definitions.member_settings(&name, &members);
             if present != wanted.settings
                 && let Some(write) = revisions::recorded(definitions, &name)?
@@ -644,6 +657,7 @@ impl ObservedRelease {
             {
                 edit_outcome.writes.push(write);
             }
+
             let names: BTreeSet<_> = present.keys().chain(wanted.settings.keys()).collect();
             for setting in names {
                 let row = wanted.settings.get(setting).map(|row| row.row());
@@ -671,11 +685,13 @@ impl ObservedRelease {
                 format!("release {number} was rolled back: {problem}"),
             ),
         };
+
         let mut edit_outcome = logged(Vec::new(), what, &self.name, text);
         // Alerts report failed rollouts by component.
         if let (Stage::Failed(problem), [entry]) = (&stage, &mut edit_outcome.audit[..]) {
             entry.component.clone_from(&problem.component);
         }
+
         let scope = self.name.scope();
         let done =
             (stage == Stage::Done && scope == Scope::Project).then(|| Arc::clone(&self.project));
@@ -701,6 +717,7 @@ impl ObservedRelease {
             }
             Ok(edit_outcome)
         });
+
         self.with(Some(note), move |definitions, project| {
             let release = &mut project.release;
             if stage == Stage::Done {
@@ -714,6 +731,7 @@ impl ObservedRelease {
                         .map(|job| (job.clone(), RollbackSkipReason::Migration)),
                 );
             }
+
             release.stage = stage;
             if !project.release.is_open() {
                 let members = &mut project.members;

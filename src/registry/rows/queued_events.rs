@@ -143,6 +143,7 @@ impl Rows for QueuedEventRows {
                 rows.backlogs.remove(&old.component);
             }
         }
+
         if let Some(event) = event {
             let latest = rows.producers.entry(slot.producer).or_default();
             *latest = event.key.sequence.max(*latest);
@@ -221,6 +222,7 @@ impl QueuedEventRows {
             1
         };
         let limit = (own.0.min(total.0 / shares), own.1.min(total.1 / shares));
+
         let mut left = self
             .backlogs
             .get(component)

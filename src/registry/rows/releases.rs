@@ -185,6 +185,7 @@ impl ProjectState {
             Source::parse_stored(name, doc)
                 .is_ok_and(|source| before.components.contains_key(&source.component))
         });
+
         before.components.extend(self.components);
         before.sources.extend(self.sources);
         before.seeds = self.seeds;
@@ -325,6 +326,7 @@ impl Definitions {
         else {
             return true;
         };
+
         if is_undo {
             new.inherit_credentials(&current.value);
         }
@@ -360,6 +362,7 @@ impl Definitions {
                 },
             ))
         };
+
         let source =
             |name: &SourceName| Some((name.clone(), self.sources.get(name)?.value.to_doc()));
         ProjectState {

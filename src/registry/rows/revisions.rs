@@ -112,6 +112,7 @@ pub(crate) fn replaced(
     if before == after {
         return Ok(None);
     }
+
     let Some(mut revisions) = definitions.revisions(&new.name) else {
         return Ok(None);
     };

@@ -68,6 +68,7 @@ pub(crate) fn reset_catch_up(
     let Trigger::Cron(cron) = &new.trigger else {
         return removed(definitions, &new.name);
     };
+
     let times = |cron: &Cron| {
         (
             cron.expression.clone(),
@@ -86,6 +87,7 @@ pub(crate) fn reset_catch_up(
     if is_unchanged {
         return Ok(None);
     }
+
     // Discard history left by a removed schedule of the same name, which can happen if a run
     // started during the removal.
     let is_known = definitions.sources.contains_key(&new.name);
@@ -143,6 +145,7 @@ pub fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, Edit
         if cron.delivery == DeliveryGuarantee::AtMostOnce {
             history.since = history.since.max(now);
         }
+
         for run in before.open().iter().filter(|run| run.held.is_some()) {
             let problem =
                 "result unknown: the cluster was restored from a backup taken during the run";

@@ -128,10 +128,12 @@ pub fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
             component.map_or("all", ComponentName::as_str),
             users.as_deref().unwrap_or("none")
         );
+
         let absent = component.filter(|name| definitions.component(name).is_none());
         let warning = absent
             .map(|name| format!("component {name} does not exist yet"))
             .or_else(|| project_warning(definitions, &key));
+
         let write = SettingRows::write_if(&key.row_name(), Some(row), expect)?;
         Ok(EditOutcome {
             created,
@@ -155,6 +157,7 @@ fn project_warning(definitions: &Definitions, key: &CfgKey) -> Option<String> {
         .map(|(project, _)| project.as_str())
         .collect::<Vec<_>>()
         .join(", ");
+
     let effect = if key.component.is_none() {
         "ignores this value"
     } else {
@@ -180,6 +183,7 @@ pub fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edit {
                 .map(|other| other.name.as_str());
             return Err(not_found("setting", key.name.as_str(), same_scope));
         }
+
         let users = settings.needed_by(&key);
         if !force && !users.is_empty() {
             return Err(EditError::InUse { key, users });
@@ -191,6 +195,7 @@ pub fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edit {
         {
             return Err(EditError::CredentialsInUse { key, user });
         }
+
         let write = SettingRows::write_if(&key.row_name(), None, expect)?;
         Ok(EditOutcome::of([write]).logged(audit(EventKind::Removed, &key, "removed".to_owned())))
     })

@@ -45,6 +45,7 @@ pub fn ensure(
         if definitions.snapshot_keys.current().is_some() {
             return Ok(EditOutcome::default());
         }
+
         let id = format!("{id:016x}");
         let row = encrypt(&SnapshotKeyRows::key(&id)?)
             .map_err(|error| EditError::Rejected(format!("the snapshot encryption key {error}")))?;

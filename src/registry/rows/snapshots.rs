@@ -66,6 +66,7 @@ pub fn update(
                 .unwrap_or_default();
             let mut history = before.clone();
             change(volume, &mut history, now);
+
             // The default policy may keep less than the one that this version cannot read.
             if !definitions
                 .unknown
@@ -73,6 +74,7 @@ pub fn update(
             {
                 history.expire(&definitions.snapshot_policies.get(volume), now);
             }
+
             if history != before {
                 writes.push(SnapshotRows::write(volume, Some(json_row(&history)))?);
             }

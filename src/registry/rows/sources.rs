@@ -83,6 +83,7 @@ impl Rows for SourceRows {
                 hosts.remove(&before.value.component);
             }
         }
+
         let Some(entry) = entry else { return };
         if let Trigger::Http(http) = &entry.value.trigger
             && let Some(host) = &http.host
@@ -185,6 +186,7 @@ pub fn apply(wanted: Vec<Source>, dropped: Vec<SourceName>) -> Edit {
             !dropped.contains(&old.name) && wanted.iter().all(|new| new.name != old.name)
         });
         all.extend(&wanted);
+
         let mut outcome = EditOutcome::default();
         for source in &wanted {
             let put = replaced(definitions, source, &all, WritePrecondition::Any, now)?;
@@ -197,6 +199,7 @@ pub fn apply(wanted: Vec<Source>, dropped: Vec<SourceName>) -> Edit {
                 outcome.audit.push(put_audit(definitions, source));
             }
         }
+
         for name in dropped {
             let removal = remove(name, WritePrecondition::Any).check(definitions, now)?;
             outcome.writes.extend(removal.writes);
@@ -275,6 +278,7 @@ fn replaced(
     if let Some(other) = conflict(source, all.iter().copied()).cloned() {
         return Err(EditError::RouteInUse { other });
     }
+
     if let Trigger::Http(Http { port, .. }) | Trigger::Tcp(Tcp { port, .. }) = &source.trigger
         && source.enabled
     {
@@ -286,9 +290,11 @@ fn replaced(
         workers::check_accepts_events(definitions.require_component(&auth.component)?)?;
         check_port(definitions, &auth.component, auth.port)?;
     }
+
     check_queue_server(definitions, source)?;
     check_tcp(definitions, source, all)?;
     check_logins(definitions, source)?;
+
     let history_reset = runs::reset_catch_up(definitions, source, now)?;
     let put = SourceRows::write_if(&source.name, Some(json_row(&source.to_doc())), expect)?;
     Ok(EditOutcome::of(history_reset.into_iter().chain([put])))
@@ -308,6 +314,7 @@ fn check_port(
     if is_declared || !component.uses_host_network() {
         return Ok(());
     }
+
     let advice = match definitions.projects.containing(name) {
         Some(_) => "add the port to `expose` in the Compose file".to_owned(),
         None => format!("run `maelctl comp set {name} --expose {port}`"),
@@ -364,6 +371,7 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
     let Some(port) = source.tcp_port() else {
         return Ok(());
     };
+
     let others: BTreeMap<_, _> = all
         .iter()
         .filter(|other| other.name != source.name)
@@ -374,6 +382,7 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
         let mut mappings = publisher.workload.published_ports().iter();
         mappings.any(|mapping| mapping.uses_tcp_port(port))
     });
+
     Err(EditError::Rejected(
         if let Some(other) = others.get(&port) {
             let other = &other.name;

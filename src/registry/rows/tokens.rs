@@ -105,6 +105,7 @@ pub fn create(name: String, grant: TokenGrant) -> Edit {
                 "a cluster can have at most {TOKENS_MAX} tokens; revoke one first"
             )));
         }
+
         let only = if grant.only.is_empty() {
             String::new()
         } else {
@@ -114,6 +115,7 @@ pub fn create(name: String, grant: TokenGrant) -> Edit {
             "created with role {}{only}, valid until {}",
             grant.role, grant.expires
         );
+
         let write = TokenRows::write(&name, Some(json_row(&grant)))?;
         Ok(EditOutcome::of([write]).logged(AuditEntry::new(
             EventKind::Put,
@@ -131,6 +133,7 @@ pub fn revoke(name: String) -> Edit {
         if !all.contains_key(&name) && !definitions.unknown.is_unreadable::<TokenRows>(&name) {
             return Err(not_found("token", &name, all.keys().map(String::as_str)));
         }
+
         let others = definitions.tokens.created_with(&name);
         let text = if others.is_empty() {
             "revoked".to_owned()
@@ -140,6 +143,7 @@ pub fn revoke(name: String) -> Edit {
                 others.join(", ")
             )
         };
+
         let writes = others
             .iter()
             .chain([&name])

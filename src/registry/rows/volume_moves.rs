@@ -164,12 +164,14 @@ pub fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String) -> Ed
                 ));
             }
         };
+
         let group = definitions.moving_group(numbers.keys().cloned());
         if !group.volumes.iter().eq(numbers.keys()) || group.nodes() != [last.from].into() {
             return Err(refused(
                 "a component's volumes or assigned node changed during the volume move",
             ));
         }
+
         let mut writes = match stage {
             Stage::Copying => rebind(&group, last.to, &target)?,
             Stage::Preparing | Stage::Failed | Stage::Done => Vec::new(),
@@ -227,6 +229,7 @@ pub fn repair(definitions: &Definitions, me: NodeId, name: &str, problem: &str) 
         }
         Ok::<_, EditError>(writes)
     };
+
     let is_needed = writes(definitions).is_ok_and(|writes| !writes.is_empty());
     let edit =
         move |definitions: &Definitions, _| Ok(EditOutcome::of(writes(definitions)?.into_values()));
@@ -248,6 +251,7 @@ pub(super) fn revived(
         else {
             continue;
         };
+
         let removed = definitions.nodes.removed();
         let mut node_bindings = definitions.node_bindings.having(volume);
         if let Some((_, other)) = node_bindings.find(|(_, other)| !removed.contains(&other.node)) {
@@ -257,6 +261,7 @@ pub(super) fn revived(
                 other.name, binding.name
             )));
         }
+
         let mut next = last.failed("the volume's node was removed from the cluster");
         next.number = next.number.saturating_add(1);
         next.stale.remove(&binding.node);

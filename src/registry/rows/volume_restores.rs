@@ -109,6 +109,7 @@ pub fn commit(restore: &VolumeRestore, me: NodeId, name: String, recovery: Recov
             if let Some(from) = from {
                 writes.extend(definitions.volume_claims.without(from, volume)?);
             }
+
             let last = definitions.volume_moves.get(volume);
             let next = restore
                 .record(volume, last, from.unwrap_or(me))
@@ -119,6 +120,7 @@ pub fn commit(restore: &VolumeRestore, me: NodeId, name: String, recovery: Recov
                 writes.push(node_bindings::unattached(volume, me, &name)?);
             }
         }
+
         writes.extend(recovery.writes(definitions, restore.epoch(), me, &name, now)?);
         Ok(EditOutcome::of(writes))
     })

@@ -50,6 +50,7 @@ impl From<PutComponent> for Edit {
                     "project: component {name} is not a service of project {project}, so it cannot join its networks or sleep with it; omit this field"
                 )));
             }
+
             let is_undo = matches!(new.reason, ChangeReason::Undo { .. });
             let mut writes = put(
                 definitions,
@@ -70,10 +71,12 @@ impl From<PutComponent> for Edit {
                     volume_moves::revived(definitions, &component, binding)?,
                 );
             }
+
             let overrides = overrides::write(name, definitions.overrides.of(name).end(now))?;
             if new.ends_instances && writes.iter().all(|write| write.key != overrides.key) {
                 writes.insert(0, overrides);
             }
+
             let before = definitions.component(name).map(|entry| &*entry.value);
             let created = before.is_none();
             let fields = before.map(|before| changed_fields(&before.to_doc(), &component.to_doc()));
@@ -109,6 +112,7 @@ pub fn record_outcome(
             // Another node has rolled the revision back, or its release is done.
             return Ok(EditOutcome::default());
         }
+
         let holder = definitions.projects.lock_holder(&[name.clone()].into());
         let is_releasing = holder.is_some_and(|(_, row)| row.release.put.contains(&name));
         let project = definitions.projects.containing(&name);
@@ -118,6 +122,7 @@ pub fn record_outcome(
         } else {
             rollback_to
         };
+
         let (kind, text) = outcome_event(definitions, &name, &outcome, rollback_to);
         let edit_outcome = match (outcome, rollback_to) {
             (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(to)) => {
@@ -184,6 +189,7 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_component(&name)?;
         definitions.require_unused_job(&name, |_| false)?;
+
         let mut edit_outcome = EditOutcome::default();
         let writes = &mut edit_outcome.writes;
         let mut also_removed = Vec::new();
@@ -196,17 +202,20 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
             edit_outcome.sources.push(source.clone());
             also_removed.push(format!("event source {source}"));
         }
+
         let events = definitions.queued_events.removed(&name)?;
         if !events.is_empty() {
             also_removed.push(format!("{} queued events", events.len()));
         }
         edit_outcome.queued_events = events.len();
         writes.extend(events);
+
         writes.push(RevisionRows::write(&name, None)?);
         writes.push(OverrideRows::write(&name, None)?);
         if definitions.observations.contains(&name) {
             writes.push(ObservationRows::write(&name, None)?);
         }
+
         let owner = projects::ReleaseOwner::Component(name.clone());
         // Keep the rows of a release in progress, which may be rolling back the component's creation.
         if definitions
@@ -216,6 +225,7 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         {
             writes.extend(projects::remove_rows(definitions, &owner)?);
         }
+
         // Keep a binding that locates data: it outlives the component, and another component may
         // mount it.
         if definitions
@@ -226,6 +236,7 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
             writes.push(node_bindings::write(&(&name).into(), None)?);
         }
         writes.extend(volume_claims::orphan(definitions, &name)?);
+
         for setting in definitions.settings.own(&name) {
             let key = CfgKey {
                 component: Some(name.clone()),
@@ -235,6 +246,7 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
             edit_outcome.settings.push(setting.clone());
             also_removed.push(format!("setting {setting}"));
         }
+
         writes.push(ComponentRows::write_if(&name, None, expect)?);
         let text = if also_removed.is_empty() {
             "removed".to_owned()
@@ -260,6 +272,7 @@ fn roll_back(
     let (since, doc) = good.ok_or(EditError::Conflict)?;
     let declared = definitions.image_volumes.of(name);
     let component = Component::parse_stored(name, doc, declared).map_err(EditError::Invalid)?;
+
     let why = ChangeReason::Rollback {
         of,
         to,
@@ -297,6 +310,7 @@ fn put(
     {
         component.inherit_credentials(before);
     }
+
     let fingerprint = definitions.fingerprint(&component);
     // Deploying an earlier definition runs it again, but rolling back to it does not.
     let runs_again = reason == ChangeReason::Put
@@ -309,9 +323,11 @@ fn put(
             .observations
             .reset_completions(&component.name, &fingerprint)
     });
+
     let replaced = revisions::replaced(definitions, &component, reason, is_serving, now)?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
+
     // Terminate instances with per-instance volumes, which would otherwise keep writing ephemeral
     // data.
     let keeps_volumes =

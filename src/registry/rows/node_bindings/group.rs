@@ -72,6 +72,7 @@ impl Definitions {
             if !group.volumes.insert(volume.clone()) {
                 continue;
             }
+
             let mut node_bindings: Vec<_> = self.node_bindings.having(&volume).collect();
             for component in self.mounting(&volume) {
                 open.extend(component.named_volumes().map(|mount| mount.source.clone()));
@@ -100,6 +101,7 @@ impl Definitions {
             if projects == group.projects {
                 return group;
             }
+
             let nodes = group.nodes();
             let mut siblings: Vec<_> = projects
                 .iter()
@@ -107,6 +109,7 @@ impl Definitions {
                 .collect();
             // Data on another node has nothing to do with this move.
             siblings.retain(|sibling| sibling.home.iter().any(|home| nodes.contains(&home.node)));
+
             let bound = siblings
                 .iter()
                 .flat_map(|sibling| &sibling.home)
@@ -164,6 +167,7 @@ impl Definitions {
                 .map(|mount| mount.source.clone())
                 .collect::<BTreeSet<_>>()
         };
+
         let mut sharers = self.sharers(component);
         let own = volumes(component);
         let mut joined = own.clone();
@@ -180,6 +184,7 @@ impl Definitions {
                     .iter()
                     .any(|binding| binding.volumes.contains(*name))
             };
+
             sharers
                 .volumes
                 .extend(volumes(&other).intersection(&own).filter(is_new).cloned());

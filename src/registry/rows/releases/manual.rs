@@ -90,6 +90,7 @@ impl Definitions {
             .into_iter()
             .flat_map(|it| &it.members.sources);
         let stored = members.filter_map(|name| Some(&*self.sources.get(name)?.value));
+
         let wanted = content.sources.iter().map(|(name, doc)| {
             let new = Source::parse_stored(name, doc)?;
             let has_moved = |old: &&Source| {
@@ -101,6 +102,7 @@ impl Definitions {
             let Some(old) = old.or_else(|| stored.clone().find(|old| old.name == *name)) else {
                 return Ok(new);
             };
+
             let mut doc = doc.clone();
             let old_doc = old.to_doc();
             if reverted.is_some() {
@@ -110,6 +112,7 @@ impl Definitions {
                     set_field(&mut doc, field, file.and_then(|file| file.pointer(field)));
                 }
             }
+
             for (field, in_file) in self.manual_fields(owner, old) {
                 let value = old_doc.pointer(field);
                 let failed = reverted.and_then(|it| it.sources.get(&old.name)?.pointer(field));

@@ -20,6 +20,7 @@ impl Definitions {
                 .component(name)
                 .map(|entry| Component::clone(&entry.value)),
         };
+
         let migrates_project =
             target.plan.scope == Scope::Project && target.plan.jobs().next().is_some();
         let mut affected: Vec<_> = target.components.keys().filter_map(after).collect();
@@ -30,6 +31,7 @@ impl Definitions {
             let mut old = predecessors.chain(self.component(&new.name));
             migrates_project || old.any(|old| new.may_have_upgraded_data(&old.value))
         });
+
         for job in target.plan.jobs().filter_map(after) {
             affected.extend(job.uses.iter().filter_map(|used| after(&used.component)));
             affected.push(job);
@@ -58,6 +60,7 @@ impl Definitions {
                 by_id.entry(id).or_default().push(volume);
             }
         }
+
         by_id
             .into_iter()
             .map(|(id, volumes)| format!("maelctl volume restore {} --at {id}", volumes.join(" ")))
