@@ -93,6 +93,7 @@ impl ClusterKey {
         SystemRandom::new()
             .fill(&mut nonce)
             .map_err(|_| SecretError::NoRandomness)?;
+
         let mut bytes = value.to_vec();
         // Use the oldest live key, which all nodes have even during a rotation.
         let oldest = self
@@ -126,6 +127,7 @@ impl ClusterKey {
             StoredValue::Plain(value) => return Ok(value),
             StoredValue::Sealed { nonce, bytes } => (nonce, bytes),
         };
+
         let open = |secret: &SecretGeneration| {
             let nonce = Nonce::assume_unique_for_key(nonce);
             let mut bytes = sealed.clone();

@@ -51,6 +51,7 @@ impl Catalog {
         else {
             return Ok(());
         };
+
         let key = binding(name, reference)?;
         let plain = if given.password.starts_with(SEALED) {
             self.password(&key, &given.password).ok_or_else(|| {
@@ -62,6 +63,7 @@ impl Catalog {
         } else {
             given.password.clone()
         };
+
         let stored = self
             .read()
             .component(name)

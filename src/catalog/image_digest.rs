@@ -40,12 +40,14 @@ pub async fn pin(
     if image.pinned.is_some() || image.reference.contains('@') || image.pull == PullPolicy::Never {
         return (doc, None);
     }
+
     catalog.unseal_login(name, &mut image);
     let before = pinned_before(catalog, name, &image);
     // The next build replaces a local image, but only its registry replaces a registry's image.
     let of_registry = before.clone().filter(|before| !before.is_local);
     image.pinned = of_registry.map(|before| before.digest);
     let found = runtime.digest(&image).await;
+
     // The node's own copy of an uploaded image is that upload, not a new build.
     if !found.as_ref().is_ok_and(|found| !found.is_local)
         && let Some(pinned) = uploaded_before(catalog, name, &image)
@@ -55,6 +57,7 @@ pub async fn pin(
         let is_kept = false;
         return (doc, Some(UnresolvedDigest { note, is_kept }));
     }
+
     let is_kept = image.pinned.is_some() && found.as_ref().is_err_and(|why| why.unavailable);
     let note = match (&found, &before) {
         (Ok(found), _) if !found.is_local => None,
@@ -64,6 +67,7 @@ pub async fn pin(
         (Err(why), Some(before)) => Some(format!("stays pinned to {}: {why}", before.digest)),
         (Err(why), None) => Some(format!("is not pinned to a digest: {why}")),
     };
+
     if let Some(pin) = found.ok().or(before) {
         let pinned = format!("{}@{}", image.reference, pin.digest);
         set_pin(&mut doc, pinned, pin.is_local.then_some("local"));

@@ -177,6 +177,7 @@ impl Catalog {
                 _ => {}
             }
         }
+
         let components = self.definitions.write().announce(keys);
         if !components.is_empty() {
             self.changed.lock().extend(components);
@@ -214,6 +215,7 @@ impl Catalog {
             return Err(ApiError::new(ErrorCode::TooLarge, message)
                 .hint("use a volume, or add the file to the image"));
         }
+
         let was_secret = self
             .read()
             .settings
@@ -222,6 +224,7 @@ impl Catalog {
         if !is_secret && !was_secret {
             return Ok((secrets::plain(value), None));
         }
+
         let row_key = SettingRows::key(&key.row_name())?;
         let sealed = self.cluster_key.encrypt(&row_key, value);
         let row =
@@ -254,6 +257,7 @@ impl Catalog {
                         key: key(),
                         component: component.name.clone(),
                     })?;
+
             let row_key = SettingRows::key(&resolved.key.row_name())
                 .map_err(|error| SettingError::Key(key(), error))?;
             let plain = self
@@ -421,6 +425,7 @@ fn parallel_map<I: Sync, O: Send>(items: &[I], act: impl Fn(&I) -> O + Sync) -> 
     if items.len() <= PARALLEL_THRESHOLD || cores == 1 {
         return items.iter().map(act).collect();
     }
+
     let act = &act;
     std::thread::scope(|scope| {
         let parts = items.chunks(items.len().div_ceil(cores));

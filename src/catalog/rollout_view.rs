@@ -39,6 +39,7 @@ pub fn status(
         ChangeReason::Put | ChangeReason::Undo { .. } => Vec::new(),
     };
     drop(definitions);
+
     let view = cluster.status();
     let is_asleep = view.is_asleep(&component);
     let min = if is_asleep {
@@ -48,6 +49,7 @@ pub fn status(
     };
     let bake_reports = counters.values().filter_map(|entry| entry.bake.as_ref());
     let bake = BakeReport::sum(&revision.fingerprint, bake_reports);
+
     let (mut state, nodes) = progress(
         &revision,
         (!component.overrides.is_stopped).then_some(min),
@@ -74,21 +76,25 @@ pub fn status(
             },
         )
         .collect();
+
     let failures = view.start_failures(name);
     let failures = failures.filter(|it| it.fingerprint == revision.fingerprint);
     let failures = failures.fold(0, |sum: u32, it| sum.saturating_add(it.count));
     drop(view);
+
     shown.sort_by(|a, b| a.node.cmp(&b.node));
     let sum = |count: fn(&RolloutNode) -> u32| shown.iter().map(count).sum();
     let ready = sum(|node| node.ready);
     let starting = sum(|node| node.coming);
     let old = sum(|node| node.old);
+
     let problem = problem(&revision, &shown);
     if revision.has_errors() && state != State::Stopped {
         state = State::Failed;
     } else if state == State::Done && revision.is_pending() && age < START_WINDOW {
         state = State::Rolling;
     }
+
     let definitions = catalog.read();
     Some(RolloutView {
         bake: (revision.is_pending() && component.has_bake_time()).then_some(BakeView {

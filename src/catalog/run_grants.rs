@@ -36,6 +36,7 @@ pub(crate) fn grant(
             .try_into()
             .map_or(now, |bytes| Wall(u64::from_be_bytes(bytes)))
     });
+
     let is_granted = claim::may_grant(history, granted, claim.planned, now);
     if is_granted {
         store.set_metadata(&name, Some(&claim.planned.0.to_be_bytes()))?;

@@ -101,6 +101,7 @@ impl Store {
     pub fn open(dir: &Path, seed: u64, now: Wall) -> Result<(Self, LoadedState), StoreError> {
         create_dir(dir)?;
         let lock = lock(dir)?;
+
         let path = dir.join(DATABASE);
         let is_first_start = !path
             .try_exists()
@@ -108,9 +109,11 @@ impl Store {
         if is_first_start {
             create(dir, &path, seed)?;
         }
+
         // Restrict the file to its owner: it contains the cluster secret, and the directory may be
         // world-readable. Ignore errors, since some file systems do not support permissions.
         let _ = fs::set_permissions(&path, fs::Permissions::from_mode(0o600));
+
         let load = |is_durable| {
             catch_panic(&path, "read", || {
                 let database = file::open(&path)?;
@@ -123,6 +126,7 @@ impl Store {
             loaded => loaded?,
         };
         loaded.is_first_start = is_first_start;
+
         Ok((
             Self {
                 path,
@@ -176,6 +180,7 @@ impl Store {
         if file.try_lock_shared().is_ok() || file.read_to_string(&mut text).unwrap_or(0) == 0 {
             return Ok(());
         }
+
         let found = text.lines().nth(1).and_then(|line| line.parse().ok());
         match found {
             None | Some(FORMAT) => Ok(()),
@@ -294,6 +299,7 @@ impl Store {
         if path.exists() {
             return Err(StoreError::NotEmpty(dir.to_owned()).into());
         }
+
         let new = dir.join("registry.redb.new");
         // Work on a copy, because opening a database may modify it.
         let copy = dir.join("restore.tmp");
@@ -308,6 +314,7 @@ impl Store {
         if copied.is_err() {
             let _ = fs::remove_file(&new);
         }
+
         copied.map_err(|error| {
             if let StoreError::Damaged { path, why } = error {
                 StoreError::NoBackup { path, why }
@@ -315,6 +322,7 @@ impl Store {
                 error
             }
         })?;
+
         let (database, loaded) = catch_panic(&new, "read", || {
             let database = file::open(&new)?;
             let loaded = file::load(&database, Wall(0), true)?;
@@ -326,6 +334,7 @@ impl Store {
             steps: Arc::default(),
             _lock: lock,
         };
+
         edit(&mut store, loaded)?;
         store.database = None;
         Ok(durable_rename(dir, &new, &path)?)
@@ -439,6 +448,7 @@ fn lock(dir: &Path) -> Result<DataDirLock, StoreError> {
     let mut file = options
         .open(&path)
         .map_err(|source| StoreError::from_io(&path, "open", source))?;
+
     let mut remaining = EXIT_TIMEOUT;
     while let Err(error) = file.try_lock() {
         if let TryLockError::Error(source) = error {
@@ -455,6 +465,7 @@ fn lock(dir: &Path) -> Result<DataDirLock, StoreError> {
         remaining = remaining.saturating_sub(LOCK_POLL_INTERVAL);
         std::thread::sleep(LOCK_POLL_INTERVAL);
     }
+
     // The PID and format are informational, so ignore errors: the node must start even on a full
     // disk.
     let _ = file

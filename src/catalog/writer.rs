@@ -89,6 +89,7 @@ impl RegistryWriter {
         let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
         let handle = tokio::runtime::Handle::current();
         let watch = telemetry::spawn_critical("disk", watch_disk(store.steps(), disk.clone()));
+
         let writer = Writer::new(replica, *disk.borrow(), clock.mono());
         let thread = WriterThread {
             writer,
@@ -102,6 +103,7 @@ impl RegistryWriter {
             cascade_deletes: CascadeDeletes::default(),
             routes: RouteBuildState::default(),
         };
+
         let run = move || {
             let _guard = telemetry::TaskGuard::critical("registry writer");
             thread.run(requests, &handle);
@@ -246,12 +248,14 @@ impl WriterThread {
             if is_closed {
                 break;
             }
+
             for request in batch {
                 self.handle(request, &mut requests);
             }
             self.drain_outputs();
             self.restore();
             self.report_synced();
+
             let RouteBuildState { stale, built, took } = self.routes;
             let is_delay_over = self.clock.mono().since(built) >= took * ROUTE_REBUILD_DELAY_FACTOR;
             if stale && (requests.is_empty() || is_delay_over) {
@@ -306,6 +310,7 @@ impl WriterThread {
             };
             Ok(self.writer.write(writes, now, receipt)?)
         });
+
         match written {
             Ok(keys) => self.define(read(self.writer.replica().registry(), &keys), &keys),
             Err(error) => send_reply(reply, Err(error)),
@@ -369,6 +374,7 @@ impl WriterThread {
         } else {
             Vec::new()
         };
+
         let registry = self.writer.replica().registry();
         let mut stored = Ok(());
         let saved = commit.saved.as_ref().map(SyncState::encode);
@@ -383,12 +389,14 @@ impl WriterThread {
                     .commit_with(changes, forgotten, commit.hlc, saved.as_deref())
             },
         );
+
         if let Err(error) = &stored {
             self.disk_error = error.to_string();
             if self.writer.disk_works() || !is_replicated {
                 tracing::error!(%error, "cannot write cluster state changes to disk");
             }
         }
+
         self.writer
             .handle_commit(commit, stored.is_ok(), self.clock.now());
         self.report_disk();
@@ -426,6 +434,7 @@ impl WriterThread {
         if self.writer.is_blocked() {
             return;
         }
+
         let restored = self
             .cascade_deletes
             .restore(self.writer.replica().registry());

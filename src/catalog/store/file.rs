@@ -146,6 +146,7 @@ pub(super) fn copy(
     let node = node(NodeId(number(&meta, "node")?));
     let cluster = ClusterId(number(&meta, "cluster")?);
     let hlc = number(&meta, "hlc")?;
+
     let database = builder().create(to)?;
     let transaction = database.begin_write()?;
     create_tables(&transaction, node, cluster, hlc)?;
@@ -155,6 +156,7 @@ pub(super) fn copy(
             let bytes = read_metadata(&meta, name)?;
             write_metadata(&mut new_meta, name, bytes.as_deref())?;
         }
+
         let mut rows = transaction.open_table(ROWS)?;
         for entry in from.open_table(ROWS)?.iter()? {
             let (key, value) = entry?;
@@ -190,6 +192,7 @@ pub(super) fn load(
         // The wall clock keeps the epoch ahead of earlier ones that were never persisted.
         let epoch = number(&meta, "epoch")?.saturating_add(1).max(now.0);
         set_number(&mut meta, "epoch", epoch)?;
+
         let mut rows = transaction.open_table(ROWS)?;
         let (registers, damaged) = read_rows(&rows)?;
         let mut quarantine = transaction.open_table(QUARANTINE)?;
@@ -207,6 +210,7 @@ pub(super) fn load(
         if !quarantined.is_empty() {
             write_metadata(&mut meta, SYNC_WATERMARK_KEY, None)?;
         }
+
         LoadedState {
             node: NodeId(number(&meta, "node")?),
             cluster: ClusterId(number(&meta, "cluster")?),
@@ -218,6 +222,7 @@ pub(super) fn load(
             is_first_start: false,
         }
     };
+
     if is_durable {
         transaction.commit()?;
     } else {
@@ -292,6 +297,7 @@ pub(super) fn commit(
         .map(|change| (table_key_of(&change.key.to_bytes()), change))
         .collect();
     sorted.sort_by(|(a, _), (b, _)| a.cmp(b));
+
     let transaction = database.begin_write()?;
     {
         let mut rows = transaction.open_table(ROWS)?;
@@ -301,6 +307,7 @@ pub(super) fn commit(
         for key in removed {
             rows.remove(&table_key_of(&key.to_bytes())[..])?;
         }
+
         let mut meta = transaction.open_table(META)?;
         // Batched writes may arrive out of order, but the clock's high-water mark must never
         // decrease.
