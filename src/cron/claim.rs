@@ -60,6 +60,7 @@ impl Ballot {
         if mutants::is(Mutant::MajorityOfReachable) {
             needed = others.len().div_ceil(2) + 1;
         }
+
         Self {
             granted: 0,
             needed,

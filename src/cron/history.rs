@@ -366,6 +366,7 @@ impl RunHistory {
         for ended in self.ended.iter_mut().filter(|run| run.at > latest_now) {
             ended.at = now;
         }
+
         // Drop future-dated runs along with their results, or a merge with a stale replica would
         // reopen them forever.
         self.open.retain(|run| {
@@ -380,9 +381,11 @@ impl RunHistory {
         {
             run.due = now;
         }
+
         if self.since > horizon {
             self.since = now;
         }
+
         if self.decided > horizon && !may_repeat {
             self.decided = now.after(CLOCK_TOLERANCE);
         } else if self.decided > horizon {
@@ -497,6 +500,7 @@ impl RunHistory {
                 None => drop(runs.insert(run.id(), run)),
             }
         }
+
         let ended: Vec<FinishedAttempt> = self.ended.into_iter().chain(other.ended).collect();
         // Collect the finished attempts before pruning, because even the oldest results close open
         // runs.
@@ -505,6 +509,7 @@ impl RunHistory {
             let mut later = closed.range(run.key()..=(run.id(), u32::MAX));
             later.next().is_some()
         };
+
         let mut all = Self {
             since: self.since.max(other.since),
             decided: self.decided.max(other.decided),
@@ -550,6 +555,7 @@ impl RunHistory {
             ))
         });
         self.ended.dedup_by_key(|ended| (ended.id(), ended.attempt));
+
         let mut counts: BTreeMap<(bool, bool), usize> = BTreeMap::new();
         let mut output = 0;
         let mut kept = Vec::new();

@@ -154,9 +154,11 @@ impl SchedulePolicy {
             .run(run.id())
             .is_some_and(|open| open.key() == run.key());
         let may_repeat = is_open && !self.is_at_most_once();
+
         let status = outcome.status;
         let is_stopped = outcome.is_stopped;
         history.end(run, now, outcome);
+
         let is_tried_again = !is_stopped && self.will_retry(run, kind);
         if may_repeat && status == Status::Failed && is_tried_again {
             let delay = BACKOFF.pause(run.attempt, random);
@@ -177,6 +179,7 @@ impl SchedulePolicy {
         let is_elsewhere = |run: &&Run| run.held.is_some_and(|(holder, _)| holder != me);
         let open = history.open().iter().filter(is_elsewhere);
         let mut taken: Vec<Run> = open.filter(|run| is_lost(run)).cloned().collect();
+
         for run in &mut taken {
             run.held = run.held.map(|(_, since)| (me, since));
             run.is_taken_over = true;
@@ -197,6 +200,7 @@ impl SchedulePolicy {
             .filter(|run| run.held.is_some() && is_lost(run))
             .cloned()
             .collect();
+
         let outcome =
             Outcome::with_problem(Status::Lost, "the node that triggered the run is down");
         for run in &lost {
@@ -205,6 +209,7 @@ impl SchedulePolicy {
                 self.repeat_lost(history, run, now);
             }
         }
+
         let first = lost.first()?;
         let text = outcome.describe(first.id(), first.attempt);
         Some(match lost.len() - 1 {
@@ -219,6 +224,7 @@ impl SchedulePolicy {
         if now > run.id().planned.after(latest) || history.is_done(run.id()) {
             return;
         }
+
         let delay = match self.overlap {
             OverlapPolicy::Allow | OverlapPolicy::Replace => Duration::ZERO,
             // Wait out the old job's termination grace period to avoid overlap.
@@ -239,6 +245,7 @@ impl SchedulePolicy {
         if due(floor).next().is_none() {
             return;
         }
+
         let limit = match self.missed {
             CatchUpPolicy::None | CatchUpPolicy::Latest => 1,
             CatchUpPolicy::All(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -248,6 +255,7 @@ impl SchedulePolicy {
         } else {
             self.start_deadline
         };
+
         // Ignore scheduled times past the start deadline. Many times may remain and only the latest
         // are needed, so search backward in growing windows.
         let oldest = earlier(last, late).0.saturating_sub(1).max(floor.0);
@@ -266,6 +274,7 @@ impl SchedulePolicy {
             }
             span = span.saturating_mul(2);
         };
+
         let first = chosen.front().copied();
         let skipped = due(floor)
             .next()
@@ -280,6 +289,7 @@ impl SchedulePolicy {
             let run = Run::new(id, RunTrigger::CatchUp, skipped);
             history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
         }
+
         let newest = chosen.back().copied();
         for planned in chosen {
             let is_on_time =
@@ -297,6 +307,7 @@ impl SchedulePolicy {
                 cause,
                 planned.after(self.shift),
             );
+
             let has_started = history.run(run.id()).is_some() || history.is_done(run.id());
             if has_started {
                 // Skip a run that was already fired early, by a node whose clock was ahead.
@@ -309,6 +320,7 @@ impl SchedulePolicy {
                 history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
             }
         }
+
         history.decided = history.decided.max(last);
     }
 
@@ -323,6 +335,7 @@ impl SchedulePolicy {
             .filter(|id| history.is_done(*id))
             .collect();
         done.into_iter().for_each(|id| history.drop_run(id));
+
         let mut fire = Vec::new();
         let mut waits = false;
         let due = history
@@ -356,6 +369,7 @@ impl SchedulePolicy {
                 history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                 continue;
             }
+
             let others: Vec<Run> = history
                 .open()
                 .iter()
@@ -405,6 +419,7 @@ impl SchedulePolicy {
                     }
                 }
             }
+
             run.held = Some((me, now));
             history.set(run.clone());
             fire.push(run);

@@ -48,6 +48,7 @@ impl FireTimes {
             ParsedSchedule::At(at) => return Ok(Self(ScheduleKind::At(at))),
             ParsedSchedule::Fields(fields) => fields,
         };
+
         let zone = TimeZone::get(&cron.timezone)
             .map_err(|error| ValueError::new(error.to_string(), "an IANA time zone name"))?;
         // The DST policies do not apply to schedules that match every hour. Those keep their
@@ -104,6 +105,7 @@ impl ZonedCronSchedule {
             let offset = self.zone.to_offset(from);
             let mut local = offset.to_datetime(from);
             let next = from.checked_add(SECOND).ok()?;
+
             if let Some(change) = self.zone.preceding(next).next() {
                 let at = change.timestamp();
                 let offset = self.zone.to_offset(at.checked_sub(SECOND).ok()?);
@@ -121,6 +123,7 @@ impl ZonedCronSchedule {
                     local = local.max(shown);
                 }
             }
+
             let found = self.fields.first_from(local)?;
             let instant = offset.to_timestamp(found).ok()?;
             match self.zone.following(from).next() {

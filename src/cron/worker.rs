@@ -290,6 +290,7 @@ impl Worker {
             Input::Vote(id, is_granted) => self.handle_vote(id, is_granted, context),
             Input::Ended(key, outcome) => self.handle_ended(key, outcome, context),
         }
+
         self.settle(context);
     }
 
@@ -315,6 +316,7 @@ impl Worker {
             Some(write) if is_recorded => write,
             _ => return,
         };
+
         self.fetched.clear();
         self.unwritten = None;
         write
@@ -325,6 +327,7 @@ impl Worker {
             text,
             is_repeated: false,
         }));
+
         for run in write.taken {
             self.runs.insert(run.key(), (run.clone(), RunPhase::Sent));
             self.outputs.push_back(Output::Await(run));
@@ -351,12 +354,14 @@ impl Worker {
             (run.id() == id).then(|| (run.clone(), claim))
         });
         let Some((run, claim)) = claimed else { return };
+
         let voters = claim.count(is_granted);
         let result = claim.result();
         let problem = claim.describe();
         for node in voters {
             self.call(AsyncOperation::RequestGrant(node, id));
         }
+
         match result {
             None => {}
             Some(true) => {
@@ -380,6 +385,7 @@ impl Worker {
             self.runs.remove(&key);
             return;
         }
+
         if outcome.status != Status::Ok {
             let ended = context.history.iter().flat_map(RunHistory::ended);
             let is_repeated = ended.max_by_key(|ended| ended.at).is_some_and(|last| {
@@ -395,6 +401,7 @@ impl Worker {
                 is_repeated: is_repeated && !is_last,
             });
         }
+
         *phase = RunPhase::Ended(outcome);
     }
 
@@ -407,6 +414,7 @@ impl Worker {
         let now = context.now;
         self.check_at = None;
         self.fetch_peer_histories(context);
+
         match &context.history {
             Some(history) => {
                 self.cancel_superseded(history);
@@ -419,10 +427,12 @@ impl Worker {
                 self.forget_ended();
             }
         }
+
         self.claim_next(context);
         if context.current_since.is_none() {
             self.check_at = Some(now.mono.after(STALE_VIEW_POLL_INTERVAL));
         }
+
         // Send only with a current view and history: another node may have restarted a run during a
         // local stall.
         let may_send =
@@ -438,6 +448,7 @@ impl Worker {
                 self.outputs.push_back(Output::Send(run.clone()));
             }
         }
+
         if let PartitionOwnership::Leaving(by) = self.partition
             && (by <= now.mono || (self.runs.is_empty() && self.writing.is_none()))
         {
@@ -477,6 +488,7 @@ impl Worker {
                 }
             }
         };
+
         for (key, (_, phase)) in self.runs.extract_if(.., is_superseded) {
             if matches!(phase, RunPhase::Sent) {
                 self.outputs.push_back(Output::Cancel(key));
@@ -494,6 +506,7 @@ impl Worker {
             self.check_at = Some(self.write_after);
             return;
         }
+
         let known = self.fetched.iter().chain(&self.unwritten).cloned();
         let mut new = RunHistory::merge(std::iter::once(old.clone()).chain(known));
         let mut ended = Vec::new();
@@ -511,6 +524,7 @@ impl Worker {
                 None => new.end(run, now.wall, outcome.clone()),
             }
         }
+
         let policy = if self.may_decide(context) {
             self.rules.as_ref()
         } else {
@@ -527,6 +541,7 @@ impl Worker {
         let is_taken = |run: &Run| taken.iter().any(|taken| taken.key() == run.key());
         let is_lost = |run: &Run| is_lost(run) && !is_taken(run);
         let tick_result = policy.map(|policy| policy.tick(&mut new, soon, self.me, &is_lost));
+
         if new != *old {
             let TickResult { fire, lost, .. } = tick_result.unwrap_or_default();
             self.writing = Some(PendingWrite {
@@ -540,6 +555,7 @@ impl Worker {
             let old = old.clone();
             return self.call(AsyncOperation::Record { old, new });
         }
+
         self.fetched.clear();
         self.unwritten = None;
         let Some(TickResult { next, .. }) = tick_result else {
