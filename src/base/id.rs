@@ -44,6 +44,7 @@ pub fn check_name(text: &str) -> Result<(), NameError> {
     if text.len() > NAME_MAX {
         return Err(NameError::TooLong(text.len()));
     }
+
     for (at, found) in text.char_indices() {
         let inner = at > 0 && (found == '-' || found == '_');
         if !(found.is_ascii_lowercase() || found.is_ascii_digit() || inner) {

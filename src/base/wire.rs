@@ -78,6 +78,7 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T
     if found != VERSION {
         return Err(WireError::Version { found });
     }
+
     let config = bincode::config::standard().with_limit::<LIMIT>();
     let (value, used) = bincode::serde::decode_from_slice::<T, _>(body, config)
         .map_err(|error| WireError::Malformed(error.to_string()))?;
