@@ -23,6 +23,7 @@ pub fn normalize_host<'b>(raw: &str, buffer: &'b mut [u8; HOST_MAX]) -> Option<&
     if host.is_empty() || host.len() > HOST_MAX {
         return None;
     }
+
     let out = &mut buffer[..host.len()];
     for (to, from) in out.iter_mut().zip(host) {
         *to = from.to_ascii_lowercase();
@@ -121,6 +122,7 @@ pub fn has_traversal(path: &str) -> bool {
     if !path.contains("..") && !path.contains('%') {
         return false;
     }
+
     // A proxy, a server and a framework inside the instance may each decode the path.
     let decode = |path: &str| {
         let mut path = percent_decode_str(path).decode_utf8_lossy().into_owned();

@@ -41,6 +41,7 @@ impl PolicyIndex {
                 }
             };
         }
+
         node.entries.push(Entry {
             folded_prefix: pattern::fold(&target.prefix),
             covers_subpaths: target.template.is_none()
@@ -64,6 +65,7 @@ impl PolicyIndex {
         if path.is_empty() {
             return found.extend(&self.entries);
         }
+
         // Split before decoding, because servers disagree on whether `%2F` separates segments.
         let (segment, rest) = path.split_once('/').unwrap_or((path, ""));
         let segment = pattern::fold(segment);
@@ -71,6 +73,7 @@ impl PolicyIndex {
         if start.is_empty() {
             return self.collect(found);
         }
+
         found.extend(self.entries.iter().filter(|entry| entry.covers_subpaths));
         if start.len() < segment.len() {
             self.literals
@@ -80,6 +83,7 @@ impl PolicyIndex {
         } else if let Some(child) = self.literals.get(start) {
             child.walk(rest, found);
         }
+
         match &self.parameter {
             Some(child) if pattern::is_single_segment(&segment) => child.walk(rest, found),
             Some(child) => child.collect(found),

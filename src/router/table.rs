@@ -247,6 +247,7 @@ impl Table {
             if !source.enabled && !http.guards.restricts_access() {
                 continue;
             }
+
             let prefix = http.literal_prefix();
             let method = http.template_method();
             let target = RouteTarget::of(source, http, live);
@@ -267,6 +268,7 @@ impl Table {
                 }
             }
         }
+
         losers.retain(|(_, loser)| loser.enabled);
         let mut table = Self::default();
         table
@@ -296,9 +298,11 @@ impl Table {
                     indexes: None,
                 });
             }
+
             if !source.enabled {
                 table.disabled.insert(source.name.clone());
             }
+
             let at = table.hosts.len() - 1;
             let host = &mut table.hosts[at];
             let target = Arc::new(target);
@@ -311,6 +315,7 @@ impl Table {
                 host.root = Some(target);
                 continue;
             }
+
             host.depth = host
                 .depth
                 .max(index(prefix.bytes().filter(|&byte| byte == b'/').count()));
@@ -325,6 +330,7 @@ impl Table {
                 target,
             });
         }
+
         table.exact = HashIndex::sized(hosts.len());
         table.wild = HashIndex::sized(hosts.len());
         for (at, key) in hosts.iter().enumerate() {
@@ -337,6 +343,7 @@ impl Table {
                 }
             }
         }
+
         table.paths = HashIndex::sized(table.routes.len());
         for (at, &sum) in sums.iter().enumerate() {
             table.paths.insert(sum, index(at));
@@ -375,6 +382,7 @@ impl Table {
         if !self.has_policies {
             return routes;
         }
+
         let prefix_of = |path: &str| self.find_in_hosts(host, |at| self.longest_prefix(at, path));
         let mut enclosing: Option<(u32, &Arc<RouteTarget>)> = None;
         self.find_in_hosts(host, |at| {
@@ -402,6 +410,7 @@ impl Table {
             routes.extend(policies.find(path).into_iter().filter(applies).cloned());
             None::<()>
         });
+
         let inherited = enclosing.and_then(|(at, route)| self.inherited_policy(at, route));
         routes.extend(inherited.cloned());
         let enclosing = enclosing.filter(|(_, route)| route.guards.is_some());
@@ -421,6 +430,7 @@ impl Table {
         if restricts(route) {
             return None;
         }
+
         let mut prefix = route.prefix.as_str();
         loop {
             let parent = self.longest_prefix(at, &prefix[..=prefix.rfind('/')?])?;
@@ -498,6 +508,7 @@ impl Table {
     fn longest_prefix(&self, at: u32, path: &str) -> Option<&Arc<RouteTarget>> {
         let host = &self.hosts[at as usize];
         let mut best = host.root.as_ref();
+
         let path = path.as_bytes();
         let mut sum = path_seed(at);
         let mut start = 1;
@@ -511,6 +522,7 @@ impl Table {
             if end > host.longest as usize {
                 break;
             }
+
             sum = hash(sum, &path[start..end]);
             let found = self.paths.find(sum, |route| {
                 let route = &self.routes[route as usize];
@@ -519,6 +531,7 @@ impl Table {
             if let Some(route) = found {
                 best = Some(&self.routes[route as usize].target);
             }
+
             if end == path.len() {
                 break;
             }

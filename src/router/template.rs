@@ -72,6 +72,7 @@ impl Templates {
             });
             self.0.len() - 1
         });
+
         let path = match greedy_position.and_then(|_| template.path.rsplit_once('/')) {
             Some((parent, _)) => format!("{parent}/{{*rest}}"),
             None => template.path.clone(),
@@ -84,6 +85,7 @@ impl Templates {
         if path.len() > PATH_MAX {
             return None;
         }
+
         let matches = self.0.iter().filter_map(|group| {
             let rank = method_rank(&group.method, method)?;
             let target = group.lookup(path)?;
