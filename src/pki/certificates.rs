@@ -215,6 +215,7 @@ impl CertificateRecord {
         if self.is_own() {
             return None;
         }
+
         if !is_wanted {
             let is_expired = self
                 .certificate
@@ -223,6 +224,7 @@ impl CertificateRecord {
             return (is_expired || self.order.is_some() || self.failures.is_some())
                 .then_some(AcmeAction::Abandon);
         }
+
         // Ignore delays above the maximum backoff, which come from a wrong clock.
         let delay = self
             .failures
@@ -231,6 +233,7 @@ impl CertificateRecord {
         if !delay.is_zero() && delay <= REJECTED_BACKOFF.most {
             return None;
         }
+
         match &self.order {
             Some(order) => Some(AcmeAction::Complete(order.clone())),
             None => self
@@ -269,6 +272,7 @@ impl CertificateRecord {
                     | OrderErrorKind::OrderLost
                     | OrderErrorKind::ForcedRejected => RETRY_BACKOFF.pause(count, random),
                 };
+
                 self.failures = Some(OrderFailures {
                     since: earlier.map_or(now, |all| all.since),
                     next_try: now.after(delay),
@@ -307,6 +311,7 @@ impl CertificateRecord {
             };
             return (now >= since).then(|| (since, text()));
         }
+
         let failures = self.failures.as_ref()?;
         let end = self
             .certificate
@@ -388,6 +393,7 @@ pub fn next(
                 (is_wanted && is_exposed(name, record) && record.may_replace(now))
                     .then_some(AcmeAction::Order)
             })?;
+
         // An expired certificate loses its priority, or dead names could starve new ones forever.
         let is_renewal = record
             .certificate
@@ -396,6 +402,7 @@ pub fn next(
         let next_try = record.failures.as_ref().map(|all| all.next_try);
         Some(((!is_renewal, next_try), name, step))
     });
+
     let steps = known.chain(new.map(|name| ((true, None), name, AcmeAction::Order)));
     let (_, name, step) = steps.min_by_key(|(rank, ..)| *rank)?;
     Some((name.clone(), step))

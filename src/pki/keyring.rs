@@ -74,6 +74,7 @@ impl Keyring {
             )
         });
         all.dedup_by_key(|generation| generation.secret);
+
         // The cluster's first secret shares the number 0 with demoted ones, and supersedes them.
         all.sort_by_key(|generation| {
             (
@@ -82,6 +83,7 @@ impl Keyring {
                 generation.secret,
             )
         });
+
         if all.iter().all(|generation| generation.secret != own) {
             all.push(SecretGeneration {
                 number: all.last().map_or(0, |last| last.number.saturating_add(1)),
@@ -152,6 +154,7 @@ impl Keyring {
                 .iter()
                 .rposition(|generation| generation.deadline <= now)?
         };
+
         (last > first).then(|| {
             let mut completed = self.clone();
             completed.0[last].is_complete = true;
@@ -249,6 +252,7 @@ impl LockoutDetector {
         } else {
             return None;
         };
+
         self.pending = None;
         Some(verdict)
     }
