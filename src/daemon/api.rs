@@ -136,6 +136,7 @@ pub(crate) fn routers(config: &Config, features: Features) -> Routers {
         queues: SqsClientCache::new(features.agent.event_sender.clone()),
         features,
     });
+
     Routers {
         admin_tls: remote_api.map(|_| access::server_config(Arc::clone(&context.catalog))),
         admin: router(context),
@@ -328,17 +329,21 @@ fn router(context: Arc<ApiContext>) -> Router {
         endpoints.push(route.endpoint);
         router
     };
+
+    // A layer covers only the routes that precede it, so the waiting routes get no deadline.
     let router = routes()
         .into_iter()
         .fold(Router::new(), &mut register)
         .layer(middleware::from_fn(deadline));
     let router = waiting_routes().into_iter().fold(router, register);
+
     let distinct_paths: BTreeSet<_> = endpoints
         .iter()
         .map(|endpoint| endpoint.path.clone())
         .collect();
     let paths: Arc<[String]> = distinct_paths.into_iter().collect();
     let endpoints: Arc<[Endpoint]> = endpoints.into();
+
     router
         .merge(maelstrom_admin::dashboard::router())
         .fallback(move |uri: Uri| std::future::ready(unknown_path(uri.path(), &paths)))
@@ -404,6 +409,7 @@ impl ApiContext {
             .filter(|member| member.state == MemberState::Suspect)
             .map(|member| member.since);
         let since = suspects.chain(members.frozen).chain(members.alone).min();
+
         Json(List {
             view_age_ms: since.map_or(0, |since| millis(now.since(since))),
             ..List::new(items)
@@ -422,8 +428,10 @@ impl ApiContext {
         if let Err(unreadable) = definitions.require_readable([name]) {
             return unreadable.into();
         }
+
         let names = || definitions.names().map(ComponentName::as_str);
         let error = ApiError::not_found("component", name.as_str(), names());
+
         // The name may be a compose service such as `web`, so suggest its component, `PROJECT-web`.
         let suffix = format!("-{name}");
         let services: Vec<&str> = names()

@@ -330,6 +330,7 @@ impl RawConfig {
         let file = file.unwrap_or_else(|| Path::new("/dev/null"));
         let settings = Config::augment_args(Command::default());
         let in_file = read_file(file, &settings)?;
+
         // Every value becomes the default of its flag, so that clap parses it.
         let command = settings.mut_args(|arg| {
             let key = arg.get_id().as_str();
@@ -340,6 +341,7 @@ impl RawConfig {
                     given.cloned().collect::<Vec<_>>().join(",")
                 }
             };
+
             let mut parts = match arg.get_value_delimiter() {
                 Some(comma) => text
                     .split(comma)
@@ -352,6 +354,7 @@ impl RawConfig {
             parts.retain(|part| has_default || !part.is_empty());
             arg.env(None::<&str>).default_values(parts)
         });
+
         let matches = command.try_get_matches_from([""]);
         matches
             .and_then(|matches| Config::from_arg_matches(&matches))
@@ -367,6 +370,7 @@ impl RawConfig {
         let Some(arg) = args.find(|arg| Some(arg.to_string()) == flag) else {
             return error;
         };
+
         let key = arg.get_id().as_str();
         let origin = match self.0.value_source(key) {
             Some(ValueSource::CommandLine) => arg.to_string(),
@@ -394,10 +398,12 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, NodeOpt
         );
         Error::raw(ErrorKind::Io, text)
     };
+
     let text = std::fs::read_to_string(path)
         .map_err(|error| invalid(format!("cannot be read: {error}")))?;
     let file: BTreeMap<String, NodeOption> =
         toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
+
     let keys: Vec<&str> = settings
         .get_arguments()
         .map(|arg| arg.get_id().as_str())
@@ -405,6 +411,7 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, NodeOpt
     let Some(unknown) = file.keys().find(|key| !keys.contains(&key.as_str())) else {
         return Ok(file);
     };
+
     let near = suggest::nearest(unknown, keys.iter().copied());
     let hint = near.map(|near| format!("did you mean {near}? "));
     Err(invalid(format!(

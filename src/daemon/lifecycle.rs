@@ -76,6 +76,7 @@ impl Daemon {
             timeout = ?self.config.drain_timeout,
             "stopping: refusing new connections, waiting for in-flight requests"
         );
+
         self.volumes.withdraw_offers().await;
         self.agent.update_info(|info| info.draining = true).await;
         self.shutdown.sources.cancel();
@@ -83,6 +84,7 @@ impl Daemon {
         // the sockets after a normal stop.
         self.servers.forget_successor();
         self.shutdown.servers.cancel();
+
         let drain_end = tokio::time::sleep(self.config.drain_timeout);
         // `drained` needs no timeout here, because the servers enforce the drain timeout
         // themselves.
@@ -95,6 +97,7 @@ impl Daemon {
             () = self.agent.forwarder.invocations_ended() => {}
             () = drain_end => {}
         }
+
         self.end(self.config.on_shutdown, false).await;
         let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, self.calls.drained()).await;
         tracing::info!("stopped");
@@ -122,6 +125,7 @@ impl Daemon {
             parked.close();
         }
         self.sessions.close().await;
+
         let scope = if instances == OnShutdown::Stop {
             stop_order::stop_in_order(&self.agent).await;
             // Others may have started meanwhile.
@@ -132,6 +136,7 @@ impl Daemon {
         };
         self.agent.send(Message::Drain).await;
         stop_order::stop(&self.agent, scope).await;
+
         // Reject peer requests only now, because instances may use the service mesh until they
         // stop.
         self.agent.forwarder.reject_peer_requests();
@@ -141,22 +146,27 @@ impl Daemon {
             let ended = async { tokio::join!(self.calls.drained(), self.peer_requests.wait()) };
             let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, ended).await;
         }
+
         if !has_successor {
             self.agent.forwarder.tcp().close(FINAL_DRAIN_TIMEOUT).await;
         }
+
         // A successor removes the remaining ones, and must not be kept waiting.
         if let Some(parked) = parked
             && !has_successor
         {
             parked.removed().await;
         }
+
         // Detach from the instances that keep running, so that the next daemon can adopt them.
         self.agent.context.runtime.detach();
         self.shutdown.tasks.cancel();
         self.end_api().await;
+
         // Leave gracefully, so peers need not wait for failure detection.
         self.agent.send(Message::Leave).await;
         let _ = (&mut self.node.task).await;
+
         self.shutdown.jobs.cancel();
         self.registry.close().await;
         let logs = Arc::clone(&self.agent.logs);

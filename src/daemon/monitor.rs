@@ -119,6 +119,7 @@ impl Monitor {
             minutes,
             cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
         });
+
         telemetry::spawn_critical("metrics writer", store(Arc::clone(&monitor), ended));
         let check_clock = local::check_clock(Arc::clone(&monitor), stop.clone());
         telemetry::spawn_critical("clock check", check_clock);
@@ -142,6 +143,7 @@ async fn collect(monitor: Arc<Monitor>, stop: CancellationToken) {
         monitor.update_faults();
         monitor.update_problems();
     }
+
     monitor.record(&[]);
     let last = monitor.recorder.lock().take_minute();
     let files = Arc::clone(&monitor.files);
@@ -153,6 +155,7 @@ async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<MetricsBlock>)
     let reader = files();
     let saved = on_disk(move || reader.problems()).await.unwrap_or_default();
     monitor.restore_problems(saved);
+
     let mut problem_updates = monitor.problems.subscribe();
     let mut tick = tokio::time::interval(SAVE_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -191,6 +194,7 @@ impl Monitor {
                 samples.insert(endpoints.component.clone(), counters);
             }
         });
+
         for status in statuses {
             let name = &status.component;
             for instance in &status.instances {
@@ -204,6 +208,7 @@ impl Monitor {
                 samples.entry(name.clone()).or_default().peak.waiting = status.waiting.into();
             }
         }
+
         let mut summaries = self.summaries.lock();
         let definitions = self.context.catalog.read();
         summaries.forget_removed(&definitions);
@@ -229,6 +234,7 @@ impl Monitor {
                 (instance.id.to_string(), (instance.memory, busy))
             });
         let recent = self.recorder.lock().recent(span);
+
         NodeSample {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             load: load(),

@@ -61,6 +61,7 @@ async fn proxy_connection(
             sent: false,
             reason: error.to_string(),
         })?;
+
     let destination = maelstrom_proxy::tcp::Destination {
         component,
         instance,

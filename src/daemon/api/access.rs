@@ -145,18 +145,22 @@ pub(super) async fn check(
         }
         identified => identified?,
     };
+
     let method = request.method();
     let uri = request.uri();
     let endpoint = endpoints
         .iter()
         .find(|endpoint| endpoint.matches(method, uri.path()));
     let action = authorize(&context, &caller, endpoint, method, uri)?;
+
+    // A stream can outlast its token, so the connection is closed once the token is no longer valid.
     if let Some((name, grant)) = caller.token.clone() {
         let context = Arc::clone(&context);
         let end = remote.end.clone();
         let (caller, endpoints, uri) = (caller.clone(), Arc::clone(&endpoints), uri.clone());
         let is_log = method == Method::GET && uri.path().starts_with("/v1/logs");
         request.extensions_mut().insert(StreamOwner(name));
+
         let watch = async move {
             let get = &Method::GET;
             let endpoint = endpoints.iter().find(|it| it.matches(get, uri.path()));
@@ -169,6 +173,7 @@ pub(super) async fn check(
             };
             // The name of a component whose log is followed can go to another project.
             let may_read = || !is_log || authorize(&context, &caller, endpoint, get, &uri).is_ok();
+
             while is_valid() && may_read() {
                 tokio::time::sleep(TOKEN_RECHECK_INTERVAL).await;
             }
@@ -176,6 +181,7 @@ pub(super) async fn check(
         };
         telemetry::spawn("token", remote.end.run_until_cancelled_owned(watch));
     }
+
     let answer = async {
         let response = next.run(request).await;
         if let Some(action) = action
@@ -188,6 +194,7 @@ pub(super) async fn check(
     let response = CALLER
         .scope(caller.clone(), AUTHOR.scope(author, answer))
         .await;
+
     match endpoint.and_then(Endpoint::scope_filter) {
         Some(scope_filter) => {
             filter::apply(&context.catalog, &caller, scope_filter, response).await
@@ -209,10 +216,12 @@ fn identify(
         Origin::Tcp { peer, local } => tcp_peer::user_of(peer, local).ok(),
         Origin::Tls(_) => None,
     };
+
     let from = match origin {
         Origin::Tls(peer) => peer.ip().to_canonical().to_string(),
         Origin::Socket(_) | Origin::Tcp { .. } => user_name(user),
     };
+
     let Some(header) = headers.get(AUTHORIZATION) else {
         let is_ours =
             user.is_some_and(|user| [0, rustix::process::geteuid().as_raw()].contains(&user));
@@ -233,6 +242,7 @@ fn identify(
             Origin::Socket(_) | Origin::Tcp { .. } => Ok((Caller { token: None }, from)),
         };
     };
+
     let text = header.to_str().unwrap_or_default();
     let hash = hash(
         &text
@@ -241,6 +251,7 @@ fn identify(
             .parse::<ApiToken>()?
             .secret,
     );
+
     let definitions = catalog.read();
     let found = definitions.tokens.find(&hash);
     let unknown = || {
@@ -253,6 +264,7 @@ fn identify(
     if !definitions.tokens.is_valid(grant, Clock::wall()) {
         return Err(unknown());
     }
+
     let token = Some((name.clone(), Arc::clone(grant)));
     Ok((Caller { token }, format!("token {name} from {from}")))
 }

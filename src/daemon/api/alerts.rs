@@ -57,6 +57,7 @@ pub(super) async fn put_alert(
     let receiver = definition.receiver()?;
     let checked = receiver.check().await;
     checked.map_err(|error| ApiError::invalid(error.to_string()))?;
+
     let current = find_alert(&context.catalog, &name).ok();
     if let Some((entry, _)) = current.filter(|(_, current)| *current == definition) {
         let unchanged = EditOutcome {
@@ -65,6 +66,7 @@ pub(super) async fn put_alert(
         };
         return Ok(change::put_response(name.as_str(), unchanged));
     }
+
     let key = AlertRows::key(&name)?;
     let plain = serde_json::json!(definition).to_string();
     let row = context
@@ -98,6 +100,7 @@ pub(super) async fn test_alert(
     let receiver = find_alert(&context.catalog, &name)?.1.receiver()?;
     let node = context.name.to_string();
     let message = AlertMessage::test(name.as_str(), &node, Clock::wall());
+
     receiver.send(&name, &message).await.map_err(|failed| {
         let text = format!("node {node} cannot deliver alert {name}: {}", failed.reason);
         ApiError::new(ErrorCode::Upstream, text)
@@ -122,6 +125,7 @@ impl AlertDefinition {
                 given => Ok(given),
             }
         };
+
         let mut alert =
             Alert::with_defaults(spec.format.unwrap_or_else(|| AlertFormat::of(&spec.url)));
         alert.wait = duration("wait", spec.wait_ms, 300)?.unwrap_or(alert.wait);
@@ -129,6 +133,7 @@ impl AlertDefinition {
         if !spec.on.is_empty() {
             alert.on = spec.on.into_iter().collect();
         }
+
         Ok(Self {
             url: spec.url,
             alert,
@@ -160,6 +165,7 @@ fn alert_view(context: &ApiContext, name: &AlertName) -> Result<AlertView, ApiEr
         .iter()
         .filter(|(_, mark)| mark.is_open());
     let (failed_at, error) = notification_log.failed.unzip();
+
     Ok(AlertView {
         name: name.to_string(),
         format: alert.format.into(),

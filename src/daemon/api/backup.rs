@@ -29,6 +29,7 @@ pub(super) async fn get_backup_file(
         .await
         .ok_or_else(stopping)?
         .map_err(failed)?;
+
     let file = path.clone();
     let writing = on_disk(move || {
         let written = backup::write(&view, &file);
@@ -41,6 +42,7 @@ pub(super) async fn get_backup_file(
         .await
         .ok_or_else(|| failed("see the maelstromd log"))?;
     let file = written.map_err(failed)?.map_err(failed)?;
+
     let length = file.metadata().map_err(failed)?.len();
     let body = Body::from_stream(ReaderStream::new(tokio::fs::File::from_std(file)));
     let headers = [

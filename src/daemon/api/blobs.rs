@@ -38,6 +38,7 @@ pub(super) async fn missing_blobs(
             text.parse::<Digest>().map_err(invalid)
         })
         .collect::<Result<Vec<_>, _>>()?;
+
     let digests = context.usable_blobs(digests).await?;
     for digest in context
         .agent
@@ -49,6 +50,7 @@ pub(super) async fn missing_blobs(
     {
         blobs.remove(&digest.to_string());
     }
+
     if !blobs.is_empty() {
         let bytes = blobs.values().copied().fold(0, u64::saturating_add);
         let space_check = context.agent.blobs.ensure_free_space(bytes).await;
@@ -77,6 +79,7 @@ pub(super) async fn put_blob(
         .get(CONTENT_LENGTH)
         .and_then(|size| size.to_str().ok()?.parse().ok())
         .ok_or_else(|| ApiError::invalid("a blob upload requires a Content-Length header"))?;
+
     let mut bytes = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
     let stored = context
         .agent
@@ -88,6 +91,7 @@ pub(super) async fn put_blob(
         while let Ok(Ok(1..)) = tokio::time::timeout(STALL_TIMEOUT, bytes.read(&mut rest)).await {}
         return Err(not_stored(&context, &reason));
     }
+
     context.record_upload(digest).await?;
     let blobs = [(digest.to_string(), size)].into();
     Ok(Json(BlobList { blobs }))

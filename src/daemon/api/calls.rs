@@ -68,12 +68,14 @@ impl ApiContext {
             }
             Some((_, None)) | None => (None, delivery(id)),
         };
+
         let call = FindJob {
             component,
             id: id_of_job,
             end,
         };
         let found = self.agent.jobs.find(&call).await;
+
         // Abort the release if its job has not started, or the job would run after the client
         // cancelled it.
         if let Some((observed, job)) = deploy
@@ -87,6 +89,7 @@ impl ApiContext {
             };
             self.edit(observed.enter(Stage::GoingBack(problem))).await?;
         }
+
         match found {
             (Some(found), _) => Ok(Json(CallView {
                 instance: found.instance.to_string(),

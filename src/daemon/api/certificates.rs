@@ -40,6 +40,7 @@ pub(super) async fn put_certificate(
     let name = parse_host(&name)
         .map_err(|rejection| ApiError::invalid(format!("name {name:?} {rejection}")))?;
     Caller::current()?.require("certificate", &name)?;
+
     let spec: CertificateSpec = document.read()?;
     let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes())
         .map_err(|_| ApiError::invalid("`key` must be an unencrypted private key in PEM format"))?;
@@ -52,6 +53,7 @@ pub(super) async fn put_certificate(
             "the certificate is expired or not yet valid (valid from {from} to {to})"
         )));
     }
+
     let edited = context
         .edit_as_node(certificates::put(name.clone(), certificate))
         .await?;

@@ -72,6 +72,7 @@ impl ApiContext {
         };
         let joined = tokio::time::timeout(JOIN_WAIT, joined).await;
         joined.map_err(|_| EditError::Joining)?;
+
         let edited = self.audited_edit(edit).await?;
         if edited.changed && self.is_isolated() {
             // A cleanup task has no response to flag.

@@ -72,6 +72,7 @@ pub(super) async fn get_component(
         let entry = definitions.component(&name);
         entry.map(|entry| context.component_view(&definitions, entry, status.as_ref()))
     };
+
     let mut view = found_view.ok_or_else(|| context.unknown_component(&name))?;
     view.events = context.events_of(&name);
     view.limit = context.monitor.reached_limit(&name);
@@ -173,6 +174,7 @@ pub(super) async fn delete_component(
 ) -> ApiResult<DeleteResponse> {
     let old = context.current(&name);
     let old = &old.ok_or_else(|| context.unknown_component(&name))?.value;
+
     let owner = ReleaseOwner::Component(name.clone());
     let target = ProjectState {
         prune: true,
@@ -184,6 +186,7 @@ pub(super) async fn delete_component(
     let planner = ReleasePlanner::of(&context);
     let warning = planner.overwrite_warning(|members| members.components.contains(&name));
     let (_, edited) = context.submit(planned, precondition).await?;
+
     if old.data_sources().next().is_some() || old.workload.publishes_ports() {
         // The next command may give its volumes or ports to another component.
         let gone = async {
@@ -193,6 +196,7 @@ pub(super) async fn delete_component(
         };
         _ = tokio::time::timeout(old.stop_grace() + EXIT_MARGIN, gone).await;
     }
+
     Ok(Json(DeleteResponse {
         component: Some(name.to_string()),
         sources: edited.sources.iter().map(ToString::to_string).collect(),
@@ -246,6 +250,7 @@ async fn put(
             query.single_writer,
         )?;
     }
+
     let wanted = DesiredComponent {
         doc,
         ..DesiredComponent::default()
@@ -292,6 +297,7 @@ async fn put(
         // A patch holds only for the definition that it was merged with.
         precondition = VersionPrecondition::Version(old.version.to_string());
     }
+
     let id = planned.begin.release.id;
     let waits = !planned.is_single_edit();
     let _upgrade_waits = waits
@@ -303,6 +309,7 @@ async fn put(
                 "cannot be changed while this node is being upgraded",
             )
         })?;
+
     let (plan, mut edited) = context.submit(planned, precondition).await?;
     if waits {
         let release = context
@@ -315,6 +322,7 @@ async fn put(
         edited.version = context.current(&name).map(|entry| entry.version);
         edited.created = old.is_none();
     }
+
     Ok(PutResponse {
         notes,
         warnings: plan.warnings,
@@ -342,6 +350,7 @@ fn check_single_writer(
         return Ok(());
     };
     let name = &new.name;
+
     let in_file = definitions
         .projects
         .containing(name)
@@ -352,6 +361,7 @@ fn check_single_writer(
     if !is_single(old) || is_single(new) || !in_file.as_ref().map_or(is_requested, is_single) {
         return Ok(());
     }
+
     let remedy = match in_file {
         Some(_) => "set `deploy.replicas` in the Compose file".to_owned(),
         None => format!("run `maelctl comp set {name} --min N --max N`"),
@@ -408,20 +418,24 @@ impl ApiContext {
         if let Some(before) = &old {
             before.value.unmask(&mut doc);
         }
+
         let (doc, note) = pin(&self.runtime, &self.catalog, name, doc).await;
         let declared = self.catalog.read().image_volumes.of(name).to_vec();
         let mut new = Component::parse_with(name, &doc, &declared)
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
+
         self.complete(&mut new)?;
         let has_explicit_kind = workers::has_explicit_kind(&doc);
         let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)?;
         let (mut new, _) = self.node_bindings().bind(new, &[], None)?;
         new.overrides = self.catalog.read().overrides.of(name);
+
         let planner = ReleasePlanner::of(self);
         let unresolved = note.as_ref().is_some_and(|note| !note.is_kept);
         let mut notes: Vec<_> = note.map(|reason| reason.note).into_iter().collect();
         notes.extend(planner.notes(&new, &doc, dry_run));
         notes.extend(describe_ports(&new).map(|text| format!("{name} {text}")));
+
         let mut doc = new.to_doc();
         if has_explicit_kind {
             doc["kind"] = json!(new.kind);
@@ -440,6 +454,7 @@ impl ApiContext {
         let Some(failure) = release.stage.failure() else {
             return Ok(());
         };
+
         let owner = ReleaseOwner::Component(name.clone());
         let definitions = self.catalog.read();
         let history = definitions.history(&owner).into_iter();
@@ -456,6 +471,7 @@ impl ApiContext {
             hints.push(format!("view the output with `maelctl logs {failed}`"));
         }
         hints.extend(commands.map(|command| restore_advice(&command)));
+
         let outcome = if release.put.contains(name)
             && !release.was_applied()
             && !release.kept.contains_key(name)
@@ -494,6 +510,7 @@ impl ApiContext {
                 at: rfc3339(problem.at),
                 log: problem.log.clone(),
             });
+
         let cluster = self.view.status();
         let loads = cluster.loads.get(name).into_iter().flatten();
         for (node, load) in loads.filter(|(node, _)| **node != self.me.node) {
@@ -513,15 +530,18 @@ impl ApiContext {
                 });
             }
         }
+
         if instances.is_empty() {
             problem = fencing_problem(&cluster, &entry.value).or(problem);
         }
+
         let nodes = cluster.nodes.values();
         let exposed =
             nodes.filter(|info| entry.value.uses_host_network() && info.exposed.contains(name));
         let exposed_on = exposed.map(|info| info.name.clone()).collect();
         let asleep = cluster.is_asleep(&entry.value);
         drop(cluster);
+
         let sources = definitions
             .sources
             .values()
@@ -534,6 +554,7 @@ impl ApiContext {
             removed: self.catalog.removed.borrow().contains(&binding.node),
         });
         let project = definitions.projects.containing(name);
+
         ComponentView {
             project: project.map(|(project, _)| project.to_string()),
             home: binding,

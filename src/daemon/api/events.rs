@@ -59,6 +59,7 @@ pub(super) async fn get_events(
         until: query.until,
     };
     check_range(query.since, query.until)?;
+
     let tail = query.tail.unwrap_or(EVENTS_MAX) as usize;
     let (mut all, mut live_events) = context.event_log.follow(&filter);
     let mut views = Vec::new();
@@ -73,12 +74,14 @@ pub(super) async fn get_events(
             )),
         }
     }
+
     // Deduplicate: several nodes may store the same entry, or report the same occurrence.
     all.sort_by_key(|record| (record.entry.at, identity(record)));
     let mut sent = BTreeSet::new();
     all.retain(|record| sent.insert(key(record)));
     let last = &all[all.len().saturating_sub(tail)..];
     views.extend(last.iter().map(|record| view(record, &shared)));
+
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     maelstrom_io::telemetry::spawn("events", async move {
         for view in views {
@@ -86,6 +89,7 @@ pub(super) async fn get_events(
                 return;
             }
         }
+
         if !query.follow || query.until.is_some() {
             return;
         }
@@ -163,15 +167,18 @@ async fn stored_events(
     } else {
         EVENTS_MAX as usize
     };
+
     let selection = event_archive::selection(filter, max);
     if filter.since.is_some() || filter.until.is_some() {
         let mut found = gather(&context.agent, selection, false).await;
         found.notes.append(&mut found.lines);
         return found.notes;
     }
+
     if known >= tail {
         return Vec::new();
     }
+
     let selection = LogFilter {
         bytes: Some(LogRequest::byte_limit(1)),
         ..selection
@@ -194,6 +201,7 @@ fn names_of(context: &Context, name: &NodeName) -> Result<BTreeSet<String>, ApiE
     if found.len() > 1 {
         return Err(ambiguous(name, found.iter().map(NodeId::to_string)));
     }
+
     // An unknown name is not an error, because departed nodes can still have events.
     let status = context.view.status();
     let names = found

@@ -49,6 +49,7 @@ pub(super) async fn exec(
     }
     let exec: Exec = serde_json::from_value(document)
         .map_err(|error| ApiError::invalid(format!("the request body is invalid: {error}")))?;
+
     let (node, request) = place_session(&context, &name, exec)?;
     let serve = async move |pending: PendingUpgrade| {
         let Some(client) = pending.accept().await else {
@@ -65,6 +66,7 @@ pub(super) async fn exec(
             exec_on(&context.cluster, node, request, client).await;
         }
     };
+
     upgrade.serve(EXEC_PROTOCOL, serve).await
 }
 
@@ -115,6 +117,7 @@ fn place_session(
             (first_node(&context.view, &component)?, None)
         }
     };
+
     let request = ExecRequest {
         component: name.clone(),
         instance,
@@ -179,6 +182,7 @@ fn best_instance(
         };
         Some((rank, report.id, report.node))
     });
+
     let (_, id, node) = ranked.min()?;
     Some((node, id.parse().ok()?))
 }
@@ -210,6 +214,7 @@ async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut clie
             "the node is down",
         )),
     };
+
     match opened {
         Ok(PeerStream { send, receive }) => {
             // This idle timeout is only a backstop: once the command runs, the remote node applies

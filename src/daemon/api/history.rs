@@ -46,6 +46,7 @@ pub(super) async fn get_history(
     for (at, step) in history.responses.values().flatten() {
         steps.entry(*at).or_default().add(step);
     }
+
     let point = |(at, step): (Wall, MetricCounters)| {
         // Compute rates over the elapsed part of the step, since the latest step may be incomplete.
         let length = now
@@ -74,6 +75,7 @@ fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
         text.map(|text| Wall::parse(&text).ok_or_else(|| ApiError::invalid(invalid(text))))
             .transpose()
     };
+
     let until = time("until", query.until)?.unwrap_or(now).0;
     let since =
         time("since", query.since)?.map_or_else(|| until.saturating_sub(HOUR_MS), |since| since.0);
@@ -82,6 +84,8 @@ fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
             "query parameter `since` must not be later than `until`",
         ));
     }
+
+    // Minutes are kept only for the recent hours, so an older range needs steps of whole hours.
     let has_minutes = now.0.saturating_sub(since) <= (MINUTE_RESOLUTION_HOURS as u64 - 1) * HOUR_MS;
     let wanted = u64::from(query.step.unwrap_or_default())
         .max((until - since) / STEPS_MAX)
@@ -91,6 +95,7 @@ fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
     } else {
         HOUR_MS
     });
+
     Ok(MetricsRange {
         component: query.component.map(|name| name.to_string()),
         since: Wall(since - since % step_ms),
@@ -125,15 +130,18 @@ pub(super) async fn get_paths(
     if context.catalog.read().component(&name).is_none() {
         return Err(context.unknown_component(&name));
     }
+
     let nodes = context.cluster.gather_all(&GetPaths(name)).await;
     let mut merged = PathSummary::default();
     nodes.responses.values().for_each(|node| merged.add(node));
+
     let mut paths: Vec<_> = merged.0.into_iter().map(path_metrics).collect();
     paths.sort_by(|a, b| b.p95_ms.total_cmp(&a.p95_ms));
     let slowest = paths.iter().take(LIST_LENGTH).cloned().collect();
     paths.retain(|path| path.errors > 0);
     paths.sort_by_key(|path| Reverse(path.errors));
     paths.truncate(LIST_LENGTH);
+
     Ok(Json(TopPaths {
         span_ms: millis(WINDOW),
         slowest,

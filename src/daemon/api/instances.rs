@@ -32,6 +32,7 @@ pub(super) async fn list_instances(
     {
         return Err(context.unknown_component(name));
     }
+
     let (mut views, missing) = gather(&context, component).await.flatten();
     views.sort_by(|a, b| (&a.component, &a.node, &a.id).cmp(&(&b.component, &b.node, &b.id)));
     Ok(context.partial_list(views, &missing))
@@ -60,6 +61,7 @@ pub(super) async fn stop_instance(
         let error = ApiError::not_found("instance", instance.as_str(), known);
         return Err(error.note_missing(&context.cluster.names(&missing)));
     };
+
     if context
         .cluster
         .call(node, &StopInstance(instance))
@@ -126,6 +128,7 @@ pub(super) async fn explain_component(
         .inspect(move |node| (node.explain(&name), node.owner(&name)));
     let (explanation, owner) = plan.await.ok_or_else(stopping)?;
     let explanation = explanation.ok_or_else(|| context.unknown_component(&component))?;
+
     let (instances, counters) = tokio::join!(
         gather(&context, Some(component.clone())),
         counters(&context, &component)
@@ -136,6 +139,7 @@ pub(super) async fn explain_component(
         .flatten()
         .map(|instance| instance.connections)
         .fold(0, u32::saturating_add);
+
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
     let reason = if context.catalog.read().overrides.of(&component).is_stopped {
         format!("the component is stopped; start it with `maelctl start {component}`")
@@ -152,6 +156,7 @@ pub(super) async fn explain_component(
     } else {
         explanation.because.to_string()
     };
+
     let status = context.view.status();
     let loads = status.loads.get(&component);
     let names: Vec<NodeName> = explanation
@@ -182,6 +187,7 @@ pub(super) async fn explain_component(
             waits_for: load.waits_for,
         }
     };
+
     Ok(Json(PlacementPlanView {
         component: component.to_string(),
         wanted: explanation.wanted,

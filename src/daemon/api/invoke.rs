@@ -74,11 +74,13 @@ pub(super) async fn invoke(
             "query parameter `path`: {path:?} is invalid; use `/PATH[?QUERY]`"
         )));
     }
+
     let timeout = query.timeout_ms.map(|ms| Duration::from_millis(ms.into()));
     let Some((definition, _)) = context.catalog.live(&component) else {
         return Err(context.unknown_component(&component));
     };
     context.may_run(&definition.name)?;
+
     let mut event_headers = HeaderMap::new();
     event_headers.insert(EVENT, HeaderValue::from_static("call"));
     if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
@@ -92,11 +94,13 @@ pub(super) async fn invoke(
         let message = format!("component {component} is a worker and does not accept requests");
         return Err(ApiError::invalid(message));
     }
+
     let id = calls::chosen_id(&headers)?;
     let headers = api::unpack(&headers)?;
     if definition.kind == Kind::Function {
         check_function_event(&component, &path, &headers)?;
     }
+
     if query.is_async {
         let request = DeferredRequest {
             method: method.to_string(),
@@ -121,11 +125,13 @@ pub(super) async fn invoke(
         };
         return Ok((StatusCode::ACCEPTED, Json(response)).into_response());
     }
+
     if query.retries.is_some() || query.at.is_some() {
         return Err(ApiError::invalid(
             "query parameters `retries` and `at` require `async=true`",
         ));
     }
+
     let event = Event {
         source: "invoke".parse().map_err(|_| stopping())?,
         component,
@@ -137,6 +143,7 @@ pub(super) async fn invoke(
         timeout,
         delivery: id.as_ref().map(calls::delivery),
     };
+
     let started_at = context.agent.admission.now();
     let limit = timeout.unwrap_or(MAX_TIMEOUT);
     let result = tokio::time::timeout(limit, context.agent.event_sender.open(event)).await;
@@ -146,6 +153,7 @@ pub(super) async fn invoke(
             ApiError::new(ErrorCode::Timeout, message)
         })?
         .map_err(|failure| failure_to_api_error(&failure))?;
+
     let timing = serde_json::to_string(&timing_of(&context.catalog, started_at, &upstream))
         .unwrap_or_default();
     let (head, body) = upstream.into_parts();
@@ -189,6 +197,7 @@ fn timing_of<B>(catalog: &Catalog, started_at: Mono, response: &http::Response<B
     let Some((_, endpoints)) = catalog.live(&timing.instance.component()) else {
         return InvokeTiming::default();
     };
+
     let live = endpoints.live();
     let timings = live
         .iter()
@@ -203,6 +212,7 @@ fn timing_of<B>(catalog: &Catalog, started_at: Mono, response: &http::Response<B
         start = part(timings.pulled, timings.started);
         ready = part(timings.started, timings.ready);
     }
+
     let rest = timing.wait.saturating_sub(pull + start + ready);
     InvokeTiming {
         queue_ms: ms(rest),
@@ -232,6 +242,7 @@ fn failure_to_api_error(failure: &Failure) -> ApiError {
         Failure::BodyTooLarge { .. } => ErrorCode::TooLarge,
         Failure::BrokenBody(_) => ErrorCode::Invalid,
     };
+
     let mut error = ApiError::new(code, failure.to_string());
     if let Failure::NotStarted { log, .. } = failure
         && !log.is_empty()
@@ -263,12 +274,14 @@ pub(super) async fn forward_port(
             .ok_or_else(|| ApiError::invalid(message))
     };
     let port = port.map(checked).transpose()?;
+
     let live = context
         .catalog
         .live(&name)
         .ok_or_else(|| context.unknown_component(&name))?;
     let port = port.and_then(|port| live.0.port_for_caller(port));
     context.may_run(&live.0.name)?;
+
     let serve = async move |pending: PendingUpgrade| {
         let connected = context
             .agent

@@ -89,9 +89,11 @@ async fn send(
     if let Some(run) = &query.run {
         select_run(context, run, &mut selection).await?;
     }
+
     let follow = query.follow && query.until.is_none();
     let tail = selection.tail;
     let mut found = gather(&context.agent, selection, follow).await;
+
     for name in names
         .iter()
         .filter(|name| !found.seen.contains(name.as_str()))
@@ -133,6 +135,7 @@ fn retired_nodes(context: &ApiContext, since: Option<Wall>) -> Vec<LogLine> {
             )
         })
         .collect();
+
     let removal = context.catalog.read().nodes.last_removal();
     if since.is_some_and(|since| since < removal) {
         let text = format!(
@@ -179,6 +182,7 @@ fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilt
             .unwrap_or(if is_range { TAIL_MAX } else { DEFAULT_TAIL }) as usize,
         ..LogFilter::default()
     };
+
     let grep = query.grep.as_deref().unwrap_or_default();
     if grep.len() > GREP_MAX {
         return Err(ApiError::invalid(format!(
@@ -220,6 +224,7 @@ async fn select_run(
             selection.names.insert(source.value.component.clone());
         }
     }
+
     // First look up attempts in the run history, which covers recent runs, including those in
     // progress or without a response.
     let runs = schedule.and_then(|name| run_views(context, &name).ok());
@@ -239,6 +244,7 @@ async fn select_run(
             ));
         }
     }
+
     // Also search the logs for each attempt's completion line, which is retained as long as the
     // attempt's output.
     let ends = LogFilter {
@@ -260,6 +266,7 @@ async fn select_run(
             ));
         }
     }
+
     spans.dedup();
     if spans.is_empty() {
         let missing = ends.notes.iter().find(|note| note.missing);
@@ -274,6 +281,7 @@ async fn select_run(
         let error = ApiError::new(ErrorCode::NotFound, message);
         return Err(error.hint("`maelctl es show NAME` lists the recent runs of a schedule"));
     }
+
     selection.spans = spans;
     Ok(())
 }

@@ -67,6 +67,7 @@ pub(super) async fn remove_node(
         return Err(ApiError::new(ErrorCode::Conflict, message)
             .hint("stop `maelstromd` on that node first"));
     }
+
     let removed = id(&node)?;
     let name = context.view.status().node_name(removed);
     context.edit(nodes::remove(removed, name)).await?;
@@ -83,6 +84,7 @@ pub(super) async fn change_node(
 ) -> ApiResult<NodeView> {
     let change: NodeChange = document.read()?;
     let (mut node, others) = find_node(&context, &name).await?;
+
     if let Some(new) = &change.name {
         new.parse::<NodeName>()
             .map_err(|error| ApiError::invalid(format!("name {new:.80?} {error}")))?;
@@ -96,11 +98,13 @@ pub(super) async fn change_node(
             ));
         }
     }
+
     for (key, value) in &change.labels {
         let text = format!("{key}={}", value.as_deref().unwrap_or("x"));
         crate::config::label(&text)
             .map_err(|rejection| ApiError::invalid(format!("labels: {text:.80} {rejection}")))?;
     }
+
     context
         .edit(node_labels::change(id(&node)?, node.name.clone(), change))
         .await?;
@@ -177,6 +181,7 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
         .registry_writer
         .lags(members.clone().map(|member| member.peer.node).collect())
         .await;
+
     let mut views = context.cluster.gather_all(&DescribeNode).await.responses;
     let mut nodes = vec![views.remove(&context.me.node).ok_or_else(stopping)?];
     let mut lags = lags.into_iter();
@@ -184,6 +189,7 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
         let reported = views.remove(&member.peer.node);
         nodes.push(peer_view(context, member, reported, &view, lags.next()));
     }
+
     // Add placeholders for nodes that were known before this daemon restarted but have not been
     // seen since.
     let is_member = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
@@ -201,6 +207,7 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
             ..NodeView::default()
         });
     }
+
     // Add placeholders for non-members that components are still bound to, as happens after a
     // restore from backup.
     let node_bindings = context.catalog.read().node_bindings.by_node();
@@ -215,6 +222,7 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
             });
         }
     }
+
     for node in &mut nodes {
         relabel(&context.catalog, node);
     }
@@ -265,6 +273,7 @@ async fn set_mode(
             ApiError::new(ErrorCode::Conflict, message).hint("use `--force` to proceed anyway")
         );
     }
+
     let of = id(&node)?;
     if let Some(project) = move_project
         && mode == NodeMode::Draining
@@ -274,6 +283,7 @@ async fn set_mode(
         let relocation = project_nodes::relocate(project, Some(of), to, name);
         context.edit(relocation).await?;
     }
+
     let (bound, proposed_moves) = match mode {
         NodeMode::Draining => (
             bound_components(context, of),
@@ -281,6 +291,7 @@ async fn set_mode(
         ),
         NodeMode::Active | NodeMode::Cordoned => (Vec::new(), Vec::new()),
     };
+
     let name = context.view.status().node_name(of);
     context
         .edit(nodes::set_mode(of, name, mode, !force))
@@ -325,6 +336,7 @@ fn peer_view(
         ),
         ..NodeView::default()
     });
+
     NodeView {
         id: peer.node.to_string(),
         state: state.into(),

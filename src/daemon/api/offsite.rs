@@ -48,6 +48,7 @@ pub(super) async fn put_backup(
         );
         return Err(ApiError::invalid(message));
     }
+
     // Copy the values, because the `deploy` role can change settings.
     let env = cfg
         .iter()
@@ -57,6 +58,7 @@ pub(super) async fn put_backup(
     let config = offsite::prepare(&context.volumes, &repository)
         .await
         .map_err(api_error)?;
+
     // The repository exists now. A 4xx status would tell the client to discard its password.
     let stored = context.edit(configure(Some(config))).await;
     let view = stored.and_then(|_| view(&context.catalog));
@@ -110,6 +112,7 @@ fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
                 CREDENTIALS.join(", ")
             ))
         })?;
+
     let row = catalog
         .read()
         .settings
@@ -119,6 +122,7 @@ fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
             ApiError::new(ErrorCode::NotFound, format!("secret {name} does not exist"))
                 .hint("create the secret with `maelctl secret put`")
         })?;
+
     let row_key = SettingRows::key(&key.row_name())?;
     let value = catalog
         .cluster_key

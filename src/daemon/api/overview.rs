@@ -46,6 +46,7 @@ fn overview(
     let is_visible = visibility(context, caller);
     let mut overview = context.monitor.overview(samples, is_visible);
     overview.role = Some(caller.role().into());
+
     let definitions = context.catalog.read();
     for source in definitions.sources.values().map(|entry| &entry.value) {
         let summary = overview.components.get_mut(source.component.as_str());
@@ -116,6 +117,7 @@ pub(super) async fn get_live(
 async fn send(context: &ApiContext, caller: &Caller, client: mpsc::Sender<Value>) {
     let request = GetSample(MetricsWindow::TenSeconds);
     let samples = watch::Sender::new(Arc::new(context.cluster.gather_all(&request).await));
+
     // Sample separately, so an unresponsive node delays metrics but not the report that it is down.
     let sample_loop = async {
         loop {
@@ -123,6 +125,7 @@ async fn send(context: &ApiContext, caller: &Caller, client: mpsc::Sender<Value>
             samples.send_replace(Arc::new(context.cluster.gather_all(&request).await));
         }
     };
+
     let send_loop = async {
         let mut known = Value::Null;
         while let Ok(place) = client.reserve().await {
@@ -134,6 +137,7 @@ async fn send(context: &ApiContext, caller: &Caller, client: mpsc::Sender<Value>
             tokio::time::sleep(UPDATE_INTERVAL).await;
         }
     };
+
     tokio::select! {
         () = sample_loop => {}
         () = send_loop => {}
@@ -146,6 +150,7 @@ fn patch(old: &Value, new: &Value) -> Option<Value> {
     let (Value::Object(old), Value::Object(new)) = (old, new) else {
         return (old != new).then(|| new.clone());
     };
+
     let removed = old.keys().filter(|key| !new.contains_key(*key));
     let mut changes: Map<String, Value> = removed.map(|key| (key.clone(), Value::Null)).collect();
     for (key, value) in new {
@@ -164,9 +169,11 @@ pub(super) async fn diagnose(State(context): ApiState, _: Query<()>) -> ApiResul
         dns::check(&context.catalog, context.plain_http_port, &nodes)
     );
     checks.extend(hosts);
+
     let certificates = certificate_views(&context);
     let has_https = context.https_port.is_some();
     checks.extend(cluster::check_certificates(certificates, has_https));
+
     let samples = context
         .cluster
         .gather_all(&GetSample(MetricsWindow::TenSeconds))

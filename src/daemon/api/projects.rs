@@ -58,6 +58,7 @@ pub(super) async fn get_project(
     let (owner, project) = context.history(&name)?;
     let project = context.with_rollout(&owner, &project);
     let mut view = context.project_view(&owner, &project);
+
     if project.release.stage == Stage::Rolling
         && let Some((_, SnapshotState::Running { node, operation })) =
             project.release.next_snapshot()
@@ -65,6 +66,7 @@ pub(super) async fn get_project(
         let request = GetOperation(operation.clone());
         view.operation = context.cluster.call(*node, &request).await.ok().flatten();
     }
+
     let sleeper = context.catalog.read().first_sleeper(&owner);
     if let Some(sleeper) = sleeper
         && let Some(home) = &sleeper.home
@@ -74,6 +76,7 @@ pub(super) async fn get_project(
         (view.last_used_by, view.last_used_at) = last.by.map(|(by, at)| (by, rfc3339(at))).unzip();
         view.sleeps_at = last.sleeps_at.map(rfc3339);
     }
+
     Ok(Json(view))
 }
 
@@ -127,6 +130,7 @@ pub(super) async fn get_spec(
         }
         now
     };
+
     let components = now.components.into_iter().map(|(name, mut wanted)| {
         if let Some(password) = wanted.doc.pointer_mut("/credentials/password") {
             *password = "***".into();
@@ -152,6 +156,7 @@ pub(super) async fn get_spec(
         };
         (name.to_string(), spec)
     });
+
     let sources = now.sources.into_iter();
     Ok(Json(ProjectSpec {
         components: components.collect(),
@@ -190,13 +195,16 @@ pub(super) async fn put_project(
     let complete = |new: &mut Component| context.complete(new);
     let (mut target, unresolved) =
         check_spec(&context, &name, spec, &mut warnings, &may_run, &complete).await?;
+
     let held = held_tags::hold(&context.catalog.read(), &name, &mut target, &pulls);
     let mut limits = plan_preview(&context, &name, &mut target, ttl).await?;
     ReleasePlanner::of(&context).assign_addresses(&name, &mut target)?;
     target.prune = query.prune;
+
     let mut plan = context
         .release(ReleaseOwner::Project(name), target, None, &query)
         .await?;
+
     limits.retain(|(resource, _)| is_affected(&plan, resource));
     warnings.extend(limits.into_iter().map(|(_, warning)| warning));
     plan.warnings.extend(warnings);
@@ -246,10 +254,12 @@ pub(super) async fn roll_back_project(
         }
         return Ok(Json(plan));
     }
+
     let (to, mut target) = undo_target(&context.catalog.read(), &owner, &project, query.to)?;
     target.preview = context.catalog.read().previews.0.get(&name).cloned();
     let kept = keep_current_secrets(&context.catalog.read(), &mut target);
     keep_restart_labels(&context.catalog.read(), &mut target);
+
     let mut plan = context.release(owner, target, Some(to), &query).await?;
     plan.undo_to = Some(to);
     for change in plan
@@ -259,12 +269,14 @@ pub(super) async fn roll_back_project(
     {
         change.effect = format!("rolls back to release {to}; {}", change.effect);
     }
+
     if !kept.is_empty() {
         plan.warnings.push(format!(
             "these secrets have changed since release {to}, and keep their current values: {}",
             kept.into_iter().collect::<Vec<_>>().join(", ")
         ));
     }
+
     let number = project.release.number;
     if matches!(project.release.stage, Stage::Failed(_))
         && query.to.is_none()
@@ -288,10 +300,12 @@ pub(super) async fn delete_project(
     let project = context.project(&name)?;
     let owner = ReleaseOwner::Project(name.clone());
     let view = context.project_view(&owner, &project);
+
     let preview = context.catalog.read().previews.0.get(&name).cloned();
     if let Some(preview) = preview {
         context.edit(previews::terminate(preview)).await?;
     }
+
     loop {
         match removal::next(&context, &name)? {
             Removal::Apply(edit) => match context.try_edit(edit).await {
@@ -391,8 +405,10 @@ impl ApiContext {
         let ReleaseOwner::Component(name) = owner else {
             return project;
         };
+
         project.members.components = [name.clone()].into();
         project.members.sources = self.catalog.read().sources.of(name).cloned().collect();
+
         // Pass empty counters, because the bake statistics are not shown.
         let rollout = rollout_view::status(&self.catalog, &self.view, name, &Default::default());
         if let Some(rollout) = rollout
@@ -432,6 +448,7 @@ impl ApiContext {
             ReleaseOwner::Component(_) => None,
         };
         let waiting = waiting::reasons(&self.catalog, &self.view, owner, project);
+
         let definitions = self.catalog.read();
         let sources = project.members.sources.iter().filter_map(|name| {
             let source = &definitions.sources.get(name)?.value;
@@ -448,6 +465,7 @@ impl ApiContext {
             ),
             ReleaseOwner::Component(_) => Default::default(),
         };
+
         let mut kept: BTreeMap<_, _> = release
             .kept
             .iter()
@@ -459,11 +477,13 @@ impl ApiContext {
             let causes = release.irreversible(&content.plan);
             kept.extend(causes.map(|(name, reason)| (name.to_string(), reason.to_string())));
         }
+
         // The retry of a first release that was rolled back must not publish the port of its route.
         let flags = content.or_else(|| {
             let releases = &definitions.releases;
             releases.get(owner, release.id, ReleaseSide::Target)
         });
+
         ProjectView {
             name: owner.as_str().to_owned(),
             status: status.into(),
@@ -527,6 +547,7 @@ impl ApiContext {
         } else {
             None
         };
+
         let wanted = target.and_then(|target| target.components.get(name));
         let is_undo = release.undo_to.is_some();
         let awaits_start =
@@ -540,16 +561,19 @@ impl ApiContext {
             let exists = definitions.component(name).is_some();
             return if exists { "to be removed" } else { "removed" }.to_owned();
         }
+
         let is_due = target.is_some_and(|target| target.plan.jobs().any(|job| job == name));
         let component = definitions
             .component(name)
             .map(|entry| Arc::clone(&entry.value));
         drop(definitions);
+
         // Pass empty counters, because only instance counts are shown.
         let view = rollout_view::status(&self.catalog, &self.view, name, &Default::default());
         let Some((component, view)) = component.zip(view) else {
             return "removed".to_owned();
         };
+
         let ready = view.ready;
         let starting = view.coming;
         let old = view.old;

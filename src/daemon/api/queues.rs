@@ -87,6 +87,7 @@ fn find_queue<'a>(context: &'a ApiContext, name: &str) -> Result<EmbeddedQueue<'
         return Err(ApiError::new(ErrorCode::NotFound, message)
             .hint("run `maelctl queue ls`; for an SQS queue, use `aws sqs`"));
     };
+
     let has_events = context
         .catalog
         .read()
@@ -96,6 +97,7 @@ fn find_queue<'a>(context: &'a ApiContext, name: &str) -> Result<EmbeddedQueue<'
     if !has_events && context.agent.event_sender.component(&component).is_none() {
         return Err(context.unknown_component(&component));
     }
+
     Ok(EmbeddedQueue {
         queue: &context.sources.event_queue,
         component,

@@ -60,12 +60,14 @@ impl ApiContext {
         if open.is_none() {
             check_unlocked(&self.catalog.read(), &owner, &target)?;
         }
+
         let strict = ReleaseQuery {
             dry_run: query.dry_run && open.is_none(),
             ..query.clone()
         };
         let mut planned = self.plan_release(owner, target, undo_to, &strict).await?;
         planned.plan.release = open;
+
         if query.dry_run || planned.plan.changes.is_empty() {
             // This lets a migration be previewed while Docker Compose still runs the project.
             planned.plan.warnings.extend(planned.conflicts);
@@ -81,6 +83,7 @@ impl ApiContext {
             return Err(ApiError::new(ErrorCode::Conflict, message)
                 .hint("`maelctl deploy --dry-run` lists all remaining conflicts"));
         }
+
         let target = &mut planned.begin.target;
         let is_undo = undo_to.is_some();
         seeds::resolve_seeds(self, &mut planned.plan, target, query.on_conflict, is_undo).await?;
@@ -217,9 +220,11 @@ impl ApiContext {
         self.secure_artifacts(&mut plan, &begin).await?;
         check_unlocked(&self.catalog.read(), &begin.name, &begin.target)?;
         plan.release = Some(format!("{:016x}", begin.release.id));
+
         let ReleaseOwner::Component(name) = begin.name.clone() else {
             return Ok((plan, self.edit(begin.into()).await?));
         };
+
         let edit = if is_single_edit {
             self.only_step(&name, begin, precondition)?
         } else {
@@ -232,6 +237,7 @@ impl ApiContext {
             precondition.check(name.as_str(), version.as_deref())?;
             begin.into()
         };
+
         match self.try_edit(edit).await {
             Err(EditError::Conflict) => Err(lost_race(name.as_str())),
             outcome => Ok((plan, outcome?)),
@@ -248,11 +254,13 @@ impl ApiContext {
         if begin.target.is_removal() {
             return Ok(components::remove(name.clone(), precondition));
         }
+
         let is_undo = begin.release.undo_to.is_some();
         let put = components::PutComponent {
             precondition,
             ..put_component(self, &begin.target, name, is_undo)?
         };
+
         // The history leaves out restarts and what replaces no instance, such as scaling, and implies
         // the creation.
         let is_recorded = {
@@ -264,6 +272,7 @@ impl ApiContext {
                 None => begin.base.0.is_some(),
             }
         };
+
         Ok(if is_recorded {
             begin.with_only_step(put.into())
         } else {
@@ -285,6 +294,7 @@ impl ApiContext {
             if release.is_none_or(|release| !release.is_open()) {
                 return Ok(release.cloned());
             }
+
             let changed = self.stopping.run_until_cancelled(changes.changed());
             if changed.await.is_none() {
                 let message = "this node is shutting down; the change will resume on another node or after this node restarts";
@@ -309,6 +319,7 @@ impl ApiContext {
             // The client has not sent these again, and their nodes may be out of reach.
             artifacts = &artifacts - &begin.base.1.artifacts().collect();
         }
+
         for artifact in artifacts {
             let shortfall = self.agent.blobs.secure(artifact).await.map_err(|reason| {
                 ApiError::new(

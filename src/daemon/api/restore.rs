@@ -45,11 +45,13 @@ pub(super) async fn plan_restore(
         validate_name(name)?;
         context.may_change_volume(name)?;
     }
+
     await_restart(&context, None).await?;
     let target = match &selector.node {
         Some(name) => Some(resolve_node(&context, name).await?),
         None => None,
     };
+
     let plan = survey_and_plan(&context, &selector, target, None).await?;
     for step in &plan.steps {
         authorize_step(&context, step)?;
@@ -78,10 +80,12 @@ pub(super) async fn start_restore(
             "`volumes` must be a non-empty list without duplicates",
         ));
     }
+
     authorize_force(force)?;
     authorize_step(&context, &step)?;
     let node = parse_node_id(&step.node_id)?;
     await_restart(&context, None).await?;
+
     for target in &step.volumes {
         if let VolumeContent::Snapshot { volume, .. } = &target.content
             && *volume != target.name
@@ -90,6 +94,7 @@ pub(super) async fn start_restore(
             context.edit(edit).await?;
         }
     }
+
     let options = RestoreOptions {
         force,
         no_snapshot,
@@ -104,6 +109,7 @@ pub(super) async fn start_restore(
             let message = format!("node {}: {error}", context.cluster.name(node));
             ApiError::new(ErrorCode::Timeout, message).hint("the restore can be safely retried")
         })??;
+
     for volume in request.step.volumes {
         let subject = Subject::Volume(volume.name);
         context

@@ -41,12 +41,14 @@ pub(super) async fn start_component(
     let view = context.rollout(&name).await?;
     let component = context.agent.event_sender.component(&name);
     let is_asleep = component.is_some_and(|it| context.view.status().is_asleep(&it));
+
     let agent = Arc::clone(&context.agent);
     let start = maelstrom_io::telemetry::spawn("requested start", async move {
         if let Err(problem) = agent.warm(&name, PREWARM_TIMEOUT).await {
             tracing::info!(component = %name, %problem, "failed to start the component");
         }
     });
+
     if is_asleep {
         // Until its wake has begun, the rollout of a sleeping component looks done.
         _ = tokio::time::timeout(Duration::from_secs(10), start).await;

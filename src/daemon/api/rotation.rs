@@ -47,6 +47,7 @@ pub(super) async fn rotate(
     if !force {
         require_quorum(&context).await?;
     }
+
     let secret = Secret::generate().map_err(ApiError::internal)?;
     context
         .edit(keyring::rotate(
@@ -69,6 +70,7 @@ async fn require_quorum(context: &ApiContext) -> Result<(), ApiError> {
     if is_majority(&responses.into_keys().collect(), &members) {
         return Ok(());
     }
+
     let message = format!(
         "no quorum: a key rotation needs a majority of the {} nodes to be reachable",
         members.len()

@@ -57,6 +57,7 @@ pub(super) async fn start_run(
             "resume the schedule with `maelctl es resume {name}`"
         )));
     }
+
     if context
         .catalog
         .read()
@@ -73,6 +74,7 @@ pub(super) async fn start_run(
             "start the component with `maelctl start {component}`"
         )));
     }
+
     let now = Clock::wall();
     let id = RunId {
         planned: now,
@@ -80,6 +82,7 @@ pub(super) async fn start_run(
     };
     let run = Run::new(id, RunTrigger::Manual, now);
     context.may_run(&source.component)?;
+
     let (accepted_tx, accepted_rx) = oneshot::channel();
     let requested = run.clone();
     let update = move |history: &mut RunHistory| {
@@ -90,6 +93,7 @@ pub(super) async fn start_run(
         let _ = accepted_tx.send(is_allowed);
     };
     context.edit(runs::change(name.clone(), update)).await?;
+
     if !accepted_rx.await.unwrap_or(false) {
         let message = format!(
             "too many runs of event source {name} were requested in the last {MANUAL_WAIT:?}"
@@ -160,11 +164,13 @@ pub(super) fn run_views(
         .component(&source.component)
         .map(|entry| Arc::clone(&entry.value));
     let slots = component.map_or(0, |component| slots(view, &component));
+
     let mut open: Vec<_> = history
         .open()
         .iter()
         .map(|run| open_run(view, name, run))
         .collect();
+
     // The history knows only that a run was sent. Runs get an instance in that order.
     let sent = open
         .iter_mut()
@@ -173,6 +179,7 @@ pub(super) fn run_views(
         run.status = RunState::Waiting.into();
         run.started_at = None;
     }
+
     let ended = history.ended().iter();
     Ok(open
         .into_iter()

@@ -58,6 +58,7 @@ pub(super) async fn get_setting(
             ..ApiError::not_found("setting", key.name.as_str(), same_scope)
         });
     };
+
     let view = setting_view(&context, &definitions, &key, setting, VALUE_MAX);
     Ok((etag(&view.version), Json(view)))
 }
@@ -87,6 +88,7 @@ pub(super) async fn put_setting(
     };
     let (row, warning) = context.catalog.setting_row(&key, &value, query.secret)?;
     let note = usage_note(&context.catalog.read(), &key);
+
     let mut response = if query.dry_run {
         context.preflight(|change| _ = change.settings.insert(key.clone(), true))?;
         check_setting(&context.catalog, &key, &row, &precondition)?
@@ -94,6 +96,7 @@ pub(super) async fn put_setting(
         let edit = settings::put(key.clone(), row, change::expected(precondition)?);
         context.put(key.name.as_str(), edit).await?
     };
+
     response.warnings.extend(warning);
     response.notes.push(note);
     Ok(response)
@@ -151,6 +154,7 @@ fn check_setting(
     let setting = definitions.settings.get(key);
     let current = setting.map(|setting| setting.version().to_string());
     precondition.check(&key.to_string(), current.as_deref())?;
+
     let absent = key
         .component
         .as_ref()

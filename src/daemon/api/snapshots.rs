@@ -52,11 +52,13 @@ pub(super) async fn list_snapshots(
         }
     }
     drop(definitions);
+
     if let Some(volume) = query.volume
         && found.is_empty()
     {
         require_volume(&context, &volume)?;
     }
+
     let views = found
         .iter()
         .map(|(volume, snapshot)| snapshot_view(&context, volume, snapshot));
@@ -76,11 +78,13 @@ pub(super) async fn start_snapshot(
 ) -> ApiResult<OperationView> {
     context.may_change_volume(&name)?;
     require_volume(&context, &name)?;
+
     let Some(node) = await_owner(&context, &name).await else {
         let message = format!("cannot snapshot volume {name}: it is not bound to a node");
         let hint = "start the component that mounts the volume, then try again; volumes with a separate copy on each node cannot be snapshotted";
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     };
+
     await_restart(&context, Some(node)).await?;
     let request = StartSnapshot {
         volumes: [name.clone()].into(),
@@ -107,11 +111,13 @@ pub(super) async fn set_snapshot_policy(
 ) -> ApiResult<SnapshotPolicyView> {
     context.may_change_volume(&name)?;
     require_volume(&context, &name)?;
+
     let update: PolicyUpdate = body.read()?;
     let before = context.catalog.read().snapshot_policies.get(&name);
     let policy = before
         .updated(&update)
         .map_err(|(field, error)| ApiError::invalid(format!("{field} {error}")))?;
+
     if policy != before {
         context.may_set_policy(&name, &before, &policy)?;
         context.edit(snapshot_policies::put(name, update)).await?;
@@ -179,6 +185,7 @@ pub(super) async fn await_restart(
             .is_some_and(|info| info.serves_sources && !info.draining);
         node.is_none_or(|node| node == *peer) && (*phase == RestartPhase::Handover || !is_synced)
     };
+
     let deadline = context.clock.mono().after(RESTART_TIMEOUT);
     loop {
         let now = context.clock.mono();

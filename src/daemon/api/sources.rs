@@ -55,11 +55,13 @@ pub(super) async fn get_source(
             ..source_view(&context, &definitions, entry)
         }
     };
+
     let request = ListPollers(name.clone());
     let (mut pollers, missing) = ask_pollers(&context, Some(&name), &request).await;
     pollers.sort_by(|a, b| (a.partition, &a.queue, &a.node).cmp(&(b.partition, &b.queue, &b.node)));
     view.pollers = pollers;
     view.missing_nodes = context.cluster.names(&missing);
+
     let problem = view
         .pollers
         .iter()
@@ -100,6 +102,7 @@ pub(super) async fn put_source(
             }
         }
     }
+
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
     context.preflight(|change| _ = change.sources.insert(name.clone(), Some(new.clone())))?;
@@ -119,6 +122,7 @@ pub(super) async fn put_source(
         let hint = format!("use another name, or first remove it with `maelctl es rm {name}`");
         return Err(ApiError::invalid(message).hint(hint));
     }
+
     let is_undone = {
         let definitions = context.catalog.read();
         let old = definitions.sources.get(&name);
@@ -133,15 +137,18 @@ pub(super) async fn put_source(
         let edit = sources::put(new.clone(), change::expected(precondition)?);
         context.put(new.name.as_str(), edit).await?
     };
+
     response.warnings.extend(dropped);
     if is_undone {
         let planner = ReleasePlanner::of(&context);
         let warning = planner.overwrite_warning(|members| members.sources.contains(&name));
         response.warnings.extend(warning);
     }
+
     response.notes = schedules::notes(&new);
     let (warnings, notes) = queue_advice(&context.queues, &new).await;
     response.warnings.extend(warnings);
+
     response.warnings.extend(path_lost(&context.catalog, &new));
     if let Trigger::Tcp(tcp) = &new.trigger
         && let Some(entry) = context.catalog.read().component(&new.component)
@@ -150,6 +157,7 @@ pub(super) async fn put_source(
             .warnings
             .extend(tcp.warning(&entry.value).map(str::to_owned));
     }
+
     response.notes.extend(notes);
     Ok(response)
 }
@@ -256,6 +264,7 @@ fn source_view(
     } else {
         None
     };
+
     let winner = context.catalog.shadowed_by(&source.name);
     let shadowed = winner.map(|winner| {
         format!("event source {winner} has the same host, path and method, and takes precedence")
@@ -263,6 +272,7 @@ fn source_view(
     let closed = context.tcp_problems.lock().get(&source.name).cloned();
     let component = &source.component;
     let is_stopped = definitions.overrides.of(component).is_stopped;
+
     SourceView {
         name: source.name.to_string(),
         version: entry.version.to_string(),
@@ -313,6 +323,7 @@ async fn ask_pollers<T, R: Rpc<Response = Vec<T>>>(
             }
         }
     }
+
     if nodes.is_empty() {
         return Default::default();
     }

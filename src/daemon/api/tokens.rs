@@ -55,6 +55,7 @@ pub(super) async fn create_token(
 ) -> ApiResult<TokenView> {
     let spec: TokenSpec = document.read()?;
     check(&name, &spec)?;
+
     let mut addresses = spec.addresses;
     if addresses.is_empty() {
         addresses.extend(
@@ -65,12 +66,14 @@ pub(super) async fn create_token(
                 .take(ADDRESSES_MAX),
         );
     }
+
     let newest = Secret::from_bytes(context.catalog.cluster_key.keyring.borrow().newest().secret);
     let token = ApiToken {
         secret: *Secret::generate().map_err(ApiError::internal)?.as_bytes(),
         authority: api_certificate(&newest).map_err(ApiError::internal)?.0,
         addresses,
     };
+
     let created = Clock::wall();
     let expires = created.after(Duration::from_millis(spec.valid_ms));
     let caller = access::Caller::current()?;
@@ -85,6 +88,7 @@ pub(super) async fn create_token(
         by: AUTHOR.try_with(Clone::clone).unwrap_or_default(),
         parent: parent.map(|parent| parent.hash.clone()),
     };
+
     let view = TokenView {
         token: Some(token.to_string()),
         ..view(&name, &grant)

@@ -30,6 +30,7 @@ pub(super) async fn move_volume(
     if from != to {
         check_destination(&context, &group, to).await?;
     }
+
     let volume = name.clone();
     let is_alive = context.cluster.live_nodes().contains(&from);
     let started = context.cluster.call(from, &StartMove { volume, to }).await;
@@ -56,6 +57,7 @@ pub(super) async fn get_move(
     {
         return Ok(Json(view));
     }
+
     let view = move_view(&context.volumes, &name).map(Json);
     view.ok_or_else(|| {
         ApiError::new(
@@ -72,6 +74,7 @@ fn unanswered(context: &ApiContext, volume: &str, node: NodeId, is_alive: bool) 
     let name = binding
         .map(|(_, binding)| resolver.with(|nodes| nodes.name_of(&binding)))
         .unwrap_or_else(|| node.to_string());
+
     let (code, what, hint) = if catalog.removed.borrow().contains(&node) {
         let hint = "rejoin the removed node to the cluster, or restore a snapshot with `maelctl volume restore`";
         (ErrorCode::Conflict, "was removed", hint)

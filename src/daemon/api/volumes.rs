@@ -30,6 +30,7 @@ pub(super) async fn list_volumes(
     let (mut volumes, missing) = gather(&context).await;
     volumes.extend(unreported(&context, &volumes, &missing));
     volumes.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
+
     let statuses = statuses(&context);
     for volume in volumes.iter_mut().filter(|volume| !volume.stale) {
         let status = statuses
@@ -64,6 +65,7 @@ pub(super) async fn remove_volume(
     Query(query): Query<VolumeQuery>,
 ) -> ApiResult<VolumeView> {
     let (volume, others, missing_nodes) = find_volume(&context, &name, &query).await?;
+
     // A node that was shut down is not reported as missing, but still has its volumes.
     let unavailable = missing_nodes
         .into_iter()
@@ -78,6 +80,7 @@ pub(super) async fn remove_volume(
         }
         Removal::Delete { is_last } => is_last,
     };
+
     removal::until_unused(&context, &volume).await?;
     // Spawned so that the removal completes even if the request is cancelled.
     let removal = telemetry::spawn("remove volume", async move {
@@ -115,9 +118,11 @@ pub(super) async fn accept_volume(
         let hint = format!("to recover from a snapshot, run `maelctl volume restore {name}`");
         return Err(conflict(message).hint(hint));
     }
+
     if volume.node_outage.is_some() {
         return Err(unreachable(&context, &name, node_of(&volume)?));
     }
+
     if volume.missing {
         retire_snapshots(&context, &volume, false).await?;
         let accept = volume_claims::accept(node_of(&volume)?, name);
@@ -148,6 +153,7 @@ fn unreported(
         let claimed = context.catalog.read().volume_claims.on(*node);
         recorded.extend(claimed.into_iter().map(|name| (name, *node)));
     }
+
     let users = volume_users(&context.catalog);
     let views = recorded.into_iter().filter_map(|(name, node)| {
         let unresponsive = missing.contains(&node).then_some(NodeOutage::Unresponsive);
@@ -190,6 +196,7 @@ async fn find_volume(
                 .filter(is_wanted),
         );
     }
+
     let Some(volume) = found.pop() else {
         let names = others.iter().map(|volume| volume.name.as_str());
         let error = match &query.node {
@@ -201,12 +208,14 @@ async fn find_volume(
         };
         return Err(error.note_missing(&context.cluster.names(&missing)));
     };
+
     if let Some(other) = found.pop() {
         let node = volume.node;
         let other = other.node;
         let message = format!("nodes {other} and {node} both have a volume named {name}");
         return Err(conflict(message).hint("select a node with `--on NODE`"));
     }
+
     if volume
         .node_outage
         .as_ref()
@@ -228,6 +237,7 @@ async fn forget_volume(
     context
         .edit_as_node(volume_claims::release(node, volume.name.clone()))
         .await?;
+
     if unbind {
         let name = volume.name.clone();
         context

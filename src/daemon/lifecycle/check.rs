@@ -28,8 +28,10 @@ pub fn check(config: &Config) -> Result<(), ServeError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
+
     clone_marker::check_marker(&config.data_dir, config.new_id || config.isolated)?;
     Store::check_holder(&config.data_dir).map_err(DaemonError::from)?;
+
     runtime.block_on(async {
         check_free_space(&config.data_dir).map_err(|source| DaemonError::Io {
             doing: format!("write to the data directory {}", config.data_dir.display()),

@@ -28,6 +28,7 @@ pub(super) async fn send(successor: OwnedFd, connections: &TcpConnections) -> io
     if connections.is_empty() {
         return Ok(());
     }
+
     let channel = register(successor)?;
     let sent = async {
         let (request, _) = channel
@@ -38,6 +39,7 @@ pub(super) async fn send(successor: OwnedFd, connections: &TcpConnections) -> io
                 "the new daemon has exited or is incompatible",
             ));
         }
+
         for connection in connections.suspend().await {
             let file = File::from(memfd_create("connection", MemfdFlags::CLOEXEC)?);
             let (state, mut descriptors) = connection.encode()?;
@@ -51,6 +53,7 @@ pub(super) async fn send(successor: OwnedFd, connections: &TcpConnections) -> io
         }
         Ok(())
     };
+
     timeout(RESUME_TIMEOUT, sent).await?
 }
 
@@ -67,6 +70,7 @@ pub(super) async fn adopt(predecessor: Option<OwnedFd>, agent: &Agent) {
             "took over TCP connections from the previous daemon process"
         );
     }
+
     agent.forwarder.tcp().adopt(&mut inherited);
     for connection in inherited {
         let live = connection
@@ -76,6 +80,7 @@ pub(super) async fn adopt(predecessor: Option<OwnedFd>, agent: &Agent) {
         let is_own = connection
             .local_addr()
             .is_ok_and(|at| mesh_names::is_mesh_address(&at));
+
         let forwarder = Arc::clone(&agent.forwarder);
         workers::spawn("inherited connection", async move {
             if let Err(failure) = forwarder.serve_connection(connection, live, is_own).await {
@@ -89,6 +94,7 @@ async fn receive(channel: OwnedFd, inherited: &mut Vec<Connection>) -> io::Resul
     // A predecessor without connections has closed the channel, which reads as EOF.
     _ = send_message(&channel, VERSION, &[]);
     let channel = register(channel)?;
+
     loop {
         let (_, descriptors) = channel
             .async_io(Interest::READABLE, receive_message)

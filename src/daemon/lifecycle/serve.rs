@@ -66,12 +66,14 @@ pub enum ServeError {
 pub fn serve(config: Config) -> Result<(), ServeError> {
     telemetry::init_tracing(config.log_format, &config.log)?;
     raise_nofile_limit();
+
     let threads = worker_threads();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads.min(CONTROL_THREADS_MAX))
         .enable_all()
         .build()?;
     workers::start(threads)?;
+
     let result = runtime.block_on(async {
         // Pinned outside `select!`, which would otherwise drop the daemon before the handler runs.
         let mut running = Box::pin(run(config));
@@ -81,6 +83,7 @@ pub fn serve(config: Config) -> Result<(), ServeError> {
             result = &mut running => result,
         }
     });
+
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
 }
@@ -135,6 +138,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
     };
     super::connections::adopt(sockets.predecessor.take(), &daemon.agent).await;
     notify_systemd(NotifyState::Ready);
+
     let reason = loop {
         tokio::select! {
             reason = daemon.failed() => break Some(reason),
@@ -174,6 +178,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
             },
         }
     };
+
     notify_systemd(NotifyState::Stopping);
     signals.exit_on_second_signal(reason.is_none());
     sockets.close_ports();
@@ -190,12 +195,14 @@ async fn replace(
 ) -> Result<(), ServeError> {
     signals.exit_on_second_signal(true);
     let retired = daemon.retire().await;
+
     let pid = start_successor(input).await?;
     notify_systemd(NotifyState::MainPid(pid));
     tracing::info!(
         pid,
         "started the new binary; this process will exit after draining in-flight requests"
     );
+
     retired.finished(successor).await;
     Ok(())
 }
@@ -211,6 +218,7 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
         program: program().display().to_string(),
         source,
     };
+
     let mut command = tokio::process::Command::new("/proc/self/exe");
     command
         .arg(START_DETACHED)
@@ -224,11 +232,13 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
         // its node task.
         notify_systemd(NotifyState::Watchdog);
     }
+
     let child = command
         .stdin(input)
         .stdout(Stdio::piped())
         .spawn()
         .map_err(failed)?;
+
     let output = child.wait_with_output().await.map_err(failed)?;
     let id = String::from_utf8_lossy(&output.stdout)
         .trim()
@@ -304,6 +314,7 @@ async fn check_successor(sockets: &Sockets) -> Result<(), SuccessorError> {
         .await
         .map_err(|_| SuccessorError::TimedOut(program()))?
         .map_err(|error| SuccessorError::Spawn(program(), error))?;
+
     if output.status.success() {
         return Ok(());
     }

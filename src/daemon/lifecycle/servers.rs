@@ -51,6 +51,7 @@ impl ServerSockets {
             },
             http,
         )];
+
         for (port, listener) in [
             (ListenerRole::Https, listeners::https(config)),
             (ListenerRole::Redirect, listeners::redirect(config)),
@@ -62,6 +63,7 @@ impl ServerSockets {
                     .map(|socket| (port, socket)),
             );
         }
+
         let tls = config
             .https
             .map(|address| Tls::new(address.port()).map_err(std::io::Error::other));
@@ -86,6 +88,7 @@ pub(super) fn start(
     let context = &features.agent.context;
     let forwarder = || Arc::clone(&agent.forwarder);
     telemetry::spawn_critical("pool", forwarder().maintain(stop.clone()));
+
     let options = Options {
         // Evict idle connections before file descriptors run out.
         connections: proxied_connections_max().min(Options::default().connections),
@@ -104,8 +107,10 @@ pub(super) fn start(
     if let Some(tls) = ports.tls {
         tls::follow(tls, Arc::clone(&context.catalog), stop.clone());
     }
+
     let table = Arc::clone(&context.catalog.table);
     let http = HttpSource::serve(ports.http, table, forwarder(), options, stop.clone());
+
     let invoke = lambda::router(Arc::clone(&features.sources));
     let options = admin::Options::public("Invoke API", config.drain_timeout);
     let invoke_api = admin::serve(
@@ -115,9 +120,11 @@ pub(super) fn start(
         options,
         stop.clone(),
     );
+
     let options = admin::Options::public("metrics", config.drain_timeout);
     let metrics = prometheus::router(Arc::clone(&features.monitor));
     let metrics = admin::serve(ports.metrics, None, metrics, options, stop.clone());
+
     let sources = tcp::serve(
         Arc::clone(agent),
         ports.sources,
@@ -125,6 +132,7 @@ pub(super) fn start(
         stop.clone(),
     );
     telemetry::spawn_critical("tcp sources", sources);
+
     let mesh_server = MeshServer::start(Arc::clone(agent), invoke, config.drain_timeout);
     (Servers(vec![http.server, invoke_api, metrics]), mesh_server)
 }

@@ -107,6 +107,7 @@ impl Daemon {
             runtime: Arc::clone(&opened.runtime),
             takeovers: Default::default(),
         });
+
         let (agent, inbox) = Agent::start(&config, &context, opened, &shutdown);
         let sources = Sources::start(&agent, rng.next_u64(), &shutdown);
         let (workers, source_workers) = sources.workers(&config);
@@ -117,12 +118,15 @@ impl Daemon {
         let serve = streams::serve(Arc::new(features.clone()), peer_requests.clone());
         telemetry::spawn_critical("peer requests", serve);
         systemd::start_watchdog(Arc::clone(&agent));
+
         let errors = controllers::start(&config, &features, &shutdown);
         let local = LocalNode::new(&config, &features.monitor, &errors, http);
         telemetry::spawn_critical("rpc server", rpc::router(&features, local).serve(requests));
+
         let joins = pki::join::serve(Arc::clone(&context));
         let stop = shutdown.sources.clone();
         telemetry::spawn_critical("joins", stop.run_until_cancelled_owned(joins));
+
         let routers = api::routers(&config, features.clone());
         let api = admin_listener
             .as_ref()
@@ -145,6 +149,7 @@ impl Daemon {
         if is_joining {
             registry.wait_for_initial_sync(&context.cluster).await;
         }
+
         let (servers, calls) = servers::start(&config, ports, &features, &shutdown.servers);
         let api = api.map_or_else(|| "none".to_owned(), |address| address.to_string());
         let runtime = context.runtime.name();
@@ -152,6 +157,7 @@ impl Daemon {
             node = %me.node, name = %config.name, cluster = %owner.cluster, %http, %api, peer = %me.address,
             runtime, data_dir = %config.data_dir.display(), epoch = me.start, "serving"
         );
+
         Ok(Self {
             config,
             shutdown,
@@ -178,6 +184,7 @@ fn prepare_standalone(config: Config) -> Result<Config, DaemonError> {
     let dir = config.data_dir.join(STANDALONE_DIR);
     let _lock = Store::lock(data_dir)?;
     Store::remove(&dir)?;
+
     // Derive the node ID deterministically, so that the standalone node can adopt its instances
     // after a crash. The ID must differ from that of the original node, whose instances may run on
     // this host.

@@ -21,10 +21,12 @@ pub(crate) async fn stop_in_order(agent: &Agent) {
     running.retain(|status| !status.instances.is_empty());
     let running: Vec<_> = running.into_iter().map(|status| status.component).collect();
     let order = agent.context.catalog.stop_order(&running);
+
     let stopped = running
         .into_iter()
         .map(|name| (name, CancellationToken::new()));
     let stopped = &stopped.collect::<BTreeMap<_, _>>();
+
     let stops = order.into_iter().map(|(component, clients)| async move {
         let clients_stopped = async {
             for client in clients {
@@ -37,6 +39,7 @@ pub(crate) async fn stop_in_order(agent: &Agent) {
         {
             tracing::info!(%component, "timed out waiting for dependent components to stop; stopping the component anyway");
         }
+
         stop(agent, StopScope::Component(component.clone())).await;
         stopped[&component].cancel();
     });

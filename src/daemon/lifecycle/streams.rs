@@ -32,6 +32,7 @@ pub(super) async fn serve(features: Arc<Features>, requests: TaskTracker) {
                 .forwarder
                 .serve_peer(|name| agent.context.catalog.live(name), stream, abandoned)
                 .await;
+
             match unfinished {
                 Some(StreamHandoff::Rpc(rpc)) => {
                     let _runtime = control_plane.enter();

@@ -55,6 +55,7 @@ impl DrainingDaemon {
         if let Err(error) = super::connections::send(successor, connections).await {
             tracing::error!(%error, "cannot hand over TCP connections to the new daemon; the connections will be reset");
         }
+
         let ended = async {
             tokio::join!(
                 self.servers.drained(),
@@ -78,6 +79,7 @@ impl Daemon {
             tracing::info!("delaying the upgrade until a pre-deploy job finishes");
         }
         let _no_deploys = deploys.write().await;
+
         // The handover would abort a move or a restore, and drain the requests that wait for it.
         let _no_moves = match self.agent.acquire_move_lock().await {
             Ok(lock) => lock,
@@ -86,12 +88,14 @@ impl Daemon {
                 Arc::clone(&self.agent.move_lock).lock_owned().await
             }
         };
+
         if tokio::time::timeout(TURN_TIMEOUT, self.wait_for_turn())
             .await
             .is_err()
         {
             tracing::warn!("another node is still restarting; upgrading anyway");
         }
+
         self.volumes.withdraw_offers().await;
         tracing::info!(
             "preparing the handover to the new binary: closing idle connections; instances keep \
@@ -102,6 +106,7 @@ impl Daemon {
             self.servers.close_connections(),
             self.calls.close_connections()
         );
+
         let forwarder = Arc::clone(&self.agent.forwarder);
         if self.has_peers() {
             // Streams may never end, so wait for them before draining, during which peers hold the
@@ -117,6 +122,7 @@ impl Daemon {
             };
             let _ = tokio::time::timeout(limit, ended).await;
         }
+
         self.agent.send(Message::KeepInstances).await;
         // Repeated for the peers that have restarted or joined in the meantime.
         self.announce_restart(true).await;
@@ -133,6 +139,7 @@ impl Daemon {
                 }
             })
             .await;
+
         self.shutdown.sources.cancel();
         self.source_workers.wait(limit).await;
         if has_peers {
@@ -141,6 +148,7 @@ impl Daemon {
             tokio::time::sleep(DRAIN_PROPAGATION_DELAY).await;
             let _ = tokio::time::timeout(limit, forwarder.peer_requests_ended()).await;
         }
+
         self.wait_for_queued_requests(limit).await;
         // Stop the admin API last, because its clients then block until the successor is up.
         self.end_api().await;
@@ -157,13 +165,16 @@ impl Daemon {
             forwarder.reject_peer_requests();
             let _ = tokio::time::timeout(FINAL_GRACE_PERIOD, forwarder.peer_requests_ended()).await;
         }
+
         self.calls.stop_accepting();
         self.agent.forwarder.tcp().retire();
         self.wait_for_queued_requests(FINAL_GRACE_PERIOD).await;
+
         self.end(OnShutdown::Leave, true).await;
         if let Err(error) = self.agent.context.cluster.transport.release_port() {
             tracing::warn!(%error, "cannot release the peer UDP port for the new daemon; packets from peers may be dropped until this process exits");
         }
+
         DrainingDaemon {
             drain_timeout: self.config.drain_timeout,
             servers: self.servers,

@@ -162,6 +162,7 @@ impl Controller for AlertController {
         let Some(entry) = context.catalog.read().alerts.0.get(name).cloned() else {
             return Ok(());
         };
+
         let state = match slot.take().filter(|state| state.version == entry.version) {
             Some(state) => slot.insert(state),
             None => {
@@ -175,6 +176,7 @@ impl Controller for AlertController {
                 })
             }
         };
+
         let now = context.clock.now();
         let result = match state.in_flight.next().now_or_never().flatten() {
             Some(Ok(completion)) => state.handle_completion(completion, now),
@@ -186,6 +188,7 @@ impl Controller for AlertController {
             }
             None => Ok(()),
         };
+
         let all = Arc::clone(&self.problems.borrow());
         let is_cause_sent = |view: &ProblemView| {
             let cause = view.cause.as_ref().and_then(|cause| cause.kind.known());
@@ -200,9 +203,11 @@ impl Controller for AlertController {
             }
         });
         let open = open.filter_map(problem).collect();
+
         let stored = context.catalog.read().notification_logs.of(name);
         let is_leader = leader(&context.view, name, now) == Some(context.view.me());
         state.notifier.handle_tick(open, stored, is_leader, now);
+
         if let Some(save) = state.notifier.poll_save(now.mono) {
             let context = Arc::clone(context);
             let edit = notification_logs::save(name.clone(), save);
@@ -242,6 +247,7 @@ fn problem(view: &ProblemView) -> Option<Problem> {
         .into_iter()
         .chain(release)
         .chain(command);
+
     Some(Problem {
         key: view.key.clone(),
         kind: view.kind.known()?,

@@ -65,6 +65,7 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
         selection: LogFilter { bytes, ..selection },
         follow,
     };
+
     let transport = &context.cluster.transport;
     let opened = live_peers
         .iter()
@@ -73,6 +74,7 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
         logs::read_local(&agent.logs, &context.name, &request),
         futures_util::future::join_all(opened)
     );
+
     let mut follower = ClusterLogFollower {
         cluster: context.cluster.clone(),
         node: context.name.clone(),
@@ -80,6 +82,7 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
         active: BTreeSet::new(),
         last: BTreeMap::new(),
     };
+
     let mut tails = vec![own];
     let mut notes = Vec::new();
     let mut peers = Vec::new();
@@ -97,13 +100,17 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
             }
         }
     }
+
     notes.extend(down.into_iter().map(|name| {
         let text = format!("node {name} is down; its logs are unavailable");
         logs::missing(&name, text)
     }));
+
+    // A line without a component is a node's notice about its response.
     for tail in &mut tails {
         notes.extend(tail.extract_if(.., |line| line.component.is_empty()));
     }
+
     let seen: BTreeSet<&String> = tails.iter().flatten().map(|line| &line.component).collect();
     MergedLogs {
         seen: seen.into_iter().cloned().collect(),
@@ -156,6 +163,7 @@ impl ClusterLogFollower {
             self.active.insert(peer.node);
             peer_tasks.push(self.follow_peer(peer, name, Some(lines), &sender));
         }
+
         let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let kind = self.request.selection.kind;
@@ -167,6 +175,7 @@ impl ClusterLogFollower {
                 }
             }
         });
+
         // Never send outside the `select!`: unpolled peer futures could hold all channel capacity.
         loop {
             tokio::select! {
@@ -203,6 +212,7 @@ impl ClusterLogFollower {
         let after = last.map(|last| last.after(Duration::from_millis(1)));
         request.selection.since = request.selection.since.max(after);
         let node = peer.node;
+
         async move {
             let (tail, mut lines) = match lines {
                 Some(lines) => (Vec::new(), lines),
@@ -211,6 +221,7 @@ impl ClusterLogFollower {
                     Err(_) => return (node, last),
                 },
             };
+
             let mut tail = tail.into_iter();
             loop {
                 let line = match tail.next() {
@@ -224,6 +235,7 @@ impl ClusterLogFollower {
                     _ = sender.send(logs::missing(&name, text)).await;
                     return (node, last);
                 };
+
                 last = written_at(&line).max(last);
                 if sender.send(line).await.is_err() {
                     return (node, last);

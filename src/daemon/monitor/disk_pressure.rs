@@ -58,12 +58,14 @@ impl LocalController for DiskPressureController {
         let Some(disk) = self.disks.borrow().data else {
             return Ok(());
         };
+
         let watermark = if self.is_draining {
             HIGH_WATERMARK
         } else {
             LOW_WATERMARK
         };
         let should_drain = disk.free() < watermark && self.has_healthy_peer();
+
         if should_drain != self.is_draining {
             self.is_draining = should_drain;
             if should_drain {

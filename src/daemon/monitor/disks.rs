@@ -36,6 +36,7 @@ impl Disks {
                 poll(sender.clone(), |disks| &mut disks.docker, measure),
             );
         }
+
         let data_dir = data_dir.to_owned();
         let measure = move || usage(&data_dir);
         telemetry::spawn_critical("disk usage", poll(sender, |disks| &mut disks.data, measure));

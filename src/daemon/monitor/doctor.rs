@@ -104,6 +104,7 @@ impl Rpc for Diagnose {
             .ok()
             .and_then(Result::ok)
             .unwrap_or_else(|| Finding::skipped("the node cannot access volumes"));
+
         Ok(vec![
             (CheckKind::Udp, udp),
             // Measured last, so that handshakes do not distort the round trips.
@@ -120,6 +121,7 @@ async fn udp(cluster: &Cluster) -> Finding {
     if peers.is_empty() {
         return Finding::skipped("no other node is reachable");
     }
+
     let pings = peers.into_iter().map(|peer| async move {
         let result = cluster
             .transport
@@ -131,6 +133,7 @@ async fn udp(cluster: &Cluster) -> Finding {
             .map(|error| format!("{name} at {} ({error})", peer.address))
     });
     let failures: Vec<_> = join_all(pings).await.into_iter().flatten().collect();
+
     if failures.is_empty() {
         return Finding::ok("all online nodes are directly reachable");
     }
@@ -151,6 +154,7 @@ async fn clock(node: &LocalNode) -> Finding {
             "check that firewalls allow UDP between the nodes, then try again",
         );
     };
+
     let detail = format!("clock offset from other nodes: {skew:+} ms");
     if skew.saturating_abs() > CLOCK_TOLERANCE_MS {
         return Finding::failed(
@@ -165,6 +169,7 @@ async fn docker(node: &LocalNode) -> Finding {
     if node.config.runtime == RuntimeChoice::Process {
         return Finding::skipped("the node is configured to run host processes");
     }
+
     let remedy =
         "on the node, check `journalctl -u docker` and run `sudo systemctl restart docker`";
     match timeout(
@@ -185,6 +190,7 @@ async fn disk(node: &LocalNode) -> Finding {
         let runbook = ProblemKind::Disk.runbook_command();
         return Finding::failed(warning, &format!("free up disk space; see `{runbook}`"));
     }
+
     // A read-only or hung disk can have plenty of free space.
     let path = node.config.data_dir.join("doctor.tmp");
     let write = on_disk(move || {
@@ -193,6 +199,7 @@ async fn disk(node: &LocalNode) -> Finding {
         let _ = std::fs::remove_file(&path);
         file.write_all(b"test").and_then(|()| file.sync_data())
     });
+
     let remedy = "on the node, check `df -h`, `df -i` and `sudo dmesg` for a full or failing disk";
     match (
         timeout(PROBE_TIMEOUT, write).await.ok().flatten(),
@@ -217,6 +224,7 @@ async fn staging(agent: &Agent) -> Result<Finding, VolumeError> {
     if copier.staging_method().await? == StagingMethod::Reflink {
         return Ok(Finding::ok("volumes are cloned with reflinks"));
     }
+
     // The sizes come from the last snapshots, because measuring a large volume takes too long.
     let mut bytes = 0;
     let mut unstaged = 0;
@@ -235,12 +243,14 @@ async fn staging(agent: &Agent) -> Result<Finding, VolumeError> {
             }
         }
     }
+
     let spare = copier.spare_space().await?;
     let detail = format!(
         "volumes are copied, because the file system has no reflinks: {} of copies, {} to spare",
         round_bytes(bytes),
         round_bytes(spare)
     );
+
     // Growth takes space in both the volume and its copy.
     if spare < unstaged + 2 * bytes * GROWTH_PERCENT / 100 {
         let remedy = "snapshots stop when a volume and its copy no longer fit; enlarge the disk, or move Docker's data root to XFS or btrfs";

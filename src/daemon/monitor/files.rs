@@ -109,6 +109,7 @@ impl MetricsStore {
         if minute.records.is_empty() {
             return Ok(());
         }
+
         let mut open_hour = self.open_hour.lock();
         let hour = minute.at.0 / HOUR_MS;
         let is_open = open_hour.take() == Some(hour);
@@ -116,6 +117,7 @@ impl MetricsStore {
             fs::create_dir_all(&self.dir)?;
             self.apply_retention(hour)?;
         }
+
         self.write(minute, Resolution::Minutes, is_open)?;
         *open_hour = Some(hour);
         Ok(())
@@ -136,6 +138,7 @@ impl MetricsStore {
                 if index < limit && bytes <= BYTES_MAX {
                     continue;
                 }
+
                 let mut minutes = Vec::new();
                 if kind == Resolution::Minutes {
                     self.read(hour, kind, |minute| minutes.push(minute));

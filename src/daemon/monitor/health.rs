@@ -38,6 +38,7 @@ impl Monitor {
             names.extend(targets.chain(definitions.kept()).cloned());
             names
         };
+
         let now = self.context.clock.mono();
         let faults = names
             .into_iter()
@@ -64,6 +65,7 @@ impl Monitor {
         if component.is_completed() {
             return None;
         }
+
         let sleep = self
             .context
             .view
@@ -81,6 +83,7 @@ impl Monitor {
             placement_fault: self.placement_fault(&component),
             ..self.actual_state(name)
         };
+
         // One problem stands for the whole project.
         let failure = sleep.and_then(|status| status.failure);
         let is_first = || {
@@ -93,6 +96,7 @@ impl Monitor {
             let mut running = members.filter(|it| !it.is_completed() && !it.overrides.is_stopped);
             running.next().is_some_and(|first| first.name == *name)
         };
+
         state.fault().or_else(|| match failure {
             Some(failure) if is_first() => Some(Fault::WakeFailed(failure)),
             _ => None,
@@ -129,11 +133,13 @@ impl Monitor {
         let needs = needs(component);
         // The placement summary is empty until the first plan.
         placement.candidates().next()?;
+
         if placement.fits_anywhere(&needs) {
             let lacks_quorum = component.singleton == Singleton::Strict && !placement.has_quorum();
             let missing = lacks_quorum.then(|| self.down_nodes().into_keys().collect::<Vec<_>>());
             return missing.filter(|all| !all.is_empty()).map(Fault::NoQuorum);
         }
+
         let node = match &component.home {
             Some(binding)
                 if self
@@ -148,6 +154,7 @@ impl Monitor {
             Some(binding) => Some(self.context.cluster.name_or_id(binding.node)),
             None => component.named_node().map(str::to_owned),
         };
+
         let down = node.and_then(|node| self.down_nodes().remove_entry(&node));
         Some(match down {
             Some((node, (_, since))) => Fault::NodeDown { node, since },
@@ -170,6 +177,7 @@ impl Monitor {
         {
             return None;
         }
+
         let ready: u32 = loads().map(|load| load.ready).sum();
         let desired = status
             .desired
@@ -178,6 +186,7 @@ impl Monitor {
             .map(|desired| desired.count)
             .max()?;
         drop(status);
+
         let max = self.definition(name)?.max_instances.get();
         (ready > 0 && (ready >= max || ready < desired))
             .then(|| self.scaling_limit(name.as_str()))?
@@ -193,6 +202,7 @@ impl Monitor {
             .projects
             .containing(&component.name)
             .is_none();
+
         let placement = self.context.view.placement();
         let needs = needs(&component);
         let status = self.context.view.status();
@@ -201,6 +211,7 @@ impl Monitor {
             let count = load.map_or(0, |load| load.ready + load.starting);
             (count > 0 || placement.fits(*node, &needs)?).then_some(count)
         });
+
         Some(health::scaling_limit(
             &counts.collect::<Vec<_>>(),
             component.min_instances..=component.max_instances.get(),
@@ -273,11 +284,13 @@ impl Monitor {
         let Some(component) = self.definition(name) else {
             return false;
         };
+
         let definitions = self.context.catalog.read();
         let group = match component.locality().project() {
             Some(project) => definitions.colocated_services(project),
             None => vec![component],
         };
+
         let now = Clock::wall();
         let mut volumes = group.iter().flat_map(|member| member.named_volumes());
         volumes.any(|volume| definitions.volume_moves.is_interrupted(&volume.source, now))
@@ -310,6 +323,7 @@ impl Monitor {
             let uses = entry.flat_map(|entry| &entry.value.uses);
             uses.map(|used| used.component.clone()).collect()
         };
+
         let fault = |name: &ComponentName| {
             let has = |kind: ProblemKind| open.contains_key(&format!("{kind}/{name}"));
             self.cause(name, open)

@@ -82,9 +82,11 @@ impl QueueHealthTracker {
         }
         self.is_filling = waiting >= BACKLOG_THRESHOLD
             && (self.is_filling || (waiting >= before && now.since(since) >= BACKLOG_WINDOW));
+
         if std::mem::replace(&mut self.dead, queue.dead) < queue.dead {
             self.last_dead = Some(now);
         }
+
         let fills =
             || format!("Queue {name} has a backlog of {waiting} messages that is not shrinking.");
         let unreadable = queue
@@ -103,6 +105,7 @@ impl QueueHealthTracker {
         let stuck = unreadable
             .or(orphans)
             .or_else(|| self.is_filling.then(fills));
+
         let dead = self
             .last_dead
             .filter(|last| now.since(*last) < DEAD_LETTER_TIME)
@@ -112,6 +115,7 @@ impl QueueHealthTracker {
                     format!("One or more messages from queue {name} failed permanently."),
                 )
             });
+
         stuck
             .map(|text| (ProblemKind::Queue, text))
             .into_iter()
@@ -137,6 +141,7 @@ impl LocalProblems {
             found.extend(problems.map(|(kind, text)| problem(kind, &key.0, now.wall, text)));
             self.queues.insert(key, watch);
         }
+
         if let Some(text) = disks.warning() {
             found.push(problem(ProblemKind::Disk, node, now.wall, text));
         }
@@ -160,6 +165,7 @@ impl Monitor {
             .catalog
             .endpoint_sets
             .for_each(|endpoints| all.push(Arc::clone(endpoints)));
+
         for endpoints in all {
             endpoints.paths.tick(now.mono);
             let name = &endpoints.component;
@@ -194,6 +200,7 @@ impl Monitor {
                 found.push(problem(kind, name.as_str(), since, text));
             }
         }
+
         found.extend(fencing);
         for (source, reason) in self.tcp_problems.lock().iter() {
             let kind = ProblemKind::Listener;
@@ -213,11 +220,14 @@ impl Monitor {
                 found.push(problem(ProblemKind::Unhealthy, name, now.wall, text));
             }
         });
+
         // A source has one problem of a kind, however many of its queues have it.
         let mut keys = BTreeSet::new();
         found.retain(|problem| keys.insert((problem.kind, problem.subject.clone())));
         let is_refresh_due = now.mono.since(local.reported_at) >= TEXT_REFRESH_INTERVAL;
         found.truncate(PROBLEMS_MAX);
+
+        // A known problem keeps its start, and its text changes only when a refresh is due.
         let mut opened = Vec::new();
         for problem in &mut found {
             problem.text = shortened(&problem.text, TEXT_MAX);
@@ -230,9 +240,11 @@ impl Monitor {
                 None => opened.push(problem.clone()),
             }
         }
+
         if found == local.reported {
             return;
         }
+
         let problems = found.clone();
         let change = Box::new(move |info: &mut NodeInfo| info.problems = problems);
         let message = Message::UpdateInfo(change);
@@ -281,6 +293,7 @@ impl Monitor {
             .catalog
             .endpoint_sets
             .for_each(|set| outliers.extend_from_slice(&set.outliers()));
+
         let mut texts = BTreeMap::<ComponentName, Vec<String>>::new();
         for outlier in outliers {
             let node = self.context.cluster.name(outlier.node);
@@ -293,6 +306,7 @@ impl Monitor {
                 .or_default()
                 .push(text);
         }
+
         let kind = ProblemKind::Outlier;
         let now = Clock::wall();
         texts
@@ -313,6 +327,7 @@ impl Monitor {
             .nodes
             .get(&me)
             .map(|info| info.volumes.clone());
+
         let definitions = self.context.catalog.read();
         let mut problems = Vec::new();
         if self.context.view.boot_fence() == BootFence::Fenced
@@ -406,6 +421,7 @@ impl Monitor {
             .into_iter()
             .flatten()
             .collect();
+
         offsets.sort_by_key(|offset| offset.unsigned_abs());
         offsets.get(offsets.len().saturating_sub(1) / 2).copied()
     }

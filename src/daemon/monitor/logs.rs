@@ -75,6 +75,7 @@ pub(crate) async fn read_local(
     if kind == LogKind::Output {
         logs.catch_up().await;
     }
+
     let logs = Arc::clone(logs);
     let name = node.clone();
     let LogRequest { selection, follow } = request.clone();
@@ -86,6 +87,7 @@ pub(crate) async fn read_local(
                 return (vec![missing(name.as_str(), text)], None);
             }
         };
+
         let clock = Clock::new();
         let should_continue = || clock.mono().since(Mono(0)) < SEARCH_TIMEOUT;
         let (found, follow) = if follow {
@@ -94,10 +96,12 @@ pub(crate) async fn read_local(
         } else {
             (logs.search(&search, should_continue), None)
         };
+
         let mut lines = search_warnings(&found, kind, name.as_str());
         lines.extend(found.lines.iter().map(|line| log_line(line, kind, &name)));
         (lines, follow)
     });
+
     let read = tokio::time::timeout(DISK_TIMEOUT, read)
         .await
         .ok()
@@ -123,6 +127,7 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
             ..diagnostic_line(node, text)
         });
     }
+
     if let Some(first) = found.lines.first()
         && found.is_too_large
     {
@@ -135,12 +140,14 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
             ..missing(node, text)
         });
     }
+
     if found.is_stopped {
         let text = format!(
             "the log search on node {node} timed out after {SEARCH_TIMEOUT:?}; use a shorter time range or fewer components"
         );
         warnings.push(missing(node, text));
     }
+
     let damaged = found.damaged.iter();
     warnings.extend(
         damaged.map(|file| missing(node, format!("node {node} cannot read log file {file}"))),
@@ -217,6 +224,7 @@ pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
         .into_iter()
         .map(|lines| lines.into_iter().peekable())
         .collect();
+
     let mut merged = Vec::with_capacity(all);
     loop {
         // The API's RFC 3339 timestamps sort lexicographically.
@@ -229,6 +237,7 @@ pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
         };
         merged.extend(nodes[earliest].next());
     }
+
     merged.split_off(all.saturating_sub(tail))
 }
 
@@ -267,11 +276,13 @@ async fn write(
         send.write_all(b" \n").await?;
         send.flush().await?;
     };
+
     for line in lines {
         send.write_all(&encoded(&line)).await?;
     }
     send.write_all(b"\n").await?;
     send.flush().await?;
+
     let Some(mut follow) = follow else {
         return send.shutdown().await;
     };
@@ -356,12 +367,14 @@ impl PeerLogStream {
                 None => return Err(TailError::Disconnected),
                 Some(line) => line?,
             };
+
             if line.is_empty() {
                 return Ok(tail);
             }
             if line == " " {
                 continue;
             }
+
             bytes += line.len() as u64;
             // Allow twice the byte limit, to cover metadata and JSON escaping.
             let limit = request.selection.bytes.unwrap_or(TAILS_MAX as u64);

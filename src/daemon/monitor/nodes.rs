@@ -76,10 +76,12 @@ impl Rpc for DescribeNode {
             ),
             None => None,
         };
+
         let me = context.me.node;
         let mode = context.catalog.node_mode(me);
         let disks = node.monitor.disks();
         let info = context.view.status().nodes.get(&me).cloned();
+
         Ok(NodeView {
             id: me.to_string(),
             name: context.cluster.name(me),
@@ -128,6 +130,7 @@ async fn drain_progress(agent: &Agent) -> Result<(Vec<String>, Option<u32>), Rpc
     if !is_drained {
         return Ok(Default::default());
     }
+
     // The statuses reflect the drain, because the node task replans for the new mode before it
     // responds to this query.
     let statuses = agent.statuses(None).await.ok_or(RpcError::Stopping)?;
@@ -141,6 +144,7 @@ async fn drain_progress(agent: &Agent) -> Result<(Vec<String>, Option<u32>), Rpc
                 definitions.leaves_with_project(&entry.value, context.me.node, &placement)
             })
     });
+
     let leaving: usize = others.iter().map(|status| status.instances.len()).sum();
     let kept = kept.into_iter().map(|status| status.component.to_string());
     Ok((kept.collect(), u32::try_from(leaving).ok()))

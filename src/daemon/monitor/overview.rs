@@ -88,6 +88,7 @@ impl Monitor {
     ) -> Overview {
         self.update_problems();
         let now = Clock::wall();
+
         let problem = |view: &ProblemView| match view.until {
             None => (view.key.clone(), view.clone()),
             Some(_) => (format!("{}@{}", view.key, view.since), view.clone()),
@@ -104,6 +105,7 @@ impl Monitor {
             });
         let problems = self.problems.borrow().iter().map(problem).collect();
         let old_key_expiry = self.context.catalog.cluster_key.keyring.borrow().deadline();
+
         let mut overview = Overview {
             at: now.0,
             rotating: old_key_expiry.is_some(),
@@ -114,6 +116,7 @@ impl Monitor {
             events: events.collect(),
             ..Overview::default()
         };
+
         for (name, queue) in samples.values().flat_map(|sample| &sample.queues) {
             overview
                 .queues
@@ -122,6 +125,7 @@ impl Monitor {
                 .add(queue.clone());
         }
         self.add_components(&mut overview, samples, now);
+
         let projects = (*self.context.catalog.read().projects).clone();
         for (name, project) in &projects {
             let summary = ProjectSummary {
@@ -132,11 +136,13 @@ impl Monitor {
             };
             overview.projects.insert(name.to_string(), summary);
         }
+
         let volumes = status::statuses(&self.context).into_iter();
         overview.volumes = volumes
             .filter(|volume| volume.is_enabled)
             .map(|volume| (volume.name, volume.backed_up_at.is_some()))
             .collect();
+
         restrict(&mut overview, &is_visible);
         for (name, summary) in &mut overview.components {
             let Ok(name) = name.parse() else { continue };
@@ -146,6 +152,7 @@ impl Monitor {
                 None | Some(Fault::Stopped | Fault::BelowMinimum { actual: 1.., .. })
             );
         }
+
         overview.health = health(&overview, self.uncertainty(&overview, is_visible));
         overview
     }
@@ -161,6 +168,7 @@ impl Monitor {
         if self.context.cluster.members.load().known.is_joining {
             return Some(format!("node {me} has not joined a cluster yet"));
         }
+
         let silent: Vec<_> = overview
             .nodes
             .iter()
@@ -170,9 +178,11 @@ impl Monitor {
         if !silent.is_empty() {
             return Some(format!("no response from node {}", silent.join(", ")));
         }
+
         if overview.nodes.len() > 1 && self.context.view.current_since(now).is_none() {
             return Some(format!("node {me} is synchronizing with its peers"));
         }
+
         let faults = self.faults.lock();
         let (name, _) = faults.iter().find(|(name, (since, _))| {
             is_visible(name.as_str()) && now.mono.since(*since) >= SCHEDULING_DELAY
@@ -224,9 +234,11 @@ impl Monitor {
         });
         let me = (self.context.cluster.me, (MemberState::Alive, self.started));
         let states: BTreeMap<_, _> = known.chain(stopped).chain(seen).chain([me]).collect();
+
         let mut nodes: Vec<_> = states.into_iter().collect();
         // Sort live nodes last, so they win if two nodes share a name.
         nodes.sort_by_key(|(_, (state, _))| state.is_live());
+
         let summary = |(node, (state, since)): (NodeId, (MemberState, Wall))| {
             let sample = if state.is_live() {
                 samples.get(&node)
@@ -268,12 +280,14 @@ impl Monitor {
                 .map(|node| (*node, status.node_name(*node)));
             (status.loads.clone(), names.collect::<BTreeMap<_, _>>())
         };
+
         let mut summaries = self.summaries.lock();
         let definitions = self.context.catalog.read();
         let schedules = summaries.schedules(&definitions, now).iter();
         overview.schedules = schedules
             .map(|(name, schedule)| (name.to_string(), schedule.summary.clone()))
             .collect();
+
         let mut sources = BTreeMap::new();
         for source in definitions.sources.values().map(|entry| &entry.value) {
             sources.entry(&source.component).or_insert(&source.trigger);
@@ -283,6 +297,7 @@ impl Monitor {
             let Some(revisions) = summaries.revisions(&definitions, name) else {
                 continue;
             };
+
             let mut new = 0;
             let mut all = 0;
             for (node, load) in loads.get(name).into_iter().flatten() {
@@ -309,6 +324,7 @@ impl Monitor {
                     overview.instances.insert(instance.id.clone(), summary);
                 }
             }
+
             let project = definitions.projects.containing(name);
             let is_migrated = !sources.contains_key(name)
                 && component.overrides.rerun.is_none()

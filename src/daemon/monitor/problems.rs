@@ -127,6 +127,7 @@ impl Monitor {
         });
         // Future-dated events from a skewed clock would stay recent for too long.
         events.retain(|record| record.entry.at <= now.after(CRASH_DURATION));
+
         let faults = self.faults.lock().clone();
         let mut reported = self.reported_problems();
         reported.extend(self.failed_starts());
@@ -136,6 +137,7 @@ impl Monitor {
         reported.extend(self.certificate_problems(now));
         reported.extend(self.password_problems(now));
         reported.extend(volumes.iter().filter_map(|volume| volume.problem(now)));
+
         let mut pending = self.lost_uploads();
         pending.extend(failover::status::problems(&self.context, now));
         for (name, (since, fault)) in &faults {
@@ -152,6 +154,7 @@ impl Monitor {
                 text,
             ));
         }
+
         let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
         let cluster = &self.context.cluster;
         let members = cluster.members.load();
@@ -179,6 +182,7 @@ impl Monitor {
                 list.push(problem(ProblemKind::Node, &name, since, text));
             }
         }
+
         let changes = members
             .all
             .iter()
@@ -208,6 +212,7 @@ impl Monitor {
         {
             view.text = format!("{limit} {}", view.text);
         }
+
         let needs_force = takeover::is_degraded_pair(&self.context);
         let mut lost = self.lost_volumes(problem, volumes);
         let pending = failover::status::take_pending(&self.context, &mut lost);
@@ -314,6 +319,7 @@ impl Monitor {
             }
         }
         drop(status);
+
         let problems = failures.into_iter().map(|(name, node, failure)| {
             let text = format!(
                 "An instance failed to start on node {node}: {}.",
@@ -475,10 +481,12 @@ fn detect(facts: &Facts, known: &[ProblemView], is_baking: impl Fn(&str) -> bool
                 view.until.is_none() && view.kind == problem.kind && view.subject == problem.subject
             })
     };
+
     let mut found = facts.reported.clone();
     found.extend(facts.pending.iter().filter(has_lasted).cloned());
     found.extend(recent_failures(facts));
     found.retain(|problem| problem.kind != ProblemKind::Crash || !is_baking(&problem.subject));
+
     // The first problem with a given key wins.
     let mut open = OpenProblems::new();
     for problem in found {
@@ -501,6 +509,7 @@ fn update(
         .map(|view| (view.key.clone(), view))
         .collect();
     attribute_to_nodes(facts, &mut views, symptoms);
+
     let mut all = known.to_vec();
     for known in all.iter_mut().filter(|known| known.until.is_none()) {
         match views.remove(&known.key) {
@@ -518,11 +527,13 @@ fn update(
         }
     }
     all.extend(views.into_values());
+
     for view in &mut all {
         view.release.take_if(|release| release.at > view.since);
     }
     attribute_to_crashes(facts.now, &mut all);
     add_events(facts, &mut all);
+
     all.sort_by_key(|view| std::cmp::Reverse(view.until.unwrap_or(u64::MAX)));
     let open_count = all.iter().filter(|view| view.until.is_none()).count();
     all.truncate(open_count + RESOLVED_MAX);
@@ -552,6 +563,7 @@ fn recent_failures(facts: &Facts) -> Vec<LocalProblem> {
             found.retain(|problem| problem.subject != *component);
             unhealthy.remove(component.as_str());
         }
+
         let (kind, since, text) = if entry.what == EventKind::Crashed {
             let text = format!("An instance on node {name} {}.", entry.text);
             (ProblemKind::Crash, entry.at, text)
@@ -568,6 +580,7 @@ fn recent_failures(facts: &Facts) -> Vec<LocalProblem> {
         } else {
             continue;
         };
+
         if facts.now.since(entry.at) < CRASH_DURATION {
             found.push(problem(kind, component, since, text));
         }
@@ -580,6 +593,7 @@ fn explain((mut view, cause): Diagnosis) -> ProblemView {
     let Some((cause, fault)) = cause else {
         return view;
     };
+
     view.release = None;
     let sentence = if view.component.as_deref() == Some(cause.as_str()) {
         fault.sentence()
@@ -589,6 +603,7 @@ fn explain((mut view, cause): Diagnosis) -> ProblemView {
     if !view.text.starts_with(&sentence) {
         view.text = format!("{sentence} {}", view.text);
     }
+
     view.planned = fault == Fault::Moving;
     view.cause = node_problem(&fault);
     view
@@ -707,10 +722,12 @@ fn add_events(facts: &Facts, all: &mut Vec<ProblemView>) {
             }
             _ => continue,
         };
+
         let mut text = format!("{}.", entry.text);
         if let Some(initial) = text.get_mut(..1) {
             initial.make_ascii_uppercase();
         }
+
         let known = all.iter_mut().find(|view| {
             view.kind == kind
                 && view.subject == *subject

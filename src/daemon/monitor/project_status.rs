@@ -27,6 +27,7 @@ pub(crate) fn project_status(context: &Context, project: &Project) -> ProjectSta
             services.push((status, is_routed));
         }
     }
+
     combine(if services.is_empty() {
         &jobs
     } else {
@@ -43,6 +44,7 @@ fn service_status(view: &StatusView, component: &Component, project: &Project) -
         .home
         .as_ref()
         .is_some_and(|it| !view.nodes.contains_key(&it.node));
+
     if component.overrides.is_stopped {
         Stopped
     } else if view.is_asleep(component) {
@@ -84,6 +86,7 @@ fn combine(services: &[(ProjectStatus, bool)]) -> ProjectStatus {
     let mut visible = services
         .iter()
         .filter(|(_, is_routed)| *is_routed == has_routes);
+
     if services.iter().all(|(status, _)| *status == Stopped) {
         Stopped
     } else if visible.all(|(status, _)| matches!(status, Down | Stopped)) {

@@ -189,6 +189,7 @@ impl Monitor {
             });
             text.sample(format_args!("{{kind=\"{kind}\"}}"), open.count());
         }
+
         let members = self.context.cluster.members.load();
         let alive = members
             .all
@@ -204,6 +205,7 @@ impl Monitor {
             "{state=\"down\"}",
             members.known.others.len().saturating_sub(alive),
         );
+
         let names: Vec<ComponentName> = self
             .recorder
             .lock()
@@ -224,6 +226,7 @@ impl Monitor {
                 );
             }
         }
+
         text.metric(
             "maelstrom_schedule_last_success_timestamp_seconds",
             "Scheduled time of the last successful run, by `source` (cluster-wide).",
@@ -238,6 +241,7 @@ impl Monitor {
     fn write_volumes(&self, text: &mut TextEncoder) {
         let volumes = status::statuses(&self.context);
         let now = Clock::wall();
+
         text.metric(
             "maelstrom_volume_size_bytes",
             "Disk usage at the last snapshot attempt, by `volume` (cluster-wide).",
@@ -247,6 +251,7 @@ impl Monitor {
                 text.sample(format_args!("{{volume={:?}}}", volume.name), bytes);
             }
         }
+
         text.metric(
             "maelstrom_volume_snapshot_age_seconds",
             "Time since the volume's data was last fully captured in a snapshot (+Inf if never), by `volume` (cluster-wide).",
@@ -271,6 +276,7 @@ impl Monitor {
             *waiting += queue.waiting;
             *dead += queue.dead;
         }
+
         let metrics = [
             (
                 "maelstrom_queue_messages",
@@ -300,6 +306,7 @@ impl Monitor {
             "Build information in the `node` and `version` labels, with a constant value of 1.",
         )
         .sample(labels, 1);
+
         if let Some(disk) = self.disks().data {
             text.metric(
                 "maelstrom_disk_used_bytes",
@@ -312,15 +319,18 @@ impl Monitor {
             )
             .sample("", disk.total);
         }
+
         text.metric(
             "process_start_time_seconds",
             "Start time of the daemon as a Unix timestamp.",
         )
         .sample("", self.started.0 / 1000);
+
         let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         let used = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
         text.metric("process_cpu_seconds_total", "CPU time used by the daemon.")
             .sample("", used);
+
         let status = procfs::process::Process::myself().and_then(|own| own.status());
         if let Some(kibibytes) = status.ok().and_then(|status| status.vmrss) {
             text.metric(

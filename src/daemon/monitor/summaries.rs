@@ -98,6 +98,7 @@ impl SummaryCache {
             else {
                 continue;
             };
+
             let is_suspended = !enabled || definitions.overrides.of(component).is_stopped;
             let key = (entry.version, definitions.runs.version(name), is_suspended);
             let known = before.remove(name);
@@ -105,6 +106,7 @@ impl SummaryCache {
             let has_resumed = known
                 .as_ref()
                 .is_some_and(|known| known.key.2 && !is_suspended);
+
             let is_valid = |known: &CachedSchedule| {
                 known.key == key && known.summary.next.is_none_or(|next| next > now.0)
             };
@@ -137,6 +139,7 @@ impl CachedSchedule {
         } else {
             FireTimes::new(cron).ok()
         };
+
         let ended = history.ended().iter().map(|run| RunSummary {
             planned: run.id().planned.0,
             took_ms: millis(took(run)),
@@ -151,6 +154,7 @@ impl CachedSchedule {
             .ended()
             .iter()
             .rfind(|run| run.outcome.status == Status::Ok);
+
         let summary = ScheduleSummary {
             component: entry.value.component.to_string(),
             schedule: cron.expression.clone(),
@@ -204,6 +208,7 @@ fn problem(
             format!("Run {}: {reason}.", run.id()),
         ));
     }
+
     let is_done =
         |run: &&FinishedAttempt| run.outcome.status == Status::Ok || run.outcome.is_stopped;
     let usual = history.ended().iter().filter(is_done).map(took).max();
@@ -212,6 +217,7 @@ fn problem(
         // not known yet.
         return None;
     }
+
     // Runs skipped during a long run do not count as missed.
     let last = history
         .ended()

@@ -39,6 +39,7 @@ impl NetworkController {
             // Nodes can share an engine.
             return !catalog.removed.borrow().contains(&owner.node);
         }
+
         let members = catalog.read().colocated_services(&owner.project);
         members.iter().any(|member| {
             member.home.as_ref().is_none_or(|home| home.node == me)

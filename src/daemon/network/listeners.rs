@@ -250,6 +250,7 @@ impl SourcePorts {
         if let Some(known) = known {
             return TcpListener::from_std(known.socket.try_clone()?.into());
         }
+
         let socket = bind_tcp(address)?;
         let listener = listen(socket.try_clone()?)?;
         all.push(BoundSocket {
@@ -287,6 +288,7 @@ impl Sockets {
             has_predecessor,
             predecessor,
         };
+
         let wanted = all(config);
         let is_wanted = |open: &BoundSocket| wanted.iter().any(|listener| open.is_for(listener));
         sockets.close(|open| !is_wanted(open) || !open.is_reachable());
@@ -353,6 +355,7 @@ impl Sockets {
             let copy = known.socket.try_clone();
             return copy.map_err(|source| listener.failed(source));
         }
+
         let mut remaining = if self.has_predecessor {
             RELEASE_TIMEOUT
         } else {
@@ -367,11 +370,13 @@ impl Sockets {
                 bound => break bound.map_err(|source| listener.failed(source))?,
             }
         };
+
         if self.has_predecessor && matches!(listener.address, Address::Tcp(_)) {
             // The address changed in a reload. Listen now, so that the old process's clients are
             // not refused.
             net::listen(&socket, BACKLOG).map_err(|errno| listener.failed(errno.into()))?;
         }
+
         let copy = socket.try_clone();
         self.open.push(BoundSocket {
             flag: listener.flag.to_owned(),
@@ -419,6 +424,7 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     let (given, _) = take_inherited().map_err(DaemonError::io(
         "take over the listening sockets of the running daemon",
     ))?;
+
     // If at most the HTTP socket was inherited, the running node's other ports are unknown.
     let has_all_sockets = given.len() > 1;
     for listener in all(config) {
@@ -426,6 +432,7 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
         if is_given || matches!(listener.address, Address::Unix(_)) {
             continue;
         }
+
         let is_ours = |open: &BoundSocket| open.address.may_exclude(&listener.address);
         if let Err(error) = listener.address.bind().await {
             let may_be_ours = !has_all_sockets || given.iter().any(is_ours);

@@ -116,6 +116,7 @@ impl MeshServer {
             drain,
         };
         let requests = Connections::data_plane(limits, stop.clone());
+
         let shared = Arc::new(MeshState {
             agent,
             runtime: Handle::current(),
@@ -127,6 +128,7 @@ impl MeshServer {
             requests: Arc::clone(&requests),
             stop,
         });
+
         let running = Arc::clone(&shared);
         let run = async move {
             running.stop.run_until_cancelled(running.find()).await;
@@ -202,6 +204,7 @@ impl MeshState {
         // An instance creates its sockets as its own user.
         let owner = rustix::fs::fstat(&socket).map_or(0, |stat| stat.st_uid);
         let trusted = [0, rustix::process::geteuid().as_raw(), owner];
+
         let serve = |stream: TcpStream, client, permit| {
             // Clear `SO_LINGER`, which the stream inherits from the listener and which could make
             // `close` block.
@@ -210,6 +213,7 @@ impl MeshState {
             let Ok(stream) = stream.into_std().and_then(TcpStream::from_std) else {
                 return;
             };
+
             let original = || rustix::net::sockopt::ip_original_dst(&stream).ok();
             let original = is_redirected.then(original).flatten();
             let Ok(local) = original.map_or_else(|| stream.local_addr(), |at| Ok(at.into())) else {
@@ -223,6 +227,7 @@ impl MeshState {
                 let reason = "no service or replica on its networks has this address";
                 return self.failed(&stream, local, &caller.id, reason);
             };
+
             let Ok(own) = Arc::clone(&caller.connection_limit).try_acquire_owned() else {
                 let reason = format!(
                     "connection limit reached ({INSTANCE_CONNECTIONS_MAX} open connections per instance)"
@@ -230,6 +235,7 @@ impl MeshState {
                 return self.failed(&stream, local, &caller.id, &reason);
             };
             let permit = [permit, own];
+
             let scheme = Scheme::Http;
             let connection_info = ConnectionInfo {
                 client,
@@ -243,6 +249,7 @@ impl MeshState {
             } else {
                 Caller::Instance(caller.id.component())
             };
+
             self.serve(
                 stream,
                 connection_info,
@@ -252,6 +259,7 @@ impl MeshState {
                 permit,
             );
         };
+
         accept(&socket, &self.connection_limit, serve).await;
     }
 
@@ -280,6 +288,7 @@ impl MeshState {
                 drop(permit);
             });
         };
+
         let Some(live) = self.agent.context.catalog.live(callee) else {
             let failure = format!("component {callee} does not exist");
             return self.failed(&stream, connection_info.local, caller, &failure);
@@ -291,6 +300,7 @@ impl MeshState {
             );
             return self.failed(&stream, connection_info.local, caller, &reason);
         }
+
         let instance = instance.clone();
         let is_own_call = self.is_own_call(&caller.component(), &live.0);
         let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
@@ -318,6 +328,7 @@ impl MeshState {
                 drop(permit);
             });
         }
+
         let caller = caller.clone();
         workers::spawn("call", async move {
             let result = super::proxy_connection(

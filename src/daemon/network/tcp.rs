@@ -49,6 +49,7 @@ pub(crate) async fn serve(
         let wanted = agent.context.catalog.read().sources.tcp();
         serving.retain(|port, (source, _)| wanted.get(port) == Some(source));
         ports.retain(|port| wanted.contains_key(&port));
+
         let mut problems = BTreeMap::new();
         for (port, source) in wanted {
             if serving.contains_key(&port) {
@@ -70,6 +71,7 @@ pub(crate) async fn serve(
                 }
             }
         }
+
         let has_problems = !problems.is_empty();
         {
             let mut known = errors.lock();
@@ -85,6 +87,7 @@ pub(crate) async fn serve(
             }
             *known = problems;
         }
+
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
@@ -102,11 +105,13 @@ async fn listen(agent: Arc<Agent>, socket: TcpListener, source: Arc<Source>) {
     let port = settings.port.map(u16::from);
     let has_logged = Arc::new(AtomicBool::new(false));
     let local_only_logged = Once::new();
+
     let serve = |stream: TcpStream, client: SocketAddr, permit| {
         let reset = || tcp::set_reset(&stream, true);
         let (client, Ok(local)) = (canonical(client), stream.local_addr().map(canonical)) else {
             return reset();
         };
+
         let is_allowed = settings.allow.is_empty()
             || settings
                 .allow
@@ -116,6 +121,7 @@ async fn listen(agent: Arc<Agent>, socket: TcpListener, source: Arc<Source>) {
         if !is_allowed || mesh_names::is_mesh_address(&local) {
             return reset();
         }
+
         let Some(live) = agent.context.catalog.live(&source.component) else {
             return reset();
         };
@@ -129,9 +135,11 @@ async fn listen(agent: Arc<Agent>, socket: TcpListener, source: Arc<Source>) {
             });
             return reset();
         }
+
         let Ok(preamble) = proxy_header(settings.proxy_protocol, (client, local)) else {
             return reset();
         };
+
         let agent = Arc::clone(&agent);
         let has_logged = Arc::clone(&has_logged);
         workers::spawn("tcp connection", async move {
@@ -150,6 +158,7 @@ async fn listen(agent: Arc<Agent>, socket: TcpListener, source: Arc<Source>) {
             drop(permit);
         });
     };
+
     accept(&socket, &Arc::new(Semaphore::new(CONNECTIONS_MAX)), serve).await;
 }
 

@@ -107,6 +107,7 @@ impl Controller for AcmeController {
         if context.view.current_since(context.clock.now()).is_none() {
             return Ok(());
         }
+
         if self.changes.borrow_and_update().has_changed() {
             self.wanted = context.catalog.read().wanted_certificates();
         }
@@ -131,6 +132,7 @@ async fn reconcile(
     wanted: &BTreeSet<String>,
 ) -> Result<bool, EditError> {
     rotate_ticket_keys(context).await?;
+
     let ca = unanimous_ca(&context.view).filter(|ca| authority.is_some_and(|own| own.id == *ca));
     let next = {
         let records = &context.catalog.read().certificates.0;
@@ -148,6 +150,7 @@ async fn reconcile(
     let (Some((before, name, step)), Some(authority)) = (next, authority) else {
         return Ok(false);
     };
+
     let work = async {
         match &step {
             AcmeAction::Order => {
@@ -168,6 +171,7 @@ async fn reconcile(
             format!("certificate request to the CA timed out after {STEP_TIMEOUT:?}"),
         ),
     };
+
     let after = before.clone().unwrap_or_default().after(
         outcome,
         authority.id,
@@ -189,6 +193,7 @@ async fn rotate_ticket_keys(context: &Context) -> Result<(), EditError> {
     {
         return Ok(());
     }
+
     let random = || {
         let key =
             ring::rand::generate(&SystemRandom::new()).map(ring::rand::Random::<[u8; 32]>::expose);

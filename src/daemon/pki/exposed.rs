@@ -33,6 +33,7 @@ pub(crate) fn secrets(catalog: &Catalog) -> Vec<String> {
         OffsiteRows::key(&RowName::Config)
             .is_ok_and(|row_key| key.is_exposed(&row_key, &row_of(&config.sealed)))
     });
+
     let exposed = settings
         .map(|(name, _)| name.to_string())
         .chain(own.map(|(name, _)| format!("the key of certificate {name}")))

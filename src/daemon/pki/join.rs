@@ -31,6 +31,7 @@ pub(crate) async fn serve(context: Arc<Context>) {
         } else {
             Err(EditError::Rejected(OUTDATED.to_owned()))
         };
+
         let response = match response {
             Ok(secret) => {
                 let text = format!("the host at {} used a join token", from.ip());

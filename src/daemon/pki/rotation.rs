@@ -56,6 +56,7 @@ impl LocalController for KeyringController {
             context.me.node,
         )?;
         context.cluster.transport.set_trust(trust)?;
+
         let oldest = keyring.live()[0].secret;
         if std::mem::replace(&mut self.oldest, oldest) != oldest {
             // Close connections to all but live members, which have the new secret. The rest were
@@ -68,6 +69,7 @@ impl LocalController for KeyringController {
                     .any(|member| member.peer.node == node && member.state.is_live())
             });
         }
+
         let data_dir = self.data_dir.clone();
         let catalog = Arc::clone(&context.catalog);
         let write = move || {
@@ -78,6 +80,7 @@ impl LocalController for KeyringController {
             }
         };
         maelstrom_io::telemetry::spawn("token file", on_disk(write));
+
         let newest = keyring.newest().id();
         self.agent
             .update_info(move |info| info.secret_id = Some(newest))
@@ -111,6 +114,7 @@ impl RotationController {
         nodes.extend(members.all.iter().map(|member| member.peer.node));
         nodes.extend(&members.known.others);
         nodes.insert(context.view.me());
+
         let status = context.view.status();
         nodes
             .iter()

@@ -14,6 +14,7 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
         acme::leader(&context.view, context.clock.now()).map(|node| context.cluster.name(node));
     let ca = acme::unanimous_ca(&context.view);
     let now = Clock::wall();
+
     let definitions = context.catalog.read();
     let records = &definitions.certificates.0;
     let wanted = definitions.wanted_certificates();
@@ -27,12 +28,14 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
         .chain(&wanted)
         .map(String::as_str)
         .chain(wildcards);
+
     let view = |name: &str| {
         let none = CertificateRecord::default();
         let record = records.get(name).unwrap_or(&none);
         let is_wanted = wanted.contains(name);
         let certificate = record.certificate.as_ref();
         let failures = record.failures.as_ref();
+
         let not_ordered = match (is_wanted, &orderer) {
             (false, _) if name.starts_with("*.") && certificate.is_none() => Some(
                 "wildcard certificates cannot be issued automatically; upload one with `maelctl cert put`",
@@ -48,6 +51,7 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
                 .is_some_and(|(certificate, ca)| certificate.is_from_other_ca(ca));
         let ca_conflict = (is_wanted && ca.is_none())
             .then_some("the nodes use different CAs; set the same --acme-ca on every node");
+
         let state = match certificate {
             Some(certificate) if certificate.not_after <= now => CertificateState::Expired,
             None if not_ordered.is_some() => CertificateState::Missing,
@@ -64,6 +68,7 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
                 certificate.map(Certificate::renews_at)
             }
         });
+
         CertificateView {
             name: name.to_owned(),
             state: state.into(),
@@ -82,6 +87,7 @@ pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
             node: if is_wanted { orderer.clone() } else { None },
         }
     };
+
     names
         .collect::<BTreeSet<_>>()
         .into_iter()

@@ -39,6 +39,7 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
         tickets: TicketKeys::load(catalog).map_or_else(Vec::new, |tickets| tickets.keys.into()),
         ..TlsKeys::default()
     };
+
     let definitions = catalog.read();
     let mut before = std::mem::take(parsed);
     keys.ordered = definitions.wanted_certificates();
@@ -50,6 +51,7 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
                 .extend(pair.clone().map(|pair| (name.clone(), pair)));
             parsed.insert(order.clone(), pair);
         }
+
         let wildcard = name
             .split_once('.')
             .and_then(|(_, domain)| records.get(&format!("*.{domain}")));
@@ -59,6 +61,7 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
         if is_replaced {
             continue;
         }
+
         let Some(certificate) = &record.certificate else {
             continue;
         };

@@ -134,6 +134,7 @@ impl Controller for ReleaseController {
             .catalog
             .read()
             .require_readable_release(&key.owner, &observed.project)?;
+
         let me = context.view.me();
         let result = if observed.project.release.driver == me {
             driver.advance(&self.agent, &observed).await
@@ -141,6 +142,7 @@ impl Controller for ReleaseController {
             let take_over = observed.with(None, move |_, project| project.release.driver = me);
             context.audited_edit(take_over).await.map(drop)
         };
+
         match result {
             // A write conflict is not an error: the next pass rereads the updated release.
             Ok(()) | Err(EditError::Conflict) => Ok(()),
@@ -177,6 +179,7 @@ impl ReleaseProgress {
         let release = &observed.project.release;
         let now = context.clock.mono();
         let waited = now.since(*self.waiting_since.get_or_insert(now));
+
         let content = |side| {
             let definitions = context.catalog.read();
             definitions
@@ -199,6 +202,7 @@ impl ReleaseProgress {
             }
             return Ok(());
         };
+
         let is_going_back = release.stage != Stage::Rolling;
         let may_act = if is_going_back || release.aborted.is_some() {
             self.tasks.terminate_jobs(agent, release, &target).await
@@ -208,6 +212,7 @@ impl ReleaseProgress {
         if !may_act {
             return Ok(());
         }
+
         let pass = Pass {
             agent,
             observed,
@@ -278,6 +283,7 @@ impl ReleaseProgress {
                     };
                 }
             }
+
             let mut stops = plan
                 .forward
                 .components(Operation::Stop)
@@ -285,6 +291,7 @@ impl ReleaseProgress {
             if wanted.is_none() || stops.any(|stopped| stopped == name) {
                 seen.presence = health::presence(&pass.agent.context, name).await;
             }
+
             // Nothing waits for the last write of a component's release, so it starts no instance.
             let is_awaited = plan.scope == plan::Scope::Project
                 || plan
@@ -447,6 +454,7 @@ async fn lock(
             .get(node)
             .is_none_or(|info| !info.lacks_disk)
     });
+
     let request = GetLockHolder(observed.project.members.components.clone());
     let holders = context.cluster.broadcast(nodes, &request).await;
     let is_confirmed = holders.values().all(|holder| match holder {
@@ -456,6 +464,7 @@ async fn lock(
         // cannot block all deploys.
         Ok(_) | Err(_) => waited >= ROW_TIMEOUT,
     });
+
     if is_confirmed {
         let lock = observed.with(None, |_, project| project.release.is_locked = true);
         context.audited_edit(lock).await?;
@@ -486,11 +495,13 @@ pub(crate) fn put_component(
             others.collect::<Vec<Component>>(),
         )
     };
+
     let planned = context.catalog.read().binding_in(content, name);
     let (component, binding) = context
         .node_bindings()
         .bind(new, &co_deployed, planned.as_ref())
         .map_err(|error| EditError::Rejected(error.message))?;
+
     // Record a restored definition as an undo, so that no automatic rollback restores the bad revision.
     let restored = is_undo.then(|| revisions::matching(&context.catalog.read(), &component));
     Ok(PutComponent {
@@ -533,6 +544,7 @@ impl Pass<'_> {
             let relocate = project_nodes::relocate(project.clone(), from, to, node);
             self.edit(relocate).await?;
         }
+
         let edit = if let Some(wanted) = self.content.components.get(&name) {
             let put = put_component(context, self.content, &name, self.is_undo())?;
             self.prepare_sources(&put.component).await?;
@@ -546,6 +558,7 @@ impl Pass<'_> {
         } else {
             self.observed.remove(name)
         };
+
         let edit = context.audited_edit(edit);
         match release.author.clone() {
             Some(author) => AUTHOR.scope(author, edit).await.map(drop),
@@ -607,6 +620,7 @@ impl Pass<'_> {
             release, members, ..
         } = &*self.observed.project;
         let definitions = self.agent.context.catalog.read();
+
         // A release that halts may not have reached every service. Those keep their routes, and so
         // does one that is to be removed, unless all its possible successors work.
         let is_behind = |name: &ComponentName| {
@@ -624,6 +638,7 @@ impl Pass<'_> {
             None => is_incomplete && !release.stopped.contains(&old.component),
         };
         let (staying, others): (Vec<_>, Vec<_>) = stored.iter().partition(stays);
+
         let reverted = self.is_going_back.then_some(self.target);
         let mut wanted = definitions
             .wanted_sources(&self.observed.name, self.content, reverted)
@@ -631,6 +646,7 @@ impl Pass<'_> {
         wanted.retain(|new| {
             !is_behind(&new.component) && !staying.iter().any(|old| is_same_trigger(old, new))
         });
+
         let dropped = dropped_sources(others.into_iter(), self.content);
         Ok(sources::apply(
             wanted,

@@ -40,6 +40,7 @@ pub(crate) fn hold(
             Some((definitions.wanted(name, wanted).ok()?, pull))
         })
         .collect();
+
     let mut messages = Vec::new();
     for (new, _) in &requested {
         if let Some((tag, digest)) = held_digest(new, &requested, &deployed)
@@ -76,6 +77,7 @@ fn held_digest<'a>(
     let image = registry_image(new)?;
     let has_tag =
         |other: &Component| registry_image(other).is_some_and(|it| it.reference == image.reference);
+
     let mut is_held = false;
     for (other, pull) in requested.iter().filter(|(other, _)| has_tag(other)) {
         match pull {
@@ -84,6 +86,7 @@ fn held_digest<'a>(
             None => is_held |= has_data(other),
         }
     }
+
     // A renamed service continues with the image that wrote its data.
     let shares_data = |old: &Component| !old.written_data().is_disjoint(&new.written_data());
     let old = deployed

@@ -20,10 +20,12 @@ pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<Str
     let before = definitions
         .releases
         .get(owner, release.id, ReleaseSide::Before)?;
+
     let is_running = |job| release.started.contains(job) && !release.ran.contains(job);
     if !release.is_open() || target.is_removal() || target.plan.jobs().any(is_running) {
         return None;
     }
+
     let may_migrate = |name: &&ComponentName| {
         let old = before
             .components
@@ -47,6 +49,7 @@ pub(crate) fn replaceable(context: &Context, owner: &ReleaseOwner) -> Option<Str
         })
         .collect();
     drop(definitions);
+
     let status = context.view.status();
     let have_started = undecided
         .iter()
@@ -69,9 +72,11 @@ pub(crate) fn check_unlocked(
             components.extend(project.flat_map(|project| project.members.components.clone()));
         }
     }
+
     let Some((holder, project)) = definitions.projects.lock_holder(&components) else {
         return Ok(());
     };
+
     let release = &project.release;
     let number = release.number;
     let began = rfc3339(release.began);

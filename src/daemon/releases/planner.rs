@@ -136,6 +136,7 @@ impl<'a> ReleasePlanner<'a> {
                 *wanted = kept;
             }
         }
+
         let request = Request {
             is_rollback: options.is_undo,
             is_dry_run: options.is_dry_run,
@@ -147,6 +148,7 @@ impl<'a> ReleasePlanner<'a> {
                 self.check_engine_support(&new.component)?;
             }
         }
+
         target.plan = plan::plan(&facts, &request).map_err(refused)?;
         // Visitors require a routed service, whatever other services say of it.
         for route in target.sources.values().filter(|it| it["http"].is_object()) {
@@ -173,6 +175,7 @@ impl<'a> ReleasePlanner<'a> {
             target,
             options,
         )?;
+
         if facts.is_halted && plan.changes.is_empty() {
             let effect = "completes the release that has halted";
             plan.changes.push(planned(
@@ -182,6 +185,7 @@ impl<'a> ReleasePlanner<'a> {
                 effect,
             ));
         }
+
         // Hash only definitions and changes, because a new secret's ciphertext differs between plans.
         let docs: Vec<_> = target
             .components
@@ -195,12 +199,14 @@ impl<'a> ReleasePlanner<'a> {
         let release = history.as_ref().map(|project| project.release.id);
         let base = json_hash(&(release, &before, docs, changes.collect::<Vec<_>>()));
         plan.base = format!("{base:016x}");
+
         label_restarts(&before, target);
         if owner.scope() == Scope::Component {
             before
                 .components
                 .retain(|name, _| target.components.contains_key(name));
         }
+
         Ok(Planned {
             plan,
             base: (history, before),
@@ -224,6 +230,7 @@ impl<'a> ReleasePlanner<'a> {
         let mut plan = ProjectPlan::default();
         let run = |job| Change::new(PlannedAction::Run, job, Effect::RunsJob);
         let mut changes: Vec<_> = target.external_jobs().map(run).collect();
+
         for (name, new) in &request.services {
             let obstacle = facts.obstacles.get(name);
             plan.warnings
@@ -235,6 +242,7 @@ impl<'a> ReleasePlanner<'a> {
                     "{name} is stopped, and stays so; start it with `maelctl start {name}`"
                 ));
             }
+
             let runs = steps.jobs().any(|job| job == name);
             let is_same = |old: &Service| {
                 old.component.to_doc() == new.component.to_doc()
@@ -262,6 +270,7 @@ impl<'a> ReleasePlanner<'a> {
                     .extend(completed_server_warning(&old.component)),
             }
         }
+
         differences::describe(&mut plan, comparison);
         plan.notes.extend(steps.halts.iter().map(|(name, reason)| {
             format!("once {name} is up, a failure halts this release instead of rolling it back, because {reason}")
@@ -273,6 +282,7 @@ impl<'a> ReleasePlanner<'a> {
                 None => changes.push(Change::new(PlannedAction::Change, name, effect)),
             }
         }
+
         for (name, old) in &facts.deployed {
             if request.removed.contains(name) {
                 changes.push(Change::new(PlannedAction::Remove, name, Effect::Stops));
@@ -291,6 +301,7 @@ impl<'a> ReleasePlanner<'a> {
                 ));
             }
         }
+
         plan.changes = changes.into_iter().map(|it| it.render(steps)).collect();
         plan
     }
@@ -304,12 +315,14 @@ impl<'a> ReleasePlanner<'a> {
         let ReleaseOwner::Project(project) = owner else {
             return Ok(());
         };
+
         let definitions = self.catalog.read();
         let own = definitions
             .projects
             .get(project)
             .map(|project| project.members.clone())
             .unwrap_or_default();
+
         let check = |what: String, exists: bool, is_member: &dyn Fn(&ProjectResources) -> bool| {
             let mut projects = definitions.projects.iter();
             let whose = match projects.find(|(_, project)| is_member(&project.members)) {
@@ -320,6 +333,7 @@ impl<'a> ReleasePlanner<'a> {
             let hint = "give the project another name with `--project-name`, or rename the service";
             Err(ApiError::new(ErrorCode::Conflict, format!("{what} {whose}")).hint(hint))
         };
+
         let wanted = target.members();
         for name in wanted.components.difference(&own.components) {
             let exists = definitions.component(name).is_some();
@@ -434,6 +448,7 @@ impl<'a> ReleasePlanner<'a> {
             }
             _ => Effect::Replaces(count),
         };
+
         Change {
             action: PlannedAction::Change,
             name: &new.name,
@@ -571,11 +586,13 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
     let before = old.redacted();
     let after = new.redacted();
     let value = |doc: &Value, path: &str| shown(path.split('.').fold(doc, |doc, key| &doc[key]));
+
     let mut all = Vec::new();
     let is_new_image = before["pinned"] != after["pinned"];
     if is_new_image && before["image"] == after["image"] {
         all.push("image: new digest".to_owned());
     }
+
     let files: Vec<_> = new
         .volumes
         .iter()
@@ -587,6 +604,7 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
             .iter()
             .map(|volume| format!("files at {}", volume.target)),
     );
+
     for path in gone.into_iter().chain(changed).collect::<BTreeSet<_>>() {
         // Maelstrom derives these: the address of a direct service, its project, and the origin of a new image.
         if path == "host_number" || path == "project" || (path == "pull" && is_new_image) {

@@ -59,6 +59,7 @@ impl Controller for PreviewController {
         let Some(preview) = preview.filter(is_due) else {
             return Ok(());
         };
+
         let project = self.0.catalog.read().projects.get(name).cloned();
         if let Some(project) = project {
             let target = self
@@ -73,15 +74,18 @@ impl Controller for PreviewController {
             if target.preview.is_none() && !target.is_removal() {
                 return self.apply(vec![previews::remove(preview)]).await;
             }
+
             let mut edits = vec![previews::terminate(preview)];
             if let Removal::Apply(edit) = removal::next(&self.0, name)? {
                 edits.push(edit);
             }
             return self.apply(edits).await;
         }
+
         if !preview.is_terminating {
             return self.apply(vec![previews::terminate(preview)]).await;
         }
+
         // Docker would recreate a volume for an instance that is still starting.
         for component in &preview.components {
             let found = self
@@ -93,6 +97,7 @@ impl Controller for PreviewController {
                 return Ok(());
             }
         }
+
         let volumes: BTreeSet<_> = preview
             .all_volumes(&self.0.catalog.read())
             .cloned()
@@ -131,6 +136,7 @@ impl PreviewController {
             .into_iter()
             .filter(|(_, names)| !names.is_empty());
         let mut nodes: BTreeSet<_> = found.map(|(node, _)| node).collect();
+
         {
             let definitions = context.catalog.read();
             let is_replaced = definitions.previews.0.get(&preview.name) != Some(preview);
@@ -156,6 +162,7 @@ impl PreviewController {
                 nodes.extend(last.stale.iter().copied());
             }
         }
+
         for &node in &nodes {
             if outage(context, node) != Some(NodeOutage::Removed) {
                 let removed = context.cluster.call(node, &RemoveVolume(name())).await;
@@ -167,6 +174,7 @@ impl PreviewController {
                 })?;
             }
         }
+
         let mut edits = vec![
             snapshots::update([name()], |_, history, _| {
                 *history = SnapshotHistory::default()
@@ -227,6 +235,7 @@ pub(crate) async fn plan_preview(
             ));
         }
     };
+
     let prefix = format!("{name}-");
     if !name.as_str().contains(ProjectSpec::PREVIEW_SEPARATOR)
         || target
@@ -238,6 +247,7 @@ pub(crate) async fn plan_preview(
             "a preview environment must be named PROJECT--NAME, and its components PROJECT--NAME-SERVICE",
         ));
     }
+
     let (components, volumes) = old
         .map(|old| (old.components, old.volumes))
         .unwrap_or_default();
@@ -259,6 +269,7 @@ pub(crate) async fn plan_preview(
             )));
         }
     }
+
     let named = target
         .mounts()
         .filter(|mount| mount.kind == VolumeKind::Volume);
@@ -270,6 +281,7 @@ pub(crate) async fn plan_preview(
     });
     check_volumes_are_new(context, &new).await?;
     preview.volumes.extend(new);
+
     target.preview = Some(preview);
     Ok(disable_sources(target))
 }
@@ -285,6 +297,7 @@ async fn check_volumes_are_new(
     let found = context.cluster.gather_all(&FindData(volumes.clone())).await;
     let mut taken: BTreeSet<_> = found.responses.into_values().flatten().collect();
     taken.extend(volume_users(&context.catalog).into_keys());
+
     let definitions = context.catalog.read();
     let has_snapshots = |name: &str| {
         definitions

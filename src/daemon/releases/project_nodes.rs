@@ -40,10 +40,12 @@ impl ProjectNodeController {
         if current.is_some_and(|node| restarting.contains_key(&node)) {
             return None;
         }
+
         let services = definitions.colocated_services(project);
         let members: Vec<_> = services.iter().map(|member| &**member).collect();
         let content = definitions.current_content(project).cloned();
         drop(definitions);
+
         let placement = &self.0.view.placement();
         let live = self.0.cluster.live_nodes();
         let kept = current.filter(|node| !self.0.catalog.removed.borrow().contains(node));
@@ -53,6 +55,7 @@ impl ProjectNodeController {
                 uploaded.unwrap_or_else(|| current.map_or("", |node| survey.architecture(node)));
             survey.hosts(&self.0.catalog.read(), &members, architecture)
         });
+
         let status = self.0.view.status();
         if let Some(node) = kept {
             // What appears on a host later does not move a project that runs.
@@ -65,6 +68,7 @@ impl ProjectNodeController {
                 hosts.entry(node).or_default().obstacle = Some("a start has failed".to_owned());
             }
         }
+
         let choice = NodeChoice {
             members: &members,
             data: 0,
@@ -112,6 +116,7 @@ impl Controller for ProjectNodeController {
             return Ok(());
         }
         *next = now.after(SURVEY_INTERVAL);
+
         let survey = HostSurvey::gather(&self.0, self.0.cluster.live_nodes()).await;
         if let Some(edit) = self.relocation(project, Some(&survey)) {
             self.0.audited_edit(edit).await?;

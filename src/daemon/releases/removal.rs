@@ -25,6 +25,7 @@ pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, Api
         return Ok(Removal::Done);
     };
     let owner = ReleaseOwner::Project(name.clone());
+
     if project.release.is_open() {
         let id = project.release.id;
         let definitions = context.catalog.read();
@@ -33,10 +34,12 @@ pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, Api
         if target.is_some_and(|target| target.is_removal()) {
             return Ok(Removal::Await(id));
         }
+
         let members = &project.members.components;
         for member in members {
             definitions.require_unused_job(member, |user| members.contains(user))?;
         }
+
         // Its rollback would only start what is about to be removed.
         let failure = ReleaseFailure {
             component: None,
@@ -48,15 +51,18 @@ pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, Api
         };
         return Ok(Removal::Apply(observed.enter(Stage::Failed(failure))));
     }
+
     let mut target = ProjectState {
         prune: true,
         ..ProjectState::default()
     };
     check_unlocked(&context.catalog.read(), &owner, &target)?;
+
     let planner = ReleasePlanner::of(context);
     let base = planner
         .plan(&owner, &mut target, PlanOptions::default(), &|_| Vec::new())?
         .base;
+
     let id = fastrand::u64(..);
     let begin = BeginRelease {
         release: Release::new(base.0.as_deref(), id, Clock::wall(), context.me.node),

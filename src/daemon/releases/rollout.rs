@@ -46,6 +46,7 @@ impl RolloutController {
         if self.settled.get(name) == Some(&versions) {
             return Some(false);
         }
+
         let revision = revisions::current_revision(&definitions, name)?;
         let is_settled = revision.is_settled();
         if is_settled {
@@ -65,6 +66,7 @@ impl RolloutController {
         let revision = revisions::current_revision(&definitions, name)?;
         let all = definitions.revisions(name)?;
         drop(definitions);
+
         let number = revision.number;
         let is_other = |good: &Revision| {
             let definitions = self.context.catalog.read();
@@ -81,6 +83,9 @@ impl RolloutController {
             now,
             is_other,
         )?;
+
+        // Unless the definition asks for a rollback, an older image is kept from data that the new one may
+        // have upgraded.
         if component.rollout.rollback.is_none()
             && let Some(doc) = back_to.and_then(|to| all.get(to)?.doc.as_ref())
             && let Ok(old) = Component::parse_stored(name, doc, &component.image_volumes)
@@ -93,6 +98,7 @@ impl RolloutController {
         {
             back_to = None;
         }
+
         if let Some(problem) = outcome.problem() {
             tracing::warn!(component = %name, revision = number, back_to, problem, "a rollout failed");
         }

@@ -60,6 +60,7 @@ pub(crate) async fn resolve_seeds(
         .mounts()
         .map(|mount| (mount.source.clone(), mount))
         .collect();
+
     let mut problems = Vec::new();
     let mut hints = BTreeSet::new();
     for (volume, seed) in &target.seeds {
@@ -145,6 +146,7 @@ pub(crate) async fn resolve_seeds(
             plan.warnings.push(format!("{problem}; {outcome}"));
         }
     }
+
     if !is_rollback && answer != Some(OnConflict::Overwrite) {
         for request in replaced_volumes(context, target) {
             let previews = context.cluster.gather_all(&request).await.responses;
@@ -161,6 +163,7 @@ pub(crate) async fn resolve_seeds(
             }
         }
     }
+
     if problems.is_empty() {
         return Ok(());
     }

@@ -53,6 +53,7 @@ pub(crate) async fn check_spec(
             "project {project} has {count} components; a project must have 1 to {COMPONENTS_MAX}"
         )));
     }
+
     let checked = spec.components.into_iter().map(async |(name, spec)| {
         let name: ComponentName = parsed("components", &name)?;
         let checked = check_component(context, &name, spec, may_run, complete).await?;
@@ -68,6 +69,7 @@ pub(crate) async fn check_spec(
         }
         content.components.insert(name, wanted);
     }
+
     let all = content.components.values();
     let mut dependencies = all.flat_map(|wanted| wanted.depends_on.keys());
     if let Some(other) = dependencies.find(|name| !content.components.contains_key(*name)) {
@@ -75,6 +77,7 @@ pub(crate) async fn check_spec(
             "`depends_on` refers to {other}, which is not a component of the project"
         )));
     }
+
     for (name, doc) in spec.sources {
         let name: SourceName = parsed("sources", &name)?;
         let source = Source::parse(&name, &doc)
@@ -88,6 +91,7 @@ pub(crate) async fn check_spec(
         }
         content.sources.insert(name, source.to_doc());
     }
+
     content.seeds = content
         .mounts()
         .filter_map(|mount| Some((mount.source, mount.seed?)))
@@ -96,6 +100,7 @@ pub(crate) async fn check_spec(
     content.host = spec.host;
     content.hosts = spec.hosts;
     content.idle = spec.idle;
+
     if spec.preview_ttl_seconds.is_none() {
         content.failover = spec.failover;
         content.failover_lease = spec.failover_seconds.map(Duration::from_secs);
@@ -108,6 +113,7 @@ pub(crate) async fn check_spec(
             "failover_seconds: must be from 60 to 3600",
         ));
     }
+
     content.architecture = spec.architecture;
     content.inputs = spec.inputs;
     content.notes = spec.notes;
@@ -128,6 +134,7 @@ async fn check_component(
     if context.catalog.read().component(name).is_some() {
         may_run(name)?;
     }
+
     let mut doc = spec.definition;
     if let Some(before) = context.catalog.read().component(name) {
         before.value.unmask(&mut doc);
@@ -136,6 +143,7 @@ async fn check_component(
     let (doc, unpinned) = pin(&context.runtime, &context.catalog, name, doc).await;
     let mut component = Component::parse(name, &doc)
         .map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
+
     // Dropping the label would replace the instances and run their migrations again.
     if let Some(before) = context.catalog.read().component(name)
         && let Some(time) = before.value.labels.get(RESTART_LABEL)
@@ -145,12 +153,14 @@ async fn check_component(
             .labels
             .insert(RESTART_LABEL.to_owned(), time.clone());
     }
+
     complete(&mut component)?;
     if spec.runs && component.kind != Kind::Job {
         return Err(ApiError::invalid(format!(
             "the `runs` field is set, but component {name} is not a job"
         )));
     }
+
     let mut canonical = component.to_doc();
     if workers::has_explicit_kind(&doc) {
         canonical["kind"] = serde_json::json!(component.kind);
@@ -167,6 +177,7 @@ async fn check_component(
         udp: spec.udp,
         settings: BTreeMap::new(),
     };
+
     for (setting, value) in spec.secrets {
         let key = CfgKey {
             component: Some(name.clone()),
@@ -205,6 +216,7 @@ fn secret_row(
         };
         return current.as_ref().map(SettingRow::from).ok_or_else(missing);
     };
+
     let value = BASE64_STANDARD
         .decode(value)
         .map_err(|_| ApiError::invalid(format!("secrets: {key} is not valid base64")))?;
@@ -269,6 +281,7 @@ pub(crate) fn undo_target(
             .get(owner, release.id, side)
             .map(|content| ProjectState::clone(content))
     };
+
     // A halted release is reverted by going back to the last one that succeeded.
     let Some(number) = to.or_else(|| project.halted()?.parent) else {
         let found = project.origin().and_then(|origin| {
@@ -292,6 +305,7 @@ pub(crate) fn undo_target(
             ApiError::new(ErrorCode::NotFound, message).hint("deploy a corrected definition")
         });
     };
+
     let release = project.succeeded().find(|release| release.number == number);
     let found = release.and_then(|release| {
         // The implied first release of a component has no previous state.

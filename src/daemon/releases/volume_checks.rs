@@ -36,6 +36,7 @@ pub(crate) async fn locate_data(
         .flat_map(Component::data_sources)
         .map(str::to_owned)
         .collect();
+
     let mut data = DataLocations::default();
     // Bindings overrule the disks, which may hold stale copies or be unreachable.
     for (_, binding) in context
@@ -65,6 +66,7 @@ pub(crate) async fn locate_data(
             data.pinning.insert(source.clone());
         }
     }
+
     // A `node=NAME` constraint can select a same-named volume on another node.
     let named: BTreeSet<_> = components
         .iter()
@@ -72,6 +74,7 @@ pub(crate) async fn locate_data(
         .flat_map(Component::data_sources)
         .collect();
     sources.retain(|source| !data.nodes.contains_key(source) || named.contains(&**source));
+
     let mut unreachable = Vec::new();
     if !sources.is_empty() {
         let request = FindData(sources);
@@ -88,6 +91,7 @@ pub(crate) async fn locate_data(
                 data.nodes.entry(source).or_default().insert(node);
             }
         }
+
         // On any other node, Docker would create an empty volume for the reader of an external one.
         let pinnable = components
             .iter()
@@ -100,6 +104,7 @@ pub(crate) async fn locate_data(
         );
         unreachable = context.cluster.names(&found.missing);
     }
+
     DataSearch {
         components,
         data,
@@ -134,6 +139,7 @@ fn check_volume_nodes<'a>(
 ) -> Result<(), ApiError> {
     let owners = snapshots::owners(&context.catalog.read());
     let restarting = context.cluster.restarting(context.clock.mono());
+
     let mut lost = Vec::new();
     let mut causes = Vec::new();
     for volume in volumes {
@@ -148,6 +154,7 @@ fn check_volume_nodes<'a>(
             lost.push(volume.as_str());
         }
     }
+
     if lost.is_empty() {
         return Ok(());
     }
@@ -222,10 +229,12 @@ pub(crate) async fn find_takeovers(
                 .then_some((&wanted.service, component))
         })
         .collect();
+
     let mut takeovers = Vec::new();
     if created.is_empty() {
         return takeovers;
     }
+
     let request = FindComposeMounts(project.to_string());
     for (node, mounts) in context.cluster.gather_all(&request).await.responses {
         takeovers.extend(mounts.into_iter().filter_map(|mount| {
@@ -269,6 +278,7 @@ pub(crate) async fn takeover_conflicts(
         let discard = format!(
             "to start without the container's data, run `docker rm {container}` on that node"
         );
+
         if mount.is_running {
             conflicts.insert(format!("{subject} is running and can still write to its volumes; run `docker compose stop` in {origin} on that node"));
         } else if let Some(source) = &mount.source {

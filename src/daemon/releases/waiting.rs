@@ -44,6 +44,7 @@ pub(crate) fn reasons(
     if release.stage != Stage::Rolling || !stopping.is_empty() {
         return stopping;
     }
+
     let target = catalog
         .read()
         .releases
@@ -59,6 +60,7 @@ pub(crate) fn reasons(
             .into_iter()
             .collect();
     };
+
     let is_pulling =
         !target.plan.pulls.is_empty() && release.put.is_empty() && release.stopped.is_empty();
     match release.next_snapshot() {
@@ -73,6 +75,7 @@ pub(crate) fn reasons(
     if release.needs_lock(&target.plan) {
         return vec!["not all nodes have acknowledged the deploy lock".to_owned()];
     }
+
     let names = target.components.keys().chain(target.external_jobs());
     names
         .filter_map(|name| {
@@ -118,6 +121,7 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
             .any(|report| report.state == state)
     };
     let mut loads = status.loads.get(name).into_iter().flatten();
+
     Some(if ready == 0 && !placement.fits_anywhere(&needs) {
         format!(
             "no node can run the component: {}",

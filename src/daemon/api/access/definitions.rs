@@ -32,6 +32,7 @@ impl ApiContext {
         {
             return Ok(());
         }
+
         let engines = ENGINE_SOCKET_PATHS
             .iter()
             .map(Path::new)
@@ -45,6 +46,7 @@ impl ApiContext {
             ],
         ]
         .concat();
+
         for path in new
             .host_paths()
             .filter(|path| old.is_none_or(|old| old.host_paths().all(|had| had != *path)))
@@ -118,6 +120,7 @@ impl ApiContext {
         {
             return Ok(());
         }
+
         Err(caller
             .deny(&format!(
                 "exec into instance {id}, which runs an earlier definition"

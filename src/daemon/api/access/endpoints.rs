@@ -80,6 +80,7 @@ pub(super) fn authorize(
             .deny(&format!("{method} {path:.200}"))
             .hint(format!("this operation requires the {role} role")));
     }
+
     // Every pattern that has a `{name}` begins with `/v1/KIND/{name}`.
     let name = percent_decode_str(path.split('/').nth(3).unwrap_or_default())
         .decode_utf8_lossy()
@@ -88,6 +89,7 @@ pub(super) fn authorize(
     let query: BTreeMap<String, String> =
         serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
     let component = component_of(&context.catalog, scope, &name, &query);
+
     if caller.role() != Admin {
         let definitions = context.catalog.read();
         let project = component.as_ref().map(|name| {
@@ -118,12 +120,14 @@ pub(super) fn authorize(
                 Cluster | Component | Instance | Metrics | Project | Session | Source | Setting,
             ) => {}
         }
+
         if scope == Setting && component.is_none() && !caller.has_all() {
             return Err(caller.deny("use a shared setting").hint(
                 "add --component NAME to use the setting of a component within the token's scope",
             ));
         }
     }
+
     let own = || {
         Subject::Component(
             component

@@ -69,6 +69,7 @@ impl ScopeFilter {
                 .retain(is_visible);
             Some(())
         };
+
         match self {
             Self::Unfiltered => Some(()),
             Self::Items(field) => retain_items(&|item| sees(&item[field])),
@@ -112,6 +113,7 @@ pub(super) async fn apply(
     if !response.status().is_success() || (filter == ScopeFilter::Unfiltered && !redacts) {
         return Ok(response);
     }
+
     let (mut head, body) = response.into_parts();
     head.headers.remove(CONTENT_LENGTH);
     if filter == ScopeFilter::Events {
@@ -126,6 +128,7 @@ pub(super) async fn apply(
         });
         return Ok(Response::from_parts(head, Body::from_stream(events)));
     }
+
     let unfilterable = || ApiError::internal("cannot filter the API response by token scope");
     if !is_json {
         return Err(unfilterable());
@@ -136,12 +139,14 @@ pub(super) async fn apply(
         .ok()
         .and_then(|bytes| serde_json::from_slice(&bytes).ok())
         .ok_or_else(unfilterable)?;
+
     filter
         .retain(&catalog.read(), caller, &mut document)
         .ok_or_else(unfilterable)?;
     if redacts {
         redact_values(&mut document);
     }
+
     let body = Json(document).into_response().into_body();
     Ok(Response::from_parts(head, body))
 }
@@ -165,6 +170,7 @@ fn redact_values(value: &mut Value) {
     for path in requests.into_iter().chain(setting) {
         value.pointer_mut(path).into_iter().for_each(redact);
     }
+
     // In a map of components or labels, `env` can be an ordinary key.
     if value
         .get("image")
@@ -183,6 +189,7 @@ fn redact_values(value: &mut Value) {
             .filter_map(|driver| driver.get_mut("options"))
             .for_each(redact);
     }
+
     for_each_child(value, redact_values);
 }
 

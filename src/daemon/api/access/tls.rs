@@ -40,6 +40,7 @@ impl ResolvesServerCert for CertResolver {
                 place.insert((authority.api_name(), Arc::new(pair)));
             }
         }
+
         let named = cache
             .values()
             .find(|(name, _)| Some(&**name) == hello.server_name());
@@ -60,6 +61,7 @@ pub(in crate::api) fn server_config(catalog: Arc<Catalog>) -> Arc<rustls::Server
             catalog,
             cache: Mutex::default(),
         }));
+
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Arc::new(config)

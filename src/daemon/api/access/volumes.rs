@@ -46,12 +46,14 @@ impl ApiContext {
         if token.is_privileged {
             return Ok(());
         }
+
         let all = || &self.cluster.live_nodes() | &self.cluster.down_nodes();
         for node in home.map_or_else(all, |home| [home].into()) {
             let volumes = self.new_mounts(new, node);
             if volumes.is_empty() {
                 continue;
             }
+
             let name = self.cluster.name(node);
             let found = FindForeignVolume(volumes);
             let found = self.cluster.call(node, &found).await.map_err(|error| {
@@ -62,6 +64,7 @@ impl ApiContext {
                 ApiError::new(ErrorCode::Unavailable, message)
                     .hint("try again when the node is up, or deploy this change as an admin")
             })?;
+
             if let Some(volume) = found {
                 let what = format!(
                     "use volume {volume} on node {name}, which has driver options or was not created by Maelstrom"
@@ -80,6 +83,7 @@ impl ApiContext {
             .component(&new.name)
             .map(|entry| &entry.value)
             .filter(|old| old.home.as_ref().is_none_or(|home| home.node == node));
+
         let mut volumes: BTreeSet<_> = new
             .named_volumes()
             .map(|volume| volume.source.clone())

@@ -58,6 +58,7 @@ impl Receiver {
         if url.len() > URL_MAX || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("must be at most 2048 ASCII characters, without spaces");
         }
+
         let mut to = String::new();
         match (url.strip_prefix("mailto:"), format == AlertFormat::Mail) {
             (None, false) => {}
@@ -71,10 +72,12 @@ impl Receiver {
             }
             (Some(_), false) => return Err("is a mailto: URL, which requires the `mail` format"),
         }
+
         let mut url: Url = url.parse().map_err(|_| NO_URL)?;
         if !matches!(url.scheme(), "http" | "https") {
             return Err(NO_URL);
         }
+
         let path = url.path().trim_end_matches('/').to_owned();
         if format == AlertFormat::Ntfy {
             // Post to the root URL; on the topic URL, ntfy would display the JSON verbatim.
@@ -138,6 +141,7 @@ impl Receiver {
                 .body(json),
             None => client.get(self.url.clone()),
         };
+
         let host = self.url.host_str().unwrap_or_default();
         let response = request
             .send()
@@ -146,6 +150,7 @@ impl Receiver {
         if response.status().is_success() {
             return Ok(());
         }
+
         let seconds = response
             .headers()
             .get(RETRY_AFTER)
@@ -164,17 +169,20 @@ impl Receiver {
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         let mut child = command.spawn()?;
+
         let mut written = Ok(());
         let errors = child.stderr.take();
         if let Some(mut input) = child.stdin.take() {
             written = input.write_all(message.mail(&self.to).as_bytes()).await;
         }
+
         // Wait for exit, not EOF: some implementations fork a background process that keeps stderr
         // open.
         let status = child.wait().await?;
         if status.success() {
             return Ok(written?);
         }
+
         let mut stderr_output = Vec::new();
         if let Some(errors) = errors {
             let _ = errors

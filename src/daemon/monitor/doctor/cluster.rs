@@ -16,6 +16,7 @@ pub(crate) async fn check_nodes(context: &Context, nodes: &[NodeView]) -> Vec<Ch
     let mut responses = cluster.broadcast(cluster.live_nodes(), &Diagnose).await;
     let me = &context.name;
     let is_isolated = cluster.members.load().is_isolated();
+
     let mut checks = Vec::new();
     for node in nodes {
         let is_replaced = !node.state.is_live()
@@ -23,6 +24,7 @@ pub(crate) async fn check_nodes(context: &Context, nodes: &[NodeView]) -> Vec<Ch
                 .iter()
                 .any(|other| other.name == node.name && other.id != node.id);
         let name = if is_replaced { &node.id } else { &node.name };
+
         let id = node.id.parse::<NodeId>().ok();
         let finding = match id.and_then(|id| responses.remove(&id)) {
             Some(Ok(findings)) => {
@@ -112,6 +114,7 @@ pub(crate) fn add_problems(checks: &mut Vec<CheckResult>, overview: Overview) {
             None => checks.push(finding.about(CheckKind::Status, &problem.subject)),
         }
     }
+
     let finding = match overview.health.verdict.known().unwrap_or_default() {
         Verdict::Problems => return,
         Verdict::Healthy => Finding::ok("no problems detected"),

@@ -43,6 +43,7 @@ pub(crate) async fn check(catalog: &Catalog, port: u16, nodes: &[NodeView]) -> V
         .collect();
     // Names that cannot have a certificate, such as `app.localhost`, are not in DNS either.
     let hosts = certificates::wanted(hosts.iter().map(String::as_str), &BTreeMap::new());
+
     let permits = &Semaphore::new(CONCURRENT_HOSTS);
     let checks = hosts.into_iter().map(|host| async move {
         let check = async {
@@ -63,10 +64,12 @@ async fn check_host(host: &str, port: u16, nodes: &[NodeView]) -> Finding {
         Err(PrecheckError::NoAddress(_)) => BTreeSet::new(),
         Err(error) => return Finding::unknown(error.to_string(), FIX_RESOLVER),
     };
+
     let checks = addresses
         .into_iter()
         .map(|address| check_address(host, address, nodes));
     let mut findings = join_all(checks).await;
+
     let worst = findings.iter().map(|finding| finding.state).max();
     findings.retain(|finding| Some(finding.state) == worst);
     let merged = findings.into_iter().reduce(|mut all, next| {
@@ -88,6 +91,7 @@ async fn check_address(host: &str, address: SocketAddr, nodes: &[NodeView]) -> F
     if responses.iter().any(|(status, _)| status.is_redirection()) {
         responses.extend(fetch_tag(format!("https://{host}"), host).await);
     }
+
     let has_responded = |node: &&NodeView| {
         let tag = node.id.parse().map(node_tag);
         tag.is_ok_and(|tag| responses.iter().any(|(_, body)| *body == tag))

@@ -31,6 +31,7 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
     };
     let commands = commands.iter().map(|command| command.map(fill));
     let runbook = [kind.runbook_command(), "read the runbook".to_owned()];
+
     ProblemView {
         key: format!("{kind}/{subject}"),
         kind: (*kind).into(),

@@ -24,6 +24,7 @@ pub(super) fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
         Err(_) if is_wildcard => return bind_tcp((Ipv4Addr::UNSPECIFIED, address.port()).into()),
         socket => socket?,
     };
+
     if is_wildcard {
         // Dual-stack, regardless of `net.ipv6.bindv6only`.
         sockopt::set_ipv6_v6only(&socket, false)?;
@@ -66,9 +67,11 @@ pub(super) async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
+
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
+
     // Bind under a temporary name and rename after `chmod`, so that no client can connect in
     // between.
     let mut hidden = path.as_os_str().to_owned();

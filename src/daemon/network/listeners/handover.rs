@@ -28,6 +28,7 @@ impl Sockets {
             SocketFlags::CLOEXEC,
             None,
         )?;
+
         let sources = self.sources.open.lock();
         let all = || self.open.iter().chain(&*sources).take(SOCKETS_MAX);
         let list = all().map(|open| (&open.flag, &open.address));
@@ -51,6 +52,7 @@ pub(crate) fn send_message(
             "too many sockets to hand over to the new daemon",
         ));
     }
+
     let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
     net::sendmsg(channel, &[IoSlice::new(payload)], &mut rights, flags)?;
     Ok(())
@@ -74,6 +76,7 @@ pub(super) fn take_inherited() -> io::Result<(Vec<BoundSocket>, Option<OwnedFd>)
     } else {
         return Ok((Vec::new(), None));
     };
+
     // Replace stdin so that instances do not inherit it.
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     Ok((open, predecessor))
@@ -88,6 +91,7 @@ pub(crate) fn receive_message(input: &OwnedFd) -> io::Result<(Vec<u8>, Vec<Owned
     let buffer = &mut [IoSliceMut::new(&mut list)];
     let length = net::recvmsg(input, buffer, &mut rights, flags)?.bytes;
     list.truncate(length);
+
     let mut sockets = Vec::new();
     for message in rights.drain() {
         if let RecvAncillaryMessage::ScmRights(given) = message {

@@ -103,6 +103,7 @@ pub(super) async fn serve(
         is_incomplete: false,
         logged: BTreeSet::new(),
     };
+
     stop.run_until_cancelled(async {
         while caller.is_running() {
             if let Err(error) = caller.run().await {
@@ -127,6 +128,7 @@ impl CallerSockets {
         let agent = &self.shared.agent;
         let mut changes = agent.context.catalog.changes();
         let mut yielded = agent.host_ports.yielded.subscribe();
+
         while self.is_running() {
             self.update_names();
             let next_holder = async {
@@ -163,6 +165,7 @@ impl CallerSockets {
                     continue;
                 },
             }
+
             if self.holder.is_some() || !self.bound.is_empty() {
                 self.open_ports().await?;
             }
@@ -177,10 +180,12 @@ impl CallerSockets {
         if self.directory.as_ref() == Some(&directory) {
             return;
         }
+
         let stored = DnsTable::read(&self.dir);
         let mut table = stored.clone().unwrap_or_default();
         let routes = directory.assign(&caller, &self.names, &mut table);
         self.client.routes.store(Arc::new(routes));
+
         let written = match stored {
             _ if self.names.is_on_host || !self.names.has_names() => Ok(()),
             Some(_) => write_dns_table(&self.dir, &table),
@@ -213,6 +218,7 @@ impl CallerSockets {
                 None => {}
             }
         }
+
         let pid = holder.pid().unwrap_or(0);
         if self.names.has_names() && !self.names.is_on_host && !self.is_redirected {
             if let Some(name) = self.names.hostname.clone()
@@ -233,6 +239,7 @@ impl CallerSockets {
                 )),
             }
         }
+
         self.network = if self.is_redirected {
             Namespace::open(pid, "net").ok()
         } else {
@@ -240,6 +247,7 @@ impl CallerSockets {
         };
         self.update_names();
         self.holder = Some(holder);
+
         self.open_ports().await?;
         match &mut self.holder {
             Some(holder) => holder.go().await,
@@ -273,6 +281,7 @@ impl CallerSockets {
                 }
             }
         }
+
         for (address, (socket, task)) in &mut self.bound {
             // Stop listening on unused addresses: with host networking, another process may need
             // the port.
@@ -281,6 +290,7 @@ impl CallerSockets {
                 let _ = net::shutdown(&*socket, Shutdown::Read);
             }
         }
+
         for (address, name) in wanted {
             if let Err(error) = self.open(address).await? {
                 self.is_incomplete = true;
@@ -318,6 +328,7 @@ impl CallerSockets {
                     ports.insert(PORT);
                 }
             }
+
             let is_callee = |id: &InstanceId| id.component() == callee.component;
             let is_yielded = agent.host_ports.yielded.borrow().iter().any(is_callee);
             if let Some(port) = component.host_port()
@@ -327,6 +338,7 @@ impl CallerSockets {
                 ports.remove(&port.get());
             }
         }
+
         // Do not listen on ports that the instance uses itself, which would prevent it from binding
         // them on the wildcard address.
         for port in self.names.own_ports.clone() {
@@ -353,6 +365,7 @@ impl CallerSockets {
                     "cannot create another socket in the instance's network namespace",
                 )));
             };
+
             let reused = sockopt::set_socket_reuseaddr(&socket, true);
             if let Err(error) = reused.and_then(|()| net::bind(&socket, &address)) {
                 self.unbound.push(socket);
@@ -360,6 +373,7 @@ impl CallerSockets {
             }
             self.bound.insert(address, (socket, None));
         }
+
         let Some((socket, task @ None)) = self.bound.get_mut(&address) else {
             return Ok(Ok(()));
         };

@@ -51,6 +51,7 @@ impl Directory {
             .iter()
             .filter(|callee| mesh.peers.get(&callee.name) != Some(&callee.component));
         names.extend(fixed.map(|callee| (callee.name.clone(), callee.component.clone())));
+
         let direct = names
             .values()
             .filter_map(|callee| {
@@ -60,6 +61,7 @@ impl Directory {
             .collect();
         let shared = current.map(|entry| shared_aliases(&definitions, &entry.value, &names));
         drop(definitions);
+
         let status = context.view.status();
         let replicas = if mesh.is_on_host {
             BTreeMap::new()
@@ -82,6 +84,7 @@ impl Directory {
                 })
                 .collect()
         };
+
         Self {
             names,
             shared_aliases: shared.unwrap_or_default(),
@@ -110,6 +113,7 @@ impl Directory {
             .map(|at| (at, MeshDestination::InvokeApi))
             .into_iter()
             .collect();
+
         let mut route = |name: &str, callee: &ComponentName, instance: Option<&InstanceId>| {
             let address = match previous.get(name).map(Vec::as_slice) {
                 Some(&[address]) if address.is_loopback() && !routes.contains_key(&address) => {
@@ -125,6 +129,7 @@ impl Directory {
             routes.insert(address, destination);
             address
         };
+
         let mut address_of = BTreeMap::new();
         for (name, callee) in &self.names {
             // As in Docker, so that a server can bind to its own name.
@@ -138,6 +143,7 @@ impl Directory {
             table.names.insert(name.clone(), vec![address]);
             address_of.insert(callee, address);
         }
+
         table.shared_aliases.clear();
         for (name, callees) in &self.shared_aliases {
             // As in Docker, a stopped service drops out.
@@ -151,6 +157,7 @@ impl Directory {
                 addresses.push(*address);
             }
         }
+
         for (callee, ids) in &self.replicas {
             let mut addresses = Vec::new();
             for id in ids {
@@ -161,6 +168,7 @@ impl Directory {
                     .or_insert_with(|| vec![address]);
                 addresses.push(address);
             }
+
             // Skip qualified names: `tasks.example.com` may exist in public DNS.
             for (name, _) in self
                 .names
@@ -192,6 +200,7 @@ fn fixed_address(
     if !is_neighbor {
         return None;
     }
+
     let number = callee.fixed_host_number()?;
     callee.endpoints().iter().find_map(|endpoint| {
         let subnet = mesh.subnets.get(&endpoint.network.name)?;

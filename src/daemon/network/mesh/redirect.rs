@@ -74,12 +74,14 @@ fn restore(rules: &str) -> io::Result<()> {
     let (input, mut writer) = io::pipe()?;
     writeln!(writer, "*nat\n{rules}COMMIT")?;
     drop(writer);
+
     let path = std::env::var("PATH").unwrap_or_default();
     let mut iptables = Command::new("iptables-restore");
     iptables.env("PATH", format!("{path}:/usr/sbin:/sbin"));
     iptables
         .args(["--wait=10", "--noflush"])
         .stdin(Stdio::from(input));
+
     let failed = |reason: &str| io::Error::other(format!("iptables-restore: {}", reason.trim()));
     let output = iptables
         .output()

@@ -75,12 +75,14 @@ impl SocketHolderClient {
             if recvmsg(&self.0, buffer, &mut rights, RecvFlags::CMSG_CLOEXEC)?.bytes == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             let mut socket = None;
             for given in rights.drain() {
                 if let RecvAncillaryMessage::ScmRights(mut given) = given {
                     socket = given.next();
                 }
             }
+
             match socket {
                 None if message[0] == Message::Socket as u8 => {
                     Err(io::Error::other("too many open files"))

@@ -31,6 +31,7 @@ pub(crate) fn parse(
     let first = chain.first().ok_or(CertificateError::InvalidChain)?.clone();
     let (_, parsed) =
         x509_parser::parse_x509_certificate(&first).map_err(|_| CertificateError::InvalidChain)?;
+
     let mut names = Vec::new();
     for general_name in parsed
         .subject_alternative_name()
@@ -43,6 +44,7 @@ pub(crate) fn parse(
             names.push(dns_name.to_ascii_lowercase());
         }
     }
+
     let wildcard = name
         .split_once('.')
         .map(|(_, domain)| format!("*.{domain}"));
@@ -54,9 +56,11 @@ pub(crate) fn parse(
         let name = name.to_owned();
         return Err(CertificateError::WrongName { name, names });
     }
+
     let sealed = seal(&catalog.cluster_key, name, key.secret_der())?;
     let pair = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
     pair.map_err(CertificateError::KeyMismatch)?;
+
     let wall = |seconds: i64| Wall(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000));
     let issuer = parsed
         .issuer()

@@ -80,6 +80,7 @@ pub(super) async fn order(
     let addresses = precheck::resolve(name, authority.challenge_port)
         .await
         .map_err(AcmeError::transient)?;
+
     let account = account(context, authority).await?;
     let probe = || precheck::probe(name, &addresses, account.key_thumbprint());
     let mut self_check = probe().await.map_err(AcmeError::transient)?;
@@ -92,6 +93,7 @@ pub(super) async fn order(
     {
         return Err(AcmeError::transient(reason));
     }
+
     let key = KeyPair::generate().map_err(AcmeError::transient)?;
     let identifiers = [Identifier::Dns(name.to_owned())];
     let order = account.new_order(&NewOrder::new(&identifiers)).await?;
@@ -100,6 +102,7 @@ pub(super) async fn order(
         key: key.serialize_der(),
         self_check,
     };
+
     let plain = serde_json::to_vec(&placed).unwrap_or_default();
     let sealed = seal(&context.catalog.cluster_key, name, &plain);
     sealed
@@ -123,6 +126,7 @@ pub(super) async fn complete(
         let reason = "the stored ACME order belongs to a different CA";
         return Err(AcmeError::new(OrderLost, reason));
     }
+
     let mut order = account(context, authority)
         .await?
         .order(placed.url)
@@ -135,6 +139,7 @@ pub(super) async fn complete(
         // A node serves the temporary certificate only once it has received the order.
         tokio::time::sleep(PROPAGATION_DELAY).await;
     }
+
     let mut polls = 0;
     let chain = loop {
         match order.state().status {
@@ -151,6 +156,7 @@ pub(super) async fn complete(
         tokio::time::sleep(ORDER_POLL_BACKOFF.pause(polls, fastrand::u64(..))).await;
         order.refresh().await?;
     };
+
     let certificate = super::chain::parse(
         &context.catalog,
         name,
@@ -193,6 +199,7 @@ async fn order_error(order: &mut Order, self_check: &SelfCheck) -> AcmeError {
                 .or(problem);
         }
     }
+
     let reason = problem.as_ref().map_or_else(
         || "the CA marked the ACME order as invalid".to_owned(),
         describe_problem,
@@ -226,6 +233,7 @@ async fn account(context: &Context, authority: &AcmeConfig) -> Result<Account, A
     let client = http_client::for_url(&url, authority.roots.clone())
         .await
         .map_err(AcmeError::transient)?;
+
     if let Some((stored, is_exposed)) = AccountKey::load_any(&context.catalog) {
         match register(&client, authority, &stored.key).await {
             // The CA caches authorizations, so a stolen account key could issue and revoke
@@ -235,6 +243,7 @@ async fn account(context: &Context, authority: &AcmeConfig) -> Result<Account, A
             result => return Ok(result?),
         }
     }
+
     let key = Key::generate_pkcs8()?.1.secret_pkcs8_der().to_vec();
     let account = register(&client, authority, &key).await?;
     let thumbprint = account.key_thumbprint().to_owned();
@@ -299,6 +308,7 @@ impl From<Error> for AcmeError {
         let Error::Api(problem) = &error else {
             return Self::transient(format!("the request to the CA failed: {}", cause(&error)));
         };
+
         // Treat `orderNotReady` as transient too: it occurs when another node completes the order
         // concurrently.
         let is = |kind| {

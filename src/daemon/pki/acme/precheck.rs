@@ -80,6 +80,7 @@ pub(crate) async fn probe(
             ))
         })
     };
+
     let probes: Vec<_> = addresses
         .iter()
         .map(|address| timeout(TIMEOUT, probe_address(*address)))

@@ -62,6 +62,7 @@ impl HealthTracker {
             return Health::Pending;
         };
         drop(definitions);
+
         let is_judged = release.undo_to.is_none() && release.introduced(name, &revision);
         if is_judged && let Some(Outcome::Errors { problem }) = &revision.outcome {
             return Health::Failed(problem.clone());
@@ -72,6 +73,7 @@ impl HealthTracker {
         {
             return Health::Failed(problem.clone());
         }
+
         match component.kind {
             _ if component.overrides.is_stopped => Health::Ready,
             Kind::Job => Health::Ready,
@@ -90,6 +92,7 @@ impl HealthTracker {
         if self.started.get(name) == Some(&current) {
             return true;
         }
+
         let mut has_started = context
             .catalog
             .read()
@@ -108,6 +111,7 @@ impl HealthTracker {
                 }
             }
         }
+
         // The status does not tell an instance that is being created from one that runs.
         if !has_started {
             let request = ListInstances(Some(name.clone()));
@@ -115,6 +119,7 @@ impl HealthTracker {
             let mut instances = found.values().flatten();
             has_started = instances.any(|it| it.version == current && it.address.is_some());
         }
+
         if has_started {
             self.started.insert(name.clone(), current);
         }
@@ -130,6 +135,7 @@ impl HealthTracker {
         let context = &agent.context;
         let name = &component.name;
         let now = context.clock.mono();
+
         let placement = context.view.placement();
         let needs = needs(component);
         let status = context.view.status();
@@ -145,15 +151,18 @@ impl HealthTracker {
             .filter(|node| placement.ineligibility_reason(**node, &needs).is_none());
         let fitting = u32::try_from(fitting.count()).unwrap_or(u32::MAX);
         drop(status);
+
         let ready: u32 = nodes.values().map(|node| node.ready).sum();
         if let (Some(Outcome::Failed { problem }), 0) = (&revision.outcome, ready) {
             return Health::Failed(problem.clone());
         }
+
         let problem = nodes.values().find_map(|node| node.problem.as_ref());
         if ready > self.peak_ready.get(name).copied().unwrap_or(0) {
             self.peak_ready.insert(name.clone(), ready);
             self.pending.clear();
         }
+
         let has_enough = match component.remaining_min() {
             _ if component.is_global => ready >= fitting.max(1),
             0 if component.kind == Kind::Worker || revision.is_healthy() => true,
@@ -171,12 +180,14 @@ impl HealthTracker {
                 Health::Ready
             };
         }
+
         if component.min_instances == 0
             && !has_enough
             && self.starts.get(name).is_none_or(JoinHandle::is_finished)
         {
             self.starts.insert(name.clone(), request_start(agent, name));
         }
+
         let since = self.pending.entry(name.clone()).or_insert(now);
         if is_pulling {
             *since = now;
@@ -188,6 +199,7 @@ impl HealthTracker {
                 placement.explain_no_fit(&needs)
             ));
         }
+
         if waited < component.rollout.deadline {
             return Health::Pending;
         }
@@ -236,6 +248,7 @@ pub(crate) async fn presence(context: &Context, name: &ComponentName) -> Presenc
     if is_enabled(&context.catalog, name) {
         return Presence::Enabled;
     }
+
     let mut nodes = BTreeSet::from([context.me.node]);
     {
         let status = context.view.status();
@@ -250,6 +263,7 @@ pub(crate) async fn presence(context: &Context, name: &ComponentName) -> Presenc
         .and_then(|it| it.value.home.clone())
         .map(|binding| binding.node);
     nodes.extend(home.filter(|node| !context.catalog.removed.borrow().contains(node)));
+
     let answers = context
         .cluster
         .broadcast(nodes, &HasStopped(name.clone()))

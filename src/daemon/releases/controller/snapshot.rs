@@ -49,6 +49,7 @@ impl ReleaseProgress {
         let Some((volume, state)) = observed.project.release.next_snapshot() else {
             return Ok(());
         };
+
         let update = match poll(context, observed, volume, state).await {
             Ok(update) => update,
             Err(_) if waited < RETRY_TIMEOUT => return Ok(()),
@@ -57,11 +58,13 @@ impl ReleaseProgress {
                 finished(Err(SnapshotFailure(cause.to_string()))),
             )),
         };
+
         // A slow snapshot must not use up the timeout of the lock confirmation that follows it.
         self.waiting_since = Some(context.clock.mono());
         let Some((volumes, state)) = update else {
             return Ok(());
         };
+
         let edit = if let Some(Err(cause)) = state.result()
             && !target.optional_snapshots.contains(volume)
         {
@@ -95,6 +98,7 @@ async fn poll(
     let cluster = &context.cluster;
     let only = vec![volume.to_owned()];
     let unavailable = |node, error| TransientError::Unavailable(cluster.name(node), error);
+
     if let SnapshotState::Running { node, operation } = state {
         let response = cluster.call(*node, &GetOperation(operation.clone())).await;
         if let Some(view) = response.map_err(|error| unavailable(*node, error))? {
@@ -109,6 +113,7 @@ async fn poll(
             };
         }
     }
+
     let node = snapshots::owners(&context.catalog.read())
         .remove(volume)
         .ok_or(TransientError::Unbound)?;
@@ -121,6 +126,7 @@ async fn poll(
         Some(_) => return Ok(None),
         None => return Err(TransientError::NotReplicated(cluster.name(node))),
     }
+
     let request = StartSnapshot {
         volumes: [volume.to_owned()].into(),
         trigger: Trigger::Release,

@@ -113,6 +113,7 @@ impl Tasks {
         if self.pulls.contains_key(&name) {
             return Ok(());
         }
+
         let context = Arc::clone(&agent.context);
         let mut new = put_component(&context, target, &name, is_undo)?.component;
         if let Some(current) = context.catalog.read().component(&name)
@@ -120,6 +121,7 @@ impl Tasks {
         {
             new.inherit_credentials(&current.value);
         }
+
         let nodes = future_nodes(&context, &new);
         let request = PullImage(name.clone(), new.to_doc());
         let pull = async move {
@@ -165,6 +167,7 @@ impl Tasks {
             let (found, _) = agent.jobs.find(&request).await;
             is_running |= found.is_some_and(|found| found.is_running());
         }
+
         let waited = now.since(*self.terminating_since.get_or_insert(now));
         !is_running || waited >= TERMINATION_TIMEOUT
     }
@@ -184,6 +187,7 @@ async fn check_route(
     let Some(mut status) = probe.send(context).await else {
         return Ok(());
     };
+
     while status >= 500 {
         let limit = match (status, before) {
             (502 | 503, Some(_)) => component.start_timeout,
@@ -198,6 +202,7 @@ async fn check_route(
         tokio::time::sleep(PROBE_INTERVAL).await;
         status = probe.send(context).await.unwrap_or(status);
     }
+
     // A lost record only makes a later release warn instead of fail.
     let edit = record(observed, move |it| _ = it.answers.insert(name, status));
     _ = context.audited_edit(edit).await;
@@ -210,6 +215,7 @@ fn future_nodes(context: &Context, new: &Component) -> BTreeSet<NodeId> {
     if let Some(binding) = &new.home {
         return [binding.node].into();
     }
+
     let placement = context.view.placement();
     let needs = needs(new);
     let status = context.view.status();

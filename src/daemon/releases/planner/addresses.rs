@@ -28,6 +28,7 @@ impl ReleasePlanner<'_> {
             .values()
             .filter(|doc| doc.get("http").or_else(|| doc.get("tcp")).is_some());
         let routed: BTreeSet<_> = routes.filter_map(|doc| doc["component"].as_str()).collect();
+
         let mut fixed = Vec::new();
         for (name, wanted) in &mut target.components {
             merge(&mut wanted.doc, &json!({"host_number": null}));
@@ -46,6 +47,7 @@ impl ReleasePlanner<'_> {
                 fixed.push((name.clone(), endpoints));
             }
         }
+
         // A rollback brings back a removed service while its successors still run.
         let taken = self.catalog.read().host_numbers(project);
         let numbers = host_numbers(fixed, &taken)?;
@@ -106,6 +108,7 @@ fn host_numbers(
             }
         }
     }
+
     let fits = |endpoints: &[Endpoint], number: u32| {
         let numbered = endpoints.iter().filter(|it| it.ipv4_address.is_none());
         let mut subnets = numbered.filter_map(|it| it.network.ipv4_subnet());
@@ -114,6 +117,7 @@ fn host_numbers(
             number <= subnet.hostmask().to_bits() / 2 && !reserved.contains(&address)
         })
     };
+
     // The services on small subnets have the least choice.
     services.sort_by_cached_key(|(_, all)| HOST_NUMBERS.filter(|it| fits(all, *it)).count());
     let mut numbers = HostNumbers::new();

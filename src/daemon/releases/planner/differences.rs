@@ -18,6 +18,7 @@ pub(super) fn describe(plan: &mut ProjectPlan, comparison: &Comparison<'_>) {
         target,
         ..
     } = *comparison;
+
     let sleeps = |service: &Service| service.component.sleep_after;
     if !facts.deployed.values().any(|old| sleeps(old).is_some())
         && let Some(idle) = request.services.values().find_map(sleeps)
@@ -27,10 +28,12 @@ pub(super) fn describe(plan: &mut ProjectPlan, comparison: &Comparison<'_>) {
             format_duration(idle)
         ));
     }
+
     for (name, Service { component, .. }) in &request.services {
         if !component.has_peers() || !component.accepts_connections() || target.preview.is_some() {
             continue;
         }
+
         let old = facts.deployed.get(name);
         let begins = |holds: fn(&Component) -> bool| {
             holds(component) && !old.is_some_and(|old| holds(&old.component))
@@ -45,6 +48,7 @@ pub(super) fn describe(plan: &mut ProjectPlan, comparison: &Comparison<'_>) {
                 "all replicas of {name} run on the node of their volume, and fail together with it"
             ));
         }
+
         let is_known = has_mesh_callers(&facts.deployed, name) && before.components[name].udp;
         if target.components[name].udp && has_mesh_callers(&request.services, name) && !is_known {
             plan.warnings.push(format!(

@@ -64,6 +64,7 @@ impl ReleasePlanner<'_> {
             let (bound, _) = self.node_bindings.bind(new, &[], planned)?;
             services.insert(name.clone(), service(bound, wanted));
         }
+
         let mut removed: BTreeSet<_> = before.components.keys().cloned().collect();
         removed.retain(|name| {
             let is_covered = match owner {
@@ -72,11 +73,13 @@ impl ReleasePlanner<'_> {
             };
             target.prune && is_covered && !services.contains_key(name)
         });
+
         let definitions = self.catalog.read();
         for name in &removed {
             let is_known = |user: &_| removed.contains(user) || services.contains_key(user);
             definitions.require_unused_job(name, is_known)?;
         }
+
         Ok(Request {
             scope: owner.scope(),
             services,
@@ -105,6 +108,7 @@ impl ReleasePlanner<'_> {
             }
             facts.deployed.extend(deployed);
         }
+
         if let Some(halted) = history.and_then(Project::halted)
             && let Some(failure) = halted.stage.failure()
         {
@@ -121,6 +125,7 @@ impl ReleasePlanner<'_> {
             let others = facts.deployed.keys().filter(has_failed);
             facts.failed = others.chain(&failure.component).cloned().collect();
         }
+
         let jobs = request
             .services
             .values()
@@ -132,6 +137,7 @@ impl ReleasePlanner<'_> {
             });
         facts.other_jobs = jobs.cloned().collect();
         drop(definitions);
+
         let all: BTreeMap<_, _> = facts.deployed.iter().chain(&request.services).collect();
         for (name, service) in all {
             let obstacle = self
@@ -178,6 +184,7 @@ impl ReleasePlanner<'_> {
         if placement.fits_anywhere(&needs) || self.restarting.iter().any(is_back_soon) {
             return None;
         }
+
         let replaced = new
             .home
             .as_ref()
@@ -198,6 +205,7 @@ impl ReleasePlanner<'_> {
         let new = live
             .iter()
             .find(|node| self.node_bindings.name(**node) == *name)?;
+
         let advice = if !binding.volumes.is_empty() {
             let volumes = binding
                 .volumes

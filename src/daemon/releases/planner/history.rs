@@ -21,6 +21,7 @@ pub(crate) fn past_changes(
     let Some((before, target)) = state(ReleaseSide::Before).zip(state(ReleaseSide::Target)) else {
         return Vec::new();
     };
+
     let components = compare(
         &before.components,
         &target.components,
@@ -31,6 +32,7 @@ pub(crate) fn past_changes(
             Some([fields(&old, &new), project_fields(was, wanted)].concat())
         },
     );
+
     let sources = compare(
         &before.sources,
         &target.sources,
@@ -43,6 +45,7 @@ pub(crate) fn past_changes(
             Some(sources::changed_fields(&old, &new))
         },
     );
+
     let sources = sources.into_iter().map(|line| format!("source {line}"));
     components.into_iter().chain(sources).collect()
 }

@@ -52,6 +52,7 @@ impl ReleasePlanner<'_> {
                 change.effect = format!("{}; {text}", change.effect);
             }
         }
+
         for (name, doc) in &target.sources {
             let Ok(source) = Source::parse(name, doc) else {
                 continue;
@@ -78,6 +79,7 @@ impl ReleasePlanner<'_> {
                         .hint("free up the port, or set a different port in `tcp.listen`"));
                 }
             }
+
             if let Trigger::Tcp(tcp) = &source.trigger
                 && let Some(component) = components
                     .iter()
@@ -162,6 +164,7 @@ impl ReleasePlanner<'_> {
         };
         let mut nodes: Vec<_> = self.view.status().nodes.keys().copied().collect();
         nodes.retain(|node| may_run(component, *node));
+
         let definitions = self.catalog.read();
         // The plan stops a service before another takes its port.
         let stays = |other: &&Component| {

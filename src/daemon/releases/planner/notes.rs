@@ -33,6 +33,7 @@ impl ReleasePlanner<'_> {
             );
             notes.push(text);
         }
+
         for ServiceDependency { component, .. } in
             new.uses.iter().filter(|used| used.component != new.name)
         {
@@ -65,18 +66,21 @@ impl ReleasePlanner<'_> {
                 format_duration(new.start_timeout)
             )
         });
+
         let Some(old) = definitions.component(&new.name).map(|entry| &*entry.value) else {
             return worker.into_iter().chain(new.notes(doc)).collect();
         };
         if old == new {
             return new.unchanged_warnings();
         }
+
         let (gone, changed) = old.differences(new);
         let mut notes = Vec::new();
         if !gone.is_empty() {
             let text = "`maelctl comp put` replaces the whole definition; `maelctl comp set` changes individual fields";
             notes.push(format!("removed fields: {} ({text})", gone.join(", ")));
         }
+
         if is_dry_run {
             let changed = if changed.is_empty() {
                 "none".to_owned()
@@ -92,6 +96,7 @@ impl ReleasePlanner<'_> {
             };
             notes.push(effect.to_owned());
         }
+
         notes.extend(worker);
         notes.extend(new.notes(doc));
         notes

@@ -70,6 +70,7 @@ impl ReleasePlanner<'_> {
             ReleaseOwner::Project(name) => self.catalog.read().project_nodes.node(name),
             ReleaseOwner::Component(_) => None,
         };
+
         let placement = self.view.placement();
         let colocated: Vec<_> = components
             .iter()
@@ -77,6 +78,7 @@ impl ReleasePlanner<'_> {
             .collect();
         let architecture = target.architecture.as_deref().unwrap_or_default();
         let hosts = survey.hosts(&self.catalog.read(), &colocated, architecture);
+
         let attempt = self.node_bindings.with(|directory| {
             directory.place_project(
                 components,
@@ -98,6 +100,7 @@ impl ReleasePlanner<'_> {
             ))
             .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
         })?;
+
         self.check_room(owner.as_str(), &colocated, placed.direct_node)?;
         target.bindings = placed.bindings;
         target.direct_node = placed
@@ -125,6 +128,7 @@ impl ReleasePlanner<'_> {
                 .map(|component| component.name.to_string())
                 .collect()
         });
+
         for component in components {
             self.check_external_volumes(component, target, search)
                 .map_err(|error| error.note_missing(unreachable))?;
@@ -140,6 +144,7 @@ impl ReleasePlanner<'_> {
                 ));
             }
         }
+
         let mut volumes = BTreeMap::new();
         for binding in target.bindings.values() {
             for source in binding.volumes.iter().chain(&binding.paths) {
@@ -158,9 +163,11 @@ impl ReleasePlanner<'_> {
                 volumes.insert((source, binding.node), volume);
             }
         }
+
         let base = json_hash(&(&plan.base, volumes.keys().collect::<Vec<_>>()));
         plan.base = format!("{base:016x}");
         plan.volumes = volumes.into_values().collect();
+
         if !unreachable.is_empty() && plan.volumes.iter().any(|volume| volume.new) {
             let names = unreachable.join(", ");
             plan.warnings.push(format!(
@@ -222,6 +229,7 @@ impl ReleasePlanner<'_> {
                 .bindings
                 .get(&component.name)
                 .map_or(nodes, |binding| [binding.node].into());
+
             let place = match data
                 .nodes
                 .get(volume)

@@ -34,6 +34,7 @@ impl ReleasePlanner<'_> {
                 ));
                 continue;
             }
+
             let old = self.catalog.read().snapshot_policies.get(&volume);
             let new = old.updated(&update).map_err(|(field, error)| {
                 ApiError::invalid(format!("volume {volume}: {field}: {error}"))
@@ -74,6 +75,7 @@ impl ReleasePlanner<'_> {
                 });
             }
         }
+
         let components = self.target_components(target);
         let spread = components
             .iter()
@@ -88,6 +90,7 @@ impl ReleasePlanner<'_> {
                 ));
             }
         }
+
         let wanted = self.catalog.read().volumes_at_risk(target);
         for volume in &mut plan.volumes {
             let node = match volume.node_id.parse() {
@@ -132,6 +135,7 @@ impl ReleasePlanner<'_> {
                     .extend(is_optional.then(|| volume.name.clone()));
             }
         }
+
         // A snapshot is optional only if the confirmed plan said so.
         let optional = json_hash(&target.optional_snapshots) >> 32;
         plan.base.insert_str(0, &format!("{optional:08x}"));

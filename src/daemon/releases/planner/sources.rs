@@ -87,6 +87,7 @@ pub(super) fn plan(
     let staying = all()
         .filter(|source| !dropped.contains(source) && !target.sources.contains_key(&source.name));
     let future: Vec<_> = staying.chain(&new).collect();
+
     let change = |action, source: &Source| {
         let trigger = listens_to(source, definitions, https_port);
         planned(action, "source", &source.name, &trigger)
@@ -96,6 +97,7 @@ pub(super) fn plan(
             .iter()
             .map(|source| change(PlannedAction::Remove, source)),
     );
+
     for source in &new {
         let sqs = source.sqs().filter(|_| source.enabled && !options.is_undo);
         if let Some(problem) = sqs.and_then(|sqs| sqs.missing_endpoint()) {
@@ -135,6 +137,7 @@ pub(super) fn plan(
             }),
             Some(_) => {}
         }
+
         if let Ok(in_file) = Source::parse(&source.name, &target.sources[&source.name])
             && in_file != *source
         {
@@ -155,6 +158,7 @@ pub(super) fn plan(
             }
         }
     }
+
     let is_removed = |source: &Source| {
         let mut removed = target.plan.forward.components(Operation::Remove);
         let path = |doc: &Value| doc["http"]["path"].clone();
@@ -181,6 +185,7 @@ pub(super) fn plan(
             return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }
     }
+
     if !target.prune
         && let Some(url) = own.clone().find_map(|old| lost_url(old, &future))
     {
@@ -295,6 +300,7 @@ pub(super) fn changed_fields(old: &Source, new: &Source) -> Vec<String> {
         .filter_map(Value::as_object)
         .flat_map(|it| it.keys())
         .collect();
+
     let [old, new] = &docs;
     let changed = fields.into_iter().filter(|field| old[field] != new[field]);
     changed
