@@ -73,6 +73,7 @@ pub fn decide(
         || age < START_WINDOW + observed.elapsed;
     let may_roll_back = is_in_progress && rollout.rollback != Some(false);
     let is_baking = is_in_progress && all.get(number)?.is_pending() && component.has_bake_time();
+
     let verdict = evaluate_revision(all, number, observed, rollout.deadline, may_roll_back);
     let (mut problem, back_to, outcome): (_, _, fn(String) -> Outcome) = match verdict {
         StartupVerdict::Settled => return None,
@@ -97,6 +98,7 @@ pub fn decide(
             });
         }
     };
+
     let is_setting = match back_to.and_then(|to| all.get(to)) {
         Some(good) => !is_other(good),
         // A settings change must be the cause if there is only one revision and instances started
@@ -106,6 +108,7 @@ pub fn decide(
     if is_setting {
         problem.push_str(SETTINGS_ADVICE);
     }
+
     Some(RolloutDecision {
         outcome: outcome(problem),
         back_to: if is_setting { None } else { back_to },
@@ -166,6 +169,7 @@ fn evaluate_revision(
     if revision.is_settled() {
         return StartupVerdict::Settled;
     }
+
     if let Some(ready) = observed.ready {
         return if ready >= MIN_READY_TIME {
             StartupVerdict::Healthy
@@ -176,6 +180,7 @@ fn evaluate_revision(
     if revision.has_failed() {
         return StartupVerdict::Settled;
     }
+
     let reason = observed.problem.clone();
     let problem = if observed.failures >= FAILED_STARTS_MAX {
         format!(
@@ -191,6 +196,7 @@ fn evaluate_revision(
     } else {
         return StartupVerdict::Pending;
     };
+
     let can_roll_back = may_roll_back && revision.why == ChangeReason::Put;
     let back_to = if can_roll_back {
         all.good_before(number, &observed.serving)

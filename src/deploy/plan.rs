@@ -281,6 +281,7 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
             new.entry(name.clone()).or_insert_with(|| service.clone());
         }
     }
+
     let restarts = restarts(facts, &new);
     let written: BTreeSet<_> = request.services.keys().chain(restarts.keys()).collect();
     let migrations = migrations(facts, request, &new)?;
@@ -289,6 +290,7 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
     let starts = starts(facts, request);
     let mut launched = jobs.clone();
     launched.extend(restarts.keys().chain(&starts));
+
     if request.scope == Scope::Project {
         refuse_stopped(facts, &new, &launched, &starts)?;
     }
@@ -342,9 +344,11 @@ fn starts(facts: &Facts, request: &Request) -> BTreeSet<ComponentName> {
     if request.scope == Scope::Component || is_run {
         return BTreeSet::new();
     }
+
     let is_wholly_stopped = facts.deployed.iter().all(|(name, old)| {
         facts.stopped.contains(name) || old.runs || old.component.is_completed() || is_one_off(old)
     });
+
     let mut starts = facts.stopped.clone();
     starts.retain(|name| {
         request.services.get(name).is_some_and(|new| {
@@ -467,6 +471,7 @@ fn restarts(facts: &Facts, new: &Services) -> BTreeMap<ComponentName, Restart> {
             Some(_) | None => false,
         };
     }
+
     let failed = facts.failed.iter().map(|name| (name, Restart::Failure));
     let stale = stale_callers(old, new)
         .into_iter()
@@ -474,6 +479,7 @@ fn restarts(facts: &Facts, new: &Services) -> BTreeMap<ComponentName, Restart> {
     let mut pending: Vec<_> = failed.chain(stale).collect();
     let mut restarts = BTreeMap::new();
     pending.extend(replaced.into_iter().flat_map(|name| followers(new, name)));
+
     while let Some((name, reason)) = pending.pop() {
         if staying.remove(name) {
             restarts.insert(name.clone(), reason);
@@ -524,6 +530,7 @@ fn migrations<'a>(
         let Some(job) = &component.before else {
             continue;
         };
+
         let old = facts.deployed.get(user);
         let runs = !request.is_rollback
             && old.is_none_or(|old| component.is_new_version_of(&old.component));
@@ -560,9 +567,11 @@ fn pulls(facts: &Facts, request: &Request, forward: &Sequence) -> BTreeSet<Compo
         });
         may_run && (stops_early || !is_alone)
     });
+
     if request.scope == Scope::Component && !is_at_risk {
         return BTreeSet::new();
     }
+
     let needs_image = |(name, new): &(&ComponentName, &Service)| {
         let Workload::Image(image) = &new.component.workload else {
             return false;

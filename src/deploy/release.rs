@@ -259,6 +259,7 @@ impl Project {
             .flat_map(Self::releases)
             .cloned()
             .collect();
+
         // Evict the oldest release other than the currently deployed one, which must survive a
         // series of failed releases.
         let in_place = previous.and_then(Self::in_place);
@@ -269,6 +270,7 @@ impl Project {
         {
             history.remove(oldest);
         }
+
         Self {
             release,
             history,
@@ -339,9 +341,11 @@ impl Project {
             let is_aborted = sibling.release.stage.failure().is_some();
             (number, id, is_aborted, serde_json::to_vec(sibling).ok())
         });
+
         // Deduplicate, so that equal siblings do not reopen the release. The registry does not
         // treat them as a conflict, so rewriting the value would never resolve them.
         siblings.dedup();
+
         let mut merged = siblings.pop()?;
         let release = &mut merged.release;
         let is_reopened = !siblings.is_empty() && scope == Scope::Project;
@@ -366,6 +370,7 @@ impl Project {
                 release.merge_snapshots(other.release.snapshots);
             }
         }
+
         if is_reopened {
             match release.stage.clone() {
                 Stage::Rolling | Stage::Done | Stage::Halted(_) => release.stage = Stage::Rolling,

@@ -167,6 +167,7 @@ impl Revisions {
             .flat_map(|copy| copy.revisions)
             .collect();
         all.sort_by(|a, b| (a.number, a.at, &a.fingerprint).cmp(&(b.number, b.at, &b.fingerprint)));
+
         let mut revisions: Vec<Revision> = Vec::with_capacity(all.len());
         let mut numbers: Vec<u32> = Vec::with_capacity(all.len());
         for mut revision in all {
@@ -187,6 +188,7 @@ impl Revisions {
                 }
                 continue;
             }
+
             numbers.push(revision.number);
             let next = revisions
                 .last()
@@ -194,6 +196,7 @@ impl Revisions {
             revision.number = revision.number.max(next);
             revisions.push(revision);
         }
+
         Self { revisions }.keep_newest(REVISION_HISTORY_LIMIT)
     }
 
@@ -261,6 +264,7 @@ impl Revisions {
             let problem = problem.clone();
             self.mark(*of, Outcome::Failed { problem });
         }
+
         let open = self
             .newest_of(fingerprint)
             .filter(|last| serves && last.outcome.is_none());

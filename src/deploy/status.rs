@@ -96,6 +96,7 @@ pub fn progress<'a>(
             InstanceState::Draining | InstanceState::Stopping => {}
         }
     }
+
     for failure in failures
         .into_iter()
         .filter(|failure| failure.fingerprint == revision.fingerprint)
@@ -103,6 +104,7 @@ pub fn progress<'a>(
         let problem = format!("{} (phase {})", failure.problem, failure.phase);
         nodes.entry(failure.node).or_default().problem = Some(problem);
     }
+
     let state = min.map_or(State::Stopped, |min| state(revision, min, &nodes));
     (state, nodes)
 }

@@ -79,12 +79,14 @@ impl RolloutTracker {
                 observation.serving.insert(instance.fingerprint.to_owned());
             }
         }
+
         for failure in failures.filter(|failure| failure.fingerprint == fingerprint) {
             is_tried = true;
             observation.failures = observation.failures.saturating_add(failure.count);
             observation.is_unhealthy |= failure.phase == Phase::Health;
             observation.problem = Some(failure.problem.to_owned());
         }
+
         let known = self.open.remove(name);
         if !is_tried {
             return None;
@@ -99,12 +101,14 @@ impl RolloutTracker {
                 ready: None,
             })
         });
+
         // The instance that was ready at the last check, if it still is.
         let known = rollout
             .ready
             .take()
             .filter(|(id, _)| ready.contains(&id.as_str()) && observation.serving.is_empty());
         rollout.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
+
         let elapsed = now.since(std::mem::replace(&mut rollout.at, now));
         if rollout.ready.is_some() {
             // Reset the deadline whenever an instance is ready, because job instances never run
@@ -113,6 +117,7 @@ impl RolloutTracker {
         } else if !is_pulling {
             rollout.tried += elapsed;
         }
+
         observation.elapsed = now.since(rollout.began);
         observation.tried = rollout.tried;
         observation.ready = rollout.ready.as_ref().map(|(_, since)| now.since(*since));

@@ -36,6 +36,7 @@ impl<'a> Resource<'a> {
         let ports = component.workload.published_ports().iter().map(Self::Port);
         let mut all: Vec<_> = volumes.chain(paths).chain(ports).collect();
         all.extend(component.fixed_container_name().map(Self::Name));
+
         for endpoint in component.endpoints() {
             if let Some(number) = component.fixed_host_number() {
                 let addresses = [IpAddr::V4(endpoint.fixed_address(number))]

@@ -159,6 +159,7 @@ impl Pass<'_> {
                 }
             }
         }
+
         if self.actions.is_empty() {
             if release.next_snapshot().is_some() {
                 self.actions.push(ReleaseAction::Snapshot);
@@ -181,6 +182,7 @@ impl Pass<'_> {
                 self.actions.push(ReleaseAction::Started(name.clone()));
             }
         }
+
         let is_project = self.plan.scope == Scope::Project;
         if let Some(failure) = &release.aborted {
             return self.halt(failure.clone(), driver);
@@ -188,6 +190,7 @@ impl Pass<'_> {
         if let Some(failure) = self.failure() {
             return self.fail(failure, driver);
         }
+
         let progress = self.advance(&forward.updates);
         if is_project {
             if progress < Progress::Watched {
@@ -199,6 +202,7 @@ impl Pass<'_> {
             if progress < Progress::Done {
                 return;
             }
+
             // After a handover, the old routes may lead to a stopped service.
             if forward.components(Operation::Stop).next().is_some() && !self.route(driver) {
                 return;
@@ -206,12 +210,14 @@ impl Pass<'_> {
             if written.any(|(_, observed)| !is_steady || observed.health == Health::Baking) {
                 return;
             }
+
             // Probe before the removals, which a rollback undoes only in part, and again after them.
             let mut removed = forward.components(Operation::Remove);
             if !removed.any(|name| release.put.contains(name)) && !self.probe() {
                 return;
             }
         }
+
         if progress >= Progress::Applied
             && self.route(driver)
             && self.advance(&forward.removals) == Progress::Done
@@ -251,6 +257,7 @@ impl Pass<'_> {
                 HaltReason::Upgrade => has_started && !observed.only_exits,
             };
         }
+
         if !must_halt {
             self.act(ReleaseAction::Enter(Stage::GoingBack(failure)));
         } else if self.advance(&self.plan.forward.updates) != Progress::Waiting {
@@ -270,6 +277,7 @@ impl Pass<'_> {
             .filter(|name| stopped.contains(*name))
             .cloned()
             .collect();
+
         // A stopped service that starts again may take what another has yet to give up.
         let mut stops = forward.updates.iter().filter(|step| {
             step.operation == Operation::Stop
@@ -278,6 +286,7 @@ impl Pass<'_> {
         if !stops.all(|step| self.step(step).0 == Progress::Done) {
             return;
         }
+
         if !restarted.is_empty() {
             self.actions
                 .extend(restarted.into_iter().map(ReleaseAction::Put));
@@ -366,6 +375,7 @@ impl Pass<'_> {
         // A rollback reverts only what this release did, and not the work of a competing one.
         let differs = observed.differs && (is_forward || is_written);
         let is_pending = differs || release.stopped.contains(name);
+
         let progress = match step.operation {
             _ if release.kept.contains_key(name) => Progress::Done,
             Operation::Stop if !is_pending => Progress::Done,
