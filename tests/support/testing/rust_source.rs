@@ -113,7 +113,7 @@ pub fn is_name(tokens: &[Token], at: usize) -> bool {
 }
 
 /// The index of the bracket that closes the one at `open`, or of the last token if none does.
-pub fn closing(tokens: &[Token], open: usize) -> usize {
+fn closing(tokens: &[Token], open: usize) -> usize {
     let mut depth = 0_usize;
     for (at, token) in tokens.iter().enumerate().skip(open) {
         match token.text.as_str() {
