@@ -1,4 +1,5 @@
 # shellcheck shell=bash
+# shellcheck disable=SC2154 # The caller sets $page and $chapter.
 # Follows the documentation on the workstation of scripts/lab. The caller sets $page and $chapter, and can set
 # the $directory in which the commands run.
 

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Points the public name at this node. For a floating IP or another DNS provider, replace this with its command.
 set -eu
 # The address from which this host reaches the DNS server. Behind NAT, ask your provider's metadata service instead.

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Obtains a new certificate and gives it to the cluster. It keeps no state, so it can run on any node.
 set -eu
 lego --accept-tos --email "$EMAIL" --dns "$DNS_PROVIDER" --domains "*.$DOMAIN" run

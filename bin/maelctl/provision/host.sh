@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # The provisioning steps that run as root on a host. maelctl appends one function call, and sends that call's input
 # after the script. Every step can be repeated after an interruption.
 set -eu
@@ -71,6 +72,7 @@ apt_install() {
 # ---- steps that change nothing ----
 
 probe() {
+    # shellcheck source=/dev/null
     system="$(. /etc/os-release && echo "${ID:-}-${VERSION_ID:-} ${ID_LIKE:-}/${PRETTY_NAME:-}")" || system="/$(uname -s)"
     case "${system%%/*}" in
     # The package depends on restic 0.14, which these releases lack.

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Creates the data directory of the first member: from the bucket if that has a backup, and otherwise empty.
 set -eu
 archive="--repo1-path=/${RESTORE_FROM:-${PGBACKREST_REPO1_PATH#/}}"

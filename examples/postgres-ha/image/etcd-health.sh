@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # A member is healthy if it is part of a majority. A founder must pass without one at first, because the others start
 # after it.
 if curl -fsS --max-time 2 http://127.0.0.1:2379/health; then

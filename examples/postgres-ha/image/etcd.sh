@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Starts a member of etcd. An empty one founds the cluster, or takes the place of the member of a lost server.
 set -eu
 members="etcd1 etcd2 etcd3"

@@ -1,6 +1,6 @@
 # The guide's recipes for a proxy on ports 80 and 443. Compose runs the old side of each diff. In Maelstrom, that side is a
 # redirect loop, and the new side must give the application the same scheme, host and client.
-guide="$(dirname "$shape")/../../../docs/guides/compose.md"
+guide="$(dirname "${shape:?}")/../../../docs/guides/compose.md"
 
 # Prints the first code block after a line of the guide.
 block() { awk -v line="$1" 'index($0, line) { found = 1 } found && /^```/ { if (open++) exit; next } open' "$guide" | rename; }
@@ -62,13 +62,13 @@ chmod +x common/app/cgi-bin/origin
 mkdir common/tls
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=example.internal \
     -addext 'subjectAltName=DNS:*.example.internal' -out common/tls/fullchain.pem -keyout common/tls/privkey.pem
-if [ "$tool" = maelstrom ]; then
+if [ "${tool:?}" = maelstrom ]; then
     "$MAELCTL" cert put '*.example.internal' --cert common/tls/fullchain.pem --key common/tls/privkey.pem >&2
 fi
 
 for proxy in nginx Caddy Traefik; do
     echo "$proxy"
-    cp -r common "own-${proxy,}" && cd "own-${proxy,}"
+    cp -r common "own-${proxy,}" && cd "own-${proxy,}" || exit
     write_project $proxy '    ports: ["80:80", "443:443"]'
     configure $proxy -
     if [ "$tool" = compose ]; then

@@ -12,10 +12,10 @@ services:
 networks: {outer: {external: true, name: shared}}
 END
 (cd edge && up)
-cd blog
+cd blog || exit
 up --allow other-projects
 observe fetch site gateway
 observe fetch site store
-cd ../edge
+cd ../edge || exit
 observe fetch gateway site
 attempt fetch gateway store
