@@ -76,7 +76,7 @@ class Container:
     """A container that is started without Maelstrom."""
 
     def __init__(self, stack, api, command, **host_config):
-        self.api, env = api, ['AWS_LAMBDA_RUNTIME_API=%s:%d' % api.server_address]
+        self.api, env = api, ['AWS_LAMBDA_RUNTIME_API={}:{}'.format(*api.server_address)]
         created = docker('POST', '/containers/create', {'Image': IMAGE, 'Cmd': command, 'Env': env, 'HostConfig': host_config})
         self.path = f'/containers/{created["Id"]}'
         stack.callback(docker, 'DELETE', f'{self.path}?force=true')

@@ -234,7 +234,7 @@ def main():
             results.append(compare('microseconds for a handshake', handshake_cost, proxies, turns, TLS_LIMIT))
             results.append(compare('microseconds that TLS adds', added_by_tls, proxies, turns * 3, TLS_LIMIT))
         for attack in ATTACKS if 'attacks' in options.only else []:
-            measure = lambda proxy: attack_factor(attack, proxy)
+            measure = lambda proxy: attack_factor(attack, proxy)  # noqa: B023
             results.append(compare(f'factor of p99, {attack.__name__}', measure, proxies, turns, ATTACK_LIMIT))
     return not all(results)
 

@@ -58,7 +58,7 @@ def play(name, tool, column, times):
     for step, (files, *arguments) in STEPS.items():
         for file, text in files.items():
             Path(file).write_text(f'{text}-{name}')
-        times[step, column].append(seconds(lambda: tool(*arguments[column].split())))
+        times[step, column].append(seconds(lambda: tool(*arguments[column].split())))  # noqa: B023
     run('docker', 'rmi', '--force', *(f'{name}-{service}' for service in ['web', 'worker', 'db']))
     os.chdir('..')
 

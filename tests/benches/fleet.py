@@ -67,7 +67,7 @@ def define(node, name):
 
 def await_all(nodes, what, check):
     for node in nodes:
-        until(what, lambda: check(node), PATIENCE_SECONDS)
+        until(what, lambda: check(node), PATIENCE_SECONDS)  # noqa: B023
 
 
 @contextlib.contextmanager

@@ -48,7 +48,7 @@ def workspace():
 
 
 def run(*command):
-    done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, check=False)
     if done.returncode:
         raise Failure(f'{" ".join(done.args)}: {done.stdout}{done.stderr}')
     return done.stdout

@@ -145,7 +145,7 @@ def evenly(rate, seconds, start=0):
     return [start + n / rate for n in range(round(rate * seconds))]
 
 
-async def request(host, port, number, start, arrival, client=Client()):
+async def request(host, port, number, start, arrival, client=Client()):  # noqa: B008
     async def exchange():
         source = f'127.0.1.{1 + number % client.addresses}'
         reader, writer = await asyncio.open_connection('127.0.0.1', port, local_addr=(source, 0))
@@ -155,12 +155,12 @@ async def request(host, port, number, start, arrival, client=Client()):
             return int(head[9:12] or 0), body
     try:
         status, body = await asyncio.wait_for(exchange(), start + arrival + client.timeout - time.monotonic())
-    except (asyncio.TimeoutError, ConnectionError):
+    except (TimeoutError, ConnectionError):
         status, body = 0, ''
     return Sample(arrival, time.monotonic() - start, status, body)
 
 
-async def open_loop(host, ports, arrivals, client=Client()):
+async def open_loop(host, ports, arrivals, client=Client()):  # noqa: B008
     rng, start, requests, lag = random.Random(2), time.monotonic(), [], 0
     for number, arrival in enumerate(arrivals):
         await asyncio.sleep(start + arrival - time.monotonic())

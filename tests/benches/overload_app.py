@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 INSTANCE = os.environ.get('PORT', '0')
-time.sleep(float(os.environ.get('START_TIME', 0)))
+time.sleep(float(os.environ.get('START_TIME', '0')))
 
 
 def handle(path, request_id):

@@ -202,8 +202,9 @@ def report(results, options):
     print()
     targets = [(scenario, 'cpu', other, {'at_most': 1.1}) for scenario in ('1', '64') for other in (NGINX, NGINX_1)]
     targets += [('64', 'rate', NGINX, {'at_least': 0.9}), ('64', 'p99', NGINX, {'at_most': 1.2})]
-    return all([target(f'{SCENARIOS[scenario][0]}: {field} relative to {other}', ratio(scenario, OURS, field, other), **limit)
-                for scenario, field, other, limit in targets if other in results.get(scenario, ())])
+    met = [target(f'{SCENARIOS[scenario][0]}: {field} relative to {other}', ratio(scenario, OURS, field, other), **limit)
+           for scenario, field, other, limit in targets if other in results.get(scenario, ())]
+    return all(met)
 
 
 def main():

@@ -137,7 +137,7 @@ def cycles(stack, programs, options):
                 project.get(f'/enqueue/{job}', random.choice(nodes))
                 jobs.append(job)
             except (OSError, Failure) as error:
-                failures.append(error)
+                failures.append(error)  # noqa: B023
                 print(f'job {job}: {error}', flush=True)
 
         while len(wakes) < options.wakes and len(failures) < 10:

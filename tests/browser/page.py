@@ -117,7 +117,7 @@ class Play:
             try:
                 async with self.http.post(url, headers=headers) as answer:
                     await answer.read()
-            except (aiohttp.ClientError, asyncio.TimeoutError):
+            except (TimeoutError, aiohttp.ClientError):
                 pass  # a node dies meanwhile
             await asyncio.sleep(random.expovariate(per_second * (1.3 + 0.4 * math.sin(time.monotonic() / 50))))
 
@@ -152,7 +152,7 @@ class Play:
         waiting = asyncio.gather(in_api(), on_page(), cause or asyncio.sleep(0))
         try:
             known, shown, _ = await asyncio.wait_for(waiting, PATIENCE)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise Failure(f'{what}: not seen. The page says:\n{await self.page.inner_text("body")}') from None
         self.delays[what] = shown - known
         print(f'{shown - known:+6.2f} s  {what}', flush=True)

@@ -99,7 +99,7 @@ class Processes:
 
     async def start(self, name, *command, **options):
         """Starts a child in a session of its own, so that Ctrl-C reaches this program alone, which ends it in order."""
-        with open(self.folder / f'{name}.log', 'ab') as log:
+        with open(self.folder / f'{name}.log', 'ab') as log:  # noqa: ASYNC230
             child = await asyncio.create_subprocess_exec(
                 *map(str, command), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log,
                 start_new_session=True, **options)
@@ -121,6 +121,6 @@ class Processes:
             kill([child.pid], signal.SIGTERM)
             try:
                 await asyncio.wait_for(child.wait(), 20)
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 print(f'{name} did not end when it was asked to', flush=True)
             kill(pid for pid in pids if alive(pid))

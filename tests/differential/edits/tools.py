@@ -24,6 +24,7 @@ class Tool:
         """Returns the exit code, and keeps the standard output in `self.output`."""
         result = subprocess.run(
             command,
+            check=False,
             cwd=self.file.parent,
             env={**os.environ, "DOCKER_HOST": self.engine.docker_host},
             **({"stdin": subprocess.DEVNULL} if input is None else {"input": input}),
