@@ -24,6 +24,7 @@ const EFFECTS = {
 /** The last line of a command's output. */
 const EXIT = /exit code (\d+)\n$/;
 
+/** @type {HTMLDialogElement} */
 const dialog = document.querySelector('dialog.action');
 
 // The button that opened the dialog may be gone, as Start is once it has worked.
@@ -95,7 +96,7 @@ async function ask(action) {
 
 async function run(action) {
   const { plan } = action;
-  dialog.querySelector('form button').focus();
+  /** @type {HTMLElement} */ (dialog.querySelector('form button')).focus();
   update(action, { stage: 'running', output: '' });
   try {
     const response = await request(plan ? path(action, plan.release ?? plan.base) : path(action), 'POST');

@@ -87,7 +87,7 @@ function receive(overview, patch) {
   cluster.isSilent = false;
   cluster.problems = allProblems().filter((problem) => !problem.until);
   // Causes come first: dead nodes, then the oldest.
-  cluster.problems.sort((a, b) => (b.kind === 'node') - (a.kind === 'node') || a.since - b.since);
+  cluster.problems.sort((a, b) => Number(b.kind === 'node') - Number(a.kind === 'node') || a.since - b.since);
   expectNews();
   redraw();
   return cluster.overview;
@@ -189,7 +189,7 @@ function truncated(line) {
 }
 
 /** Reads log lines or events, and returns the last `query.tail` of them, each with `at` in milliseconds. */
-export async function fetchLines(path, query, signal, show = () => {}) {
+export async function fetchLines(path, query, signal, show = (_lines) => {}) {
   const reader = (await request(path, query, signal)).body.pipeThrough(new TextDecoderStream()).getReader();
   let lines = [];
   let count = 0;

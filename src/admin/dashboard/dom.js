@@ -6,6 +6,16 @@
 const SVG_TAGS = new Set(['svg', 'path', 'use']);
 
 class Description {
+  selector;
+  tag;
+  key;
+  // From `h`.
+  attributes;
+  children;
+  // From `lazy`.
+  facts;
+  describe;
+
   constructor(fields) {
     Object.assign(this, fields);
   }

@@ -29,7 +29,7 @@ export const schedulesView = {
   title: () => 'Schedules',
   command: () => 'maelctl es ls',
   draw() {
-    const schedules = named(cluster.overview.schedules).sort((a, b) => Boolean(b.problem) - Boolean(a.problem));
+    const schedules = named(cluster.overview.schedules).sort((a, b) => Number(!a.problem) - Number(!b.problem));
     const columns = ['Schedule', 'Last run', 'Last success', 'Next run', 'Recent run durations'];
     const example = "maelctl es put nightly --component backup --cron '0 2 * * *'";
     return [

@@ -14,6 +14,7 @@ import { advice, command, icon, link } from './parts.js';
 import { projectView } from './project.js';
 import { exactClock, parseTime, shell, when } from './words.js';
 
+/** @type {[path: string, label: string, view: any][]} */
 const TABS = [
   ['', 'Overview', nowView],
   ['schedules', 'Schedules', schedulesView],
@@ -148,7 +149,8 @@ function switchTheme() {
 
 function focusRow(step) {
   const links = [...document.querySelectorAll('.row .name, .heading .name, .services .name')];
-  links[Math.max(0, links.indexOf(document.activeElement) + step)]?.focus();
+  const next = links[Math.max(0, links.indexOf(document.activeElement) + step)];
+  /** @type {HTMLElement} */ (next)?.focus();
 }
 
 const KEYS = {
@@ -162,7 +164,7 @@ const KEYS = {
 };
 
 document.addEventListener('keydown', (event) => {
-  if (event.target.matches('input')) {
+  if (/** @type {Element} */ (event.target).matches('input')) {
     if (event.key === 'Escape') element('main').focus({ preventScroll: true });
   } else if (KEYS[event.key] && !(event.ctrlKey || event.metaKey || event.altKey || element('dialog[open]'))) {
     event.preventDefault();

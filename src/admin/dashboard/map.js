@@ -48,7 +48,7 @@ export function map() {
   const all = components();
   if (!order) sortBy(all.length > ALPHABETICAL_COMPONENTS ? 'Req/s' : 'Component');
   const value = (component) => order.values.get(component.name) ?? 0;
-  const found = all.filter(matches).sort((a, b) => b.isIll - a.isIll || value(b) - value(a));
+  const found = all.filter(matches).sort((a, b) => Number(b.isIll) - Number(a.isIll) || value(b) - value(a));
   const projectCount = Object.keys(cluster.overview.projects).length;
   const isCollapsed = projectCount > EXPANDED_PROJECTS;
   const rows = groupedRows(all, found, value, isCollapsed);

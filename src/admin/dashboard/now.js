@@ -164,7 +164,7 @@ function problemMarks(span) {
 
 function nextRuns() {
   const schedules = named(cluster.overview.schedules).filter((schedule) => schedule.next);
-  schedules.sort((a, b) => Boolean(b.problem) - Boolean(a.problem) || a.next - b.next);
+  schedules.sort((a, b) => Number(!a.problem) - Number(!b.problem) || a.next - b.next);
   const item = (schedule) =>
     h(
       'li.entry',

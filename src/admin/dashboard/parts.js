@@ -4,7 +4,11 @@ import { cluster, redraw } from './cluster.js';
 import { h } from './dom.js';
 import { ago, clock, day, exactClock, parseTime, utcMinute, when } from './words.js';
 
-/** The address of a view, as in `link(['c', 'shop'], { at })`. */
+/**
+ * The address of a view, as in `link(['c', 'shop'], { at })`.
+ * @param {string[]} parts
+ * @param {Record<string, any>} query
+ */
 export function link(parts, { at, ...more } = {}) {
   const query = Object.entries({ at: at && utcMinute(at), ...more })
     .filter(([, value]) => value)
@@ -193,7 +197,10 @@ export const section = (title, href, ...content) =>
 /** What a view shows if the cluster has nothing of its kind. */
 export const emptyView = (title, text, example) => h('div.empty', h('h2', title), h('p', text), command(example));
 
-/** Shows a resource: its error, that it is on its way, that it is empty, or `show(value)`. */
+/**
+ * Shows a resource: its error, that it is on its way, that it is empty, or `show(value)`.
+ * @param {{ value?: any, error?: string }} resource
+ */
 export function loaded({ value, error }, empty, show) {
   if (error) return h('p.note.bad', `Failed to load: ${error}`);
   if (!value || value.length === 0) return h('p.note.soft', value ? empty : 'Loading…');

@@ -84,7 +84,7 @@ function failure(latest, details) {
 }
 
 function facts({ status, failover }, members, { value: details = {}, error }) {
-  const { last_used_by, last_used_at, sleeps_at, expires_at, waiting } = details;
+  const { last_used_by, last_used_at, sleeps_at, expires_at, waiting } = /** @type {any} */ (details);
   const urls = members.flatMap((member) => member.urls ?? []);
   const awakeMs = Date.parse(sleeps_at) - now();
   const sleeps = status !== 'asleep' && awakeMs > 0 && `, sleeps in ${duration(awakeMs)} without use`;
@@ -170,6 +170,7 @@ function recoveryPoints(details) {
   if (!details?.volumes) return null;
   const points = resource(`snapshots ${details.volumes}`, 10_000, async (signal) => {
     // The caller may not see a volume that belongs to another project.
+    /** @type {{ status: string, value?: any, reason?: Error }[]} */
     const lists = await Promise.allSettled(details.volumes.map((volume) => fetchJson('snapshots', { volume }, signal)));
     if (lists.every((list) => list.reason)) throw lists[0].reason;
     const snapshots = lists.flatMap((list) => list.value?.items ?? []);

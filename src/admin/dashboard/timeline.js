@@ -112,7 +112,7 @@ export function area(steps, span, height, tone) {
 function bars(steps, span, height, tone) {
   const bar = (step) => {
     const left = Number(x(span, step.at));
-    const width = Math.max(2, (x(span, step.end) - left) * 0.85);
+    const width = Math.max(2, (Number(x(span, step.end)) - left) * 0.85);
     return `M${left} 100V${y(Math.max(0.08, height(step)))}h${width.toFixed(1)}V100Z`;
   };
   return chart(h('path.bars', { class: tone, d: steps.filter(height).map(bar).join('') }));
@@ -152,7 +152,10 @@ function latencyChart(steps, span) {
   ];
 }
 
-/** Each strip: its name, its height, its chart, and the value of one step in words. */
+/**
+ * Each strip: its name, its height, its chart, and the value of one step in words.
+ * @returns {[string, string, any, (step: any) => string][]}
+ */
 function strips(steps, span) {
   const scaled = (draw, value, format, least, tone) => {
     const most = Math.max(least, ...steps.map(value));
