@@ -116,17 +116,19 @@ impl VersionPrecondition {
     pub fn check(&self, what: &str, current: Option<&str>) -> Result<(), ApiError> {
         match (self, current) {
             (Self::Any, _) | (Self::Absent, None) => Ok(()),
-            (Self::Version(wanted), Some(actual)) if wanted == actual => Ok(()),
+            (Self::Version(expected), Some(actual)) if expected == actual => Ok(()),
             (Self::Absent, Some(actual)) => Err(ApiError::conflict(
                 format!("{what} already exists with version {actual}"),
                 Some(actual),
             )),
-            (Self::Version(wanted), Some(actual)) => Err(ApiError::conflict(
-                format!("version conflict: {what} has version {actual}, expected version {wanted}"),
+            (Self::Version(expected), Some(actual)) => Err(ApiError::conflict(
+                format!(
+                    "version conflict: {what} has version {actual}, expected version {expected}"
+                ),
                 Some(actual),
             )),
-            (Self::Version(wanted), None) => Err(ApiError::conflict(
-                format!("version conflict: {what} does not exist, expected version {wanted}"),
+            (Self::Version(expected), None) => Err(ApiError::conflict(
+                format!("version conflict: {what} does not exist, expected version {expected}"),
                 None,
             )),
         }

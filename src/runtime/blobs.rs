@@ -284,11 +284,11 @@ mod tests {
     fn unpacked_file_keeps_its_owner_and_is_hidden_from_host_users() {
         use std::os::unix::fs::MetadataExt as _;
 
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let store = BlobStore::new(dir.path());
         let path = store.unpacked(put_private_file(&store)).expect("unpacked");
         let file = path.metadata().expect("a file");
-        let parent = path.with_file_name("").metadata().expect("a folder");
+        let parent = path.with_file_name("").metadata().expect("a directory");
         assert_eq!((file.mode() & 0o777, parent.mode() & 0o777), (0o600, 0o700));
         if rustix::process::geteuid().is_root() {
             assert_eq!((file.uid(), file.gid()), (1234, 1234));
@@ -297,13 +297,13 @@ mod tests {
 
     #[test]
     fn digest_mismatch_leaves_no_file() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let store = BlobStore::new(dir.path());
         let mut new = store.create(3).expect("room");
         new.write(b"abc").expect("written");
         let kept = store.keep(new, Digest([7; 32]));
         assert!(matches!(kept, Err(BlobError::Damaged(_))), "{kept:?}");
-        assert_eq!(fs::read_dir(&store.0).expect("a folder").count(), 0);
+        assert_eq!(fs::read_dir(&store.0).expect("a directory").count(), 0);
         assert!(matches!(
             store.create(u64::MAX),
             Err(BlobError::Full { .. })
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn unreferenced_blobs_and_unpacked_files_are_collected_after_a_day() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let store = BlobStore::new(dir.path());
         let files = put_private_file(&store);
         let named = put(&store, b"named");
@@ -336,7 +336,7 @@ mod tests {
 
     #[test]
     fn only_a_damaged_blob_is_removed_as_damaged() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let store = BlobStore::new(dir.path());
         let whole = put(&store, b"one");
         let damaged = put(&store, b"two");

@@ -634,7 +634,7 @@ impl Runtime for DockerRuntime {
                 )
                 .await;
                 for container in left.map_err(|error| error.at(Phase::Start))? {
-                    events::end_stray(&self.0, &container);
+                    events::stop_orphan(&self.0, &container);
                 }
             }
             Ok(())

@@ -136,7 +136,7 @@ impl InstanceFiles {
         let has_files = spec
             .cfg
             .iter()
-            .any(|given| matches!(given.to, InjectionMode::File { .. }));
+            .any(|setting| matches!(setting.to, InjectionMode::File { .. }));
         let Some(root) = &self.root else {
             if !has_files && spec.component.uses.is_empty() {
                 return Ok(SettingsFiles::default());
@@ -307,7 +307,7 @@ impl InstanceFiles {
         let files: Vec<_> = spec
             .cfg
             .iter()
-            .filter_map(|given| match &given.to {
+            .filter_map(|setting| match &setting.to {
                 InjectionMode::File { path, variable } => Some((path, variable)),
                 InjectionMode::Variable(_) => None,
             })
@@ -445,7 +445,11 @@ mod tests {
     }
 
     fn mode(path: &Path) -> u32 {
-        path.metadata().expect("there").permissions().mode() & 0o7777
+        path.metadata()
+            .expect("the file exists")
+            .permissions()
+            .mode()
+            & 0o7777
     }
 
     #[test]
@@ -484,11 +488,14 @@ mod tests {
             let spec = spec(given());
             let placed = files.write_files(&spec, reader, None).expect("placed");
             let named = placed.dir.expect("a named one");
-            assert_eq!(fs::read(named.join("a.key")).expect("there"), b"one");
+            assert_eq!(
+                fs::read(named.join("a.key")).expect("the file exists"),
+                b"one"
+            );
             let read: Vec<_> = placed
                 .files
                 .iter()
-                .map(|(file, at)| (fs::read_to_string(file).expect("there"), &**at))
+                .map(|(file, at)| (fs::read_to_string(file).expect("the file exists"), &**at))
                 .collect();
             assert_eq!(
                 read,

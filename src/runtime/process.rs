@@ -191,11 +191,11 @@ impl Runtime for ProcessRuntime {
             let is_abandoned = CancellationToken::new();
             let _abandon = is_abandoned.clone().drop_guard();
             let inner = Arc::clone(&self.0);
-            let wanted = spec.clone();
+            let spec = spec.clone();
             let start = move || {
-                let started = inner.start(&wanted, files.as_deref());
+                let started = inner.start(&spec, files.as_deref());
                 if is_abandoned.is_cancelled()
-                    && let Some(running) = inner.get(&wanted.id)
+                    && let Some(running) = inner.get(&spec.id)
                 {
                     running.leader.signal(Signal::KILL);
                 }
@@ -248,7 +248,11 @@ impl Runtime for ProcessRuntime {
         limit: Duration,
     ) -> BoxFuture<'a, Result<(), CheckError>> {
         Box::pin(async move {
-            command::run(self.0.beside(spec, started, command.to_vec())?, limit).await
+            command::run(
+                self.0.auxiliary_command(spec, started, command.to_vec())?,
+                limit,
+            )
+            .await
         })
     }
 

@@ -76,7 +76,7 @@ pub(super) enum ResponseBody {
 
 impl ResponseBody {
     /// Creates a channel-backed streaming body.
-    pub(super) fn parts() -> (mpsc::Sender<BodyChunk>, Self) {
+    pub(super) fn channel() -> (mpsc::Sender<BodyChunk>, Self) {
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         (sender, Self::Streaming(receiver))
     }

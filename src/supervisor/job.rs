@@ -130,7 +130,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         () = tokio::time::sleep(EVENT_WAIT) => return Ok(0),
     };
 
-    let limits = TerminationPolicy::of(&event.headers);
+    let policy = TerminationPolicy::of(&event.headers);
     let mut reply = ResponseWriter::new(&event.headers, event.reply);
     let mut job = Command::new(&command[0]);
     job.args(&command[1..])
@@ -142,7 +142,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let code = match reaper.spawn(&mut job, true) {
         Ok(process) => {
             let group = process.group;
-            let ending = tokio::task::spawn_local(end_early(group, limits, Rc::clone(&slot)));
+            let ending = tokio::task::spawn_local(terminate_early(group, policy, Rc::clone(&slot)));
             let code = run_to_completion(process, event.body, signals, &mut reply).await;
             ending.abort();
             code
@@ -163,7 +163,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     slot.result.replace(Some(result));
     slot.response_sent().await;
 
-    if limits.has_id && (is_disconnected || slot.was_polled.get()) {
+    if policy.has_id && (is_disconnected || slot.was_polled.get()) {
         _ = tokio::time::timeout(ORPHAN_TIMEOUT, slot.fetched.notified()).await;
     }
     Ok(code)
@@ -215,15 +215,15 @@ impl TerminationPolicy {
 }
 
 /// Terminates the job on timeout, on request, or when abandoned.
-async fn end_early(group: ProcessGroup, limits: TerminationPolicy, slot: Rc<EventSlot>) {
+async fn terminate_early(group: ProcessGroup, policy: TerminationPolicy, slot: Rc<EventSlot>) {
     let timed_out = async {
-        match limits.time {
+        match policy.time {
             Some(time) => tokio::time::sleep(time).await,
             None => std::future::pending().await,
         }
     };
     let caller_is_gone = async {
-        let Some(signal) = limits.disconnect_signal else {
+        let Some(signal) = policy.disconnect_signal else {
             return std::future::pending().await;
         };
         slot.closed.notified().await;
@@ -232,7 +232,7 @@ async fn end_early(group: ProcessGroup, limits: TerminationPolicy, slot: Rc<Even
         // Keep the job running while some node polls for its result, allowing time for a daemon
         // restart between polls.
         let polled = || tokio::time::timeout(ORPHAN_TIMEOUT, slot.polled.notified());
-        while limits.has_id && polled().await.is_ok() {}
+        while policy.has_id && polled().await.is_ok() {}
         signal
     };
 

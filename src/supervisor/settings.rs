@@ -31,7 +31,7 @@ pub(super) enum SupervisorMode {
 pub(super) struct Settings {
     pub(super) kind: SupervisorMode,
     /// Address on which to receive events.
-    #[serde(default = "nowhere")]
+    #[serde(default = "any_local_port")]
     pub(super) listen: SocketAddr,
     /// Whether stdin is a socket already listening on `listen`, so the node can send the event
     /// during startup.
@@ -53,7 +53,7 @@ pub(super) struct Settings {
     pub(super) secret: Option<String>,
 }
 
-fn nowhere() -> SocketAddr {
+fn any_local_port() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 

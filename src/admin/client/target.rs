@@ -89,11 +89,11 @@ impl FromStr for Target {
             return Err(invalid("the host is missing"));
         }
 
-        let given = authority.as_str().len() > authority.host().len();
+        let has_port = authority.as_str().len() > authority.host().len();
         let port = match authority.port_u16() {
             Some(0) => return Err(invalid("the port cannot be 0")),
             Some(port) => port,
-            None if given => return Err(invalid("the port is invalid")),
+            None if has_port => return Err(invalid("the port is invalid")),
             None => DEFAULT_PORT,
         };
 

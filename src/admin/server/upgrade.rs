@@ -18,7 +18,7 @@ use crate::api::{ApiError, ErrorCode};
 #[derive(Debug)]
 pub struct Upgrade {
     permit: StreamPermit,
-    wanted: Option<(HeaderValue, OnUpgrade)>,
+    requested: Option<(HeaderValue, OnUpgrade)>,
 }
 
 impl<S: Sync> FromRequestParts<S> for Upgrade {
@@ -27,7 +27,7 @@ impl<S: Sync> FromRequestParts<S> for Upgrade {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let protocol = parts.headers.get(UPGRADE).cloned();
         Ok(Self {
-            wanted: protocol.zip(parts.extensions.remove()),
+            requested: protocol.zip(parts.extensions.remove()),
             permit: StreamPermit::from_request_parts(parts, state).await?,
         })
     }
@@ -44,7 +44,10 @@ impl Upgrade {
         protocol: &'static str,
         serve: impl FnOnce(PendingUpgrade) -> F,
     ) -> Result<Response, ApiError> {
-        let Some((_, upgraded)) = self.wanted.filter(|(wanted, _)| wanted == protocol) else {
+        let Some((_, upgraded)) = self
+            .requested
+            .filter(|(requested, _)| requested == protocol)
+        else {
             let hint = format!("send the headers `Connection: upgrade` and `Upgrade: {protocol}`");
             return Err(
                 ApiError::invalid("this endpoint requires a connection upgrade").hint(hint),

@@ -45,7 +45,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             let is_handled = shared.retained.contains(&container) && !shared.files.contains(&id);
             if !is_handled && let Some(entry) = shared.table.insert(&id) {
                 exited.push(id);
-                clear(shared, entry, container);
+                release_exited(shared, entry, container);
             }
             continue;
         }
@@ -208,7 +208,7 @@ async fn find_frozen(shared: &Shared, instance: &Instance, container: &str, paus
 
 /// Logs the final output of a container that exited while the daemon was down, then releases it. Its
 /// `entry` in the table keeps the next start from logging the same output.
-fn clear(shared: &Arc<Shared>, entry: Arc<Instance>, container: String) {
+fn release_exited(shared: &Arc<Shared>, entry: Arc<Instance>, container: String) {
     shared.files.remove(&entry.id);
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-clear", async move {

@@ -183,7 +183,7 @@ pub(super) async fn follow(
         let end = tokio::select! {
             biased;
             end = read(shared, &instance.id, container, has_tty, !last, &mut position) => end,
-            () = is_overdue(instance), if !last => ReadOutcome::Closed,
+            () = close_deadline(instance), if !last => ReadOutcome::Closed,
         };
         match end {
             ReadOutcome::Closed if last => break,
@@ -210,7 +210,7 @@ pub(super) async fn follow(
 }
 
 /// Resolves once the log stream of an exited container should have been closed.
-async fn is_overdue(instance: &Instance) {
+async fn close_deadline(instance: &Instance) {
     instance.ended.cancelled().await;
     tokio::time::sleep(CLOSE_TIMEOUT).await;
 }
@@ -276,7 +276,7 @@ async fn read(
     let mut chunks = messages.ready_chunks(BATCH_LINES_MAX);
 
     let component = id.component();
-    let mut skip = DuplicateFilter {
+    let mut duplicates = DuplicateFilter {
         until: *position,
         passed: [0; 2],
     };
@@ -313,7 +313,7 @@ async fn read(
 
         let mut lines = Vec::with_capacity(records.len());
         for (at, stream, bytes) in records {
-            if skip.is_known(stream, at) {
+            if duplicates.is_known(stream, at) {
                 continue;
             }
             position.0[index(stream)].advance(at);
@@ -434,13 +434,13 @@ mod tests {
         ];
         let all = times.map(|(stream, at)| (stream, Wall(at)));
         for known in 0..=all.len() {
-            let mut skip = DuplicateFilter {
+            let mut duplicates = DuplicateFilter {
                 until: LogCursors::of(all[..known].iter().copied()),
                 passed: [0; 2],
             };
             let new = all
                 .into_iter()
-                .filter(|(stream, at)| !skip.is_known(*stream, *at));
+                .filter(|(stream, at)| !duplicates.is_known(*stream, *at));
             assert_eq!(new.collect::<Vec<_>>(), all[known..], "{known} known");
         }
     }

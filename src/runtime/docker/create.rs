@@ -249,7 +249,7 @@ pub(super) fn body(
         networking_config: if spec.is_temporary() {
             None
         } else {
-            names(component)
+            networking_config(component)
         },
         ..ContainerCreateBody::default()
     })
@@ -258,7 +258,7 @@ pub(super) fn body(
 /// Maps container options to a `HostConfig`. Unset options are omitted, except for the PID limit
 /// and dropped capabilities.
 fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
-    fn given<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
+    fn non_empty<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
         let all: Vec<_> = items.into_iter().collect();
         (!all.is_empty()).then_some(all)
     }
@@ -287,33 +287,33 @@ fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
             .device_ids
             .is_empty()
             .then(|| request.count.map_or(-1, i64::from)),
-        device_ids: given(request.device_ids.clone()),
-        capabilities: given(request.capabilities.clone()).map(|all| vec![all]),
-        options: given(request.options.clone()).map(|pairs| pairs.into_iter().collect()),
+        device_ids: non_empty(request.device_ids.clone()),
+        capabilities: non_empty(request.capabilities.clone()).map(|all| vec![all]),
+        options: non_empty(request.options.clone()).map(|pairs| pairs.into_iter().collect()),
     });
 
     HostConfig {
         readonly_rootfs: container.read_only.then_some(true),
         privileged: container.privileged.then_some(true),
-        cap_add: given(container.cap_add.clone()),
-        cap_drop: given(dropped_capabilities(container, is_on_host)),
-        security_opt: given(container.security_opt.clone()),
-        ulimits: given(ulimits),
-        sysctls: given(container.sysctls.clone()).map(|pairs| pairs.into_iter().collect()),
+        cap_add: non_empty(container.cap_add.clone()),
+        cap_drop: non_empty(dropped_capabilities(container, is_on_host)),
+        security_opt: non_empty(container.security_opt.clone()),
+        ulimits: non_empty(ulimits),
+        sysctls: non_empty(container.sysctls.clone()).map(|pairs| pairs.into_iter().collect()),
         shm_size: container.shm_size.map(signed),
         pids_limit: Some(
             container
                 .pids_limit
                 .map_or(PROCESSES_MAX, |limit| limit.get().into()),
         ),
-        extra_hosts: given(container.extra_hosts.clone()),
-        devices: given(devices),
-        device_requests: given(gpus),
-        device_cgroup_rules: given(container.device_cgroup_rules.clone()),
-        dns: given(container.dns.clone()),
-        dns_search: given(container.dns_search.clone()),
-        dns_options: given(container.dns_opt.clone()),
-        group_add: given(container.group_add.clone()),
+        extra_hosts: non_empty(container.extra_hosts.clone()),
+        devices: non_empty(devices),
+        device_requests: non_empty(gpus),
+        device_cgroup_rules: non_empty(container.device_cgroup_rules.clone()),
+        dns: non_empty(container.dns.clone()),
+        dns_search: non_empty(container.dns_search.clone()),
+        dns_options: non_empty(container.dns_opt.clone()),
+        group_add: non_empty(container.group_add.clone()),
         runtime: container.runtime.clone(),
         pid_mode: container.pid.clone(),
         ipc_mode: container.ipc.clone(),
@@ -362,7 +362,7 @@ fn dropped_capabilities(container: &ContainerOptions, is_on_host: bool) -> Vec<S
 
 /// Adds the component name as a DNS alias on user-defined networks, as Compose does. Built-in
 /// networks do not support aliases.
-fn names(component: &Component) -> Option<NetworkingConfig> {
+fn networking_config(component: &Component) -> Option<NetworkingConfig> {
     let network = component
         .network
         .as_deref()
@@ -712,7 +712,7 @@ pub(super) fn address(inspected: &ContainerInspectResponse, port: u16) -> Socket
         return (Ipv4Addr::LOCALHOST, port).into();
     }
 
-    let wanted = if mode == "default" { "bridge" } else { mode };
+    let preferred = if mode == "default" { "bridge" } else { mode };
     let Some(networks) = inspected
         .network_settings
         .as_ref()
@@ -720,7 +720,7 @@ pub(super) fn address(inspected: &ContainerInspectResponse, port: u16) -> Socket
     else {
         return UNREACHABLE_ADDRESS;
     };
-    let first = networks.get(wanted).and_then(ip);
+    let first = networks.get(preferred).and_then(ip);
     first
         .or_else(|| networks.values().filter_map(ip).min())
         .map_or(UNREACHABLE_ADDRESS, |ip| (ip, port).into())

@@ -180,18 +180,18 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
     }
 
     match event.action.as_deref() {
-        Some("oom") => oom_killed(shared, instance),
-        Some("die") => died(
+        Some("oom") => handle_oom_kill(shared, instance),
+        Some("die") => handle_die(
             shared,
             instance,
             attribute("exitCode").and_then(|code| code.parse().ok()),
         ),
-        Some("destroy") => ended(shared, instance, None),
+        Some("destroy") => handle_exit(shared, instance, None),
         Some("kill") if !instance.is_stopping() => {
             instance.set_signaled();
             maelstrom_io::telemetry::spawn("docker-thaw", thaw_for_termination(instance));
         }
-        Some("pause" | "unpause") => paused(shared, instance),
+        Some("pause" | "unpause") => handle_pause(shared, instance),
         _ => {}
     }
 }
@@ -241,10 +241,10 @@ pub(super) async fn own_exit(shared: &Shared, id: &InstanceId) -> Option<(String
 }
 
 /// Handles a `die` event. That of a retained container may belong to its previous run.
-fn died(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
+fn handle_die(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
     let container = instance.container().unwrap_or_default().to_owned();
     if !shared.retained.contains(&container) || instance.is_stopping() {
-        return ended(shared, instance, code);
+        return handle_exit(shared, instance, code);
     }
 
     let shared = Arc::clone(shared);
@@ -252,12 +252,12 @@ fn died(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
         drop(instance.frozen.lock().await);
         let found = shared.client.inspect(&container).await.ok();
         if found.and_then(|found| found.state?.running) != Some(true) {
-            ended(&shared, instance, code);
+            handle_exit(&shared, instance, code);
         }
     });
 }
 
-fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
+fn handle_exit(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
     if instance.set_ended(code) {
         report(shared, instance);
     }
@@ -267,7 +267,7 @@ fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
 const OOM_SURVIVAL_TIME: Duration = Duration::from_secs(2);
 
 /// Reports an OOM kill if the container survives it. Otherwise the exit status carries it.
-fn oom_killed(shared: &Arc<Shared>, instance: Arc<Instance>) {
+fn handle_oom_kill(shared: &Arc<Shared>, instance: Arc<Instance>) {
     instance.set_out_of_memory();
     if instance.is_oom_pending.swap(true, Ordering::AcqRel) {
         return;
@@ -308,7 +308,7 @@ async fn thaw_for_termination(instance: Arc<Instance>) {
 
 /// Handles a pause or unpause event, possibly caused by this daemon. Queries Docker for the current
 /// state, because events may be stale.
-fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
+fn handle_pause(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-paused", async move {
         let mut frozen = instance.frozen.lock().await;
@@ -383,16 +383,16 @@ pub(super) async fn reconcile(shared: &Arc<Shared>) -> Result<(), CallError> {
             Some(found) if is_running(found) => {}
             Some(_) => {
                 let code = exit_code(shared, &instance).await;
-                ended(shared, instance, code);
+                handle_exit(shared, instance, code);
             }
-            None => ended(shared, instance, None),
+            None => handle_exit(shared, instance, None),
         }
     }
 
     // Before adoption, the table lacks the containers of the previous daemon.
     if shared.adopted.load(Ordering::Acquire) {
-        for stray in listed {
-            end_stray(shared, &stray);
+        for orphan in listed {
+            stop_orphan(shared, &orphan);
         }
     }
     Ok(())
@@ -400,12 +400,12 @@ pub(super) async fn reconcile(shared: &Arc<Shared>) -> Result<(), CallError> {
 
 /// Kills and releases a container with our labels that is not in the table. It is left from a start
 /// that failed while Docker was unreachable, or from a node that is gone.
-pub(super) fn end_stray(shared: &Arc<Shared>, stray: &ContainerSummary) {
-    let (Some(id), Some(container)) = (instance_of(stray), stray.id.clone()) else {
+pub(super) fn stop_orphan(shared: &Arc<Shared>, orphan: &ContainerSummary) {
+    let (Some(id), Some(container)) = (instance_of(orphan), orphan.id.clone()) else {
         return;
     };
-    let is_dormant = shared.retained.contains(&container) && !is_running(stray);
-    if is_dormant || matches!(stray.state, Some(State::REMOVING)) {
+    let is_dormant = shared.retained.contains(&container) && !is_running(orphan);
+    if is_dormant || matches!(orphan.state, Some(State::REMOVING)) {
         return;
     }
 
@@ -459,7 +459,7 @@ mod tests {
             }
         });
         let dir = tempfile::tempdir().expect("a directory");
-        let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
+        let logs = Arc::new(LogStore::open(dir.path()).expect("a log store"));
         let owner = InstanceOwner {
             node: NodeId(1),
             cluster: ClusterId(2),
@@ -509,7 +509,7 @@ mod tests {
             }
         });
         let dir = tempfile::tempdir().expect("a directory");
-        let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
+        let logs = Arc::new(LogStore::open(dir.path()).expect("a log store"));
         let owner = InstanceOwner {
             node: NodeId(1),
             cluster: ClusterId(2),

@@ -78,7 +78,7 @@ impl PrivateNetwork {
             let _guard = self.creation_lock.lock().await;
             found = find().await;
             if found.is_err() {
-                let created = make(client, name, is_internal).await;
+                let created = create_network(client, name, is_internal).await;
                 found = find().await;
                 // Another node on this engine may be creating the network concurrently.
                 let is_taken = created
@@ -176,7 +176,7 @@ pub(super) async fn default_options(client: &Client) -> BTreeMap<String, String>
         .collect()
 }
 
-async fn make(client: &Client, name: &str, is_internal: bool) -> Result<(), CallError> {
+async fn create_network(client: &Client, name: &str, is_internal: bool) -> Result<(), CallError> {
     let interface = if is_internal {
         INTERNAL_INTERFACE
     } else {

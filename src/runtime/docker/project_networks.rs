@@ -333,9 +333,9 @@ fn ipam_config(subnet: IpNet, gateway: Option<IpAddr>) -> IpamConfig {
 }
 
 async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> {
-    let wanted = &owner.network;
+    let declared = &owner.network;
     let is_replaced = |old: &NetworkOwner| {
-        (old.node, &old.project) == (owner.node, &owner.project) && old.network.excludes(wanted)
+        (old.node, &old.project) == (owner.node, &owner.project) && old.network.excludes(declared)
     };
     // The release has stopped their services. If another container keeps one, that matters only
     // if the subnets overlap.
@@ -343,20 +343,20 @@ async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> 
 
     // The plan checks this too, but a project can fail over to another node.
     let mut routes = host_routes(shared).into_iter().map(IpNet::V4);
-    if let Some(route) = routes.find(|route| wanted.overlaps(route)) {
+    if let Some(route) = routes.find(|route| declared.overlaps(route)) {
         return Err(CallError::other(format!(
             "cannot create network {}: its subnet overlaps {route}, which this node already uses; choose another subnet",
-            wanted.name
+            declared.name
         )));
     }
 
     let existing = list(shared).await?;
-    let given = wanted.subnets.iter();
+    let given = declared.subnets.iter();
     let mut config: Vec<_> = given.map(|it| ipam_config(it.subnet, it.gateway)).collect();
-    let subnet = if let Some(subnet) = wanted.ipv4_subnet() {
+    let subnet = if let Some(subnet) = declared.ipv4_subnet() {
         subnet
     } else {
-        let subnet = choose_subnet(shared, &wanted.name, &existing).await?;
+        let subnet = choose_subnet(shared, &declared.name, &existing).await?;
         config.push(ipam_config(subnet.into(), None));
         subnet
     };
@@ -365,32 +365,32 @@ async fn create(shared: &Shared, owner: &NetworkOwner) -> Result<(), CallError> 
     let suffix = free_suffix(subnet, &bridges)
         .ok_or_else(|| CallError::other("this node has too many networks".to_owned()))?;
     let mut options = default_options(&shared.client).await;
-    options.extend(wanted.options.clone());
+    options.extend(declared.options.clone());
     options.insert(
         BRIDGE_NAME_OPTION.into(),
         format!("{BRIDGE_PREFIX}{suffix}"),
     );
 
     // Labels for a project's own proxy refer to a network by name.
-    let is_free = !wanted.name.starts_with(SHARED_NETWORK)
+    let is_free = !declared.name.starts_with(SHARED_NETWORK)
         && existing
             .iter()
-            .all(|network| network.name.as_ref() != Some(&wanted.name));
+            .all(|network| network.name.as_ref() != Some(&declared.name));
     let labels = [
         (LABEL_CLUSTER, shared.owner.cluster.to_string()),
         (LABEL_NODE, owner.node.to_string()),
         (LABEL_PROJECT, owner.project.to_string()),
-        (LABEL_NETWORK, serde_json::json!(wanted).to_string()),
+        (LABEL_NETWORK, serde_json::json!(declared).to_string()),
     ];
     let request = NetworkCreateRequest {
         name: if is_free {
-            wanted.name.clone()
+            declared.name.clone()
         } else {
-            format!("{}-{suffix}", wanted.name)
+            format!("{}-{suffix}", declared.name)
         },
         driver: Some("bridge".to_owned()),
-        internal: Some(wanted.internal),
-        enable_ipv6: wanted.enable_ipv6.then_some(true),
+        internal: Some(declared.internal),
+        enable_ipv6: declared.enable_ipv6.then_some(true),
         ipam: Some(Ipam {
             config: Some(config),
             ..Ipam::default()

@@ -122,7 +122,7 @@ pub(super) async fn stop(
     }
 
     if !instance.is_ended() {
-        end(shared, Some(&instance), container, signal, grace).await?;
+        terminate(shared, Some(&instance), container, signal, grace).await?;
     }
 
     drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
@@ -144,7 +144,7 @@ async fn stop_unknown(
 ) -> Result<(), RuntimeError> {
     if let Some(container) = find_own(shared, id).await? {
         shared.thaw_unknown(&container).await;
-        end(shared, None, &container, signal, grace).await?;
+        terminate(shared, None, &container, signal, grace).await?;
         release_or_retry(shared, &container).await?;
     }
     Ok(())
@@ -153,7 +153,7 @@ async fn stop_unknown(
 /// Kills a container that belongs to no running instance, unless it has exited.
 pub(super) async fn kill_unknown(shared: &Arc<Shared>, container: &str) -> Result<(), CallError> {
     shared.thaw_unknown(container).await;
-    end(shared, None, container, "SIGKILL", Duration::ZERO).await
+    terminate(shared, None, container, "SIGKILL", Duration::ZERO).await
 }
 
 /// Kills a container from a process without a runtime, if that `is_due` once Docker has responded.
@@ -191,7 +191,7 @@ pub(super) async fn find_own(
 }
 
 /// Stops a container gracefully, and kills it if it has not exited after `grace`.
-async fn end(
+async fn terminate(
     shared: &Arc<Shared>,
     instance: Option<&Arc<Instance>>,
     container: &str,

@@ -75,8 +75,8 @@ impl DiskSpace {
 
     /// Returns the shortfall from the free-space target, in bytes.
     pub fn shortfall(&self) -> u64 {
-        let wanted = (self.total / 100 * FREE_PERCENT).min(FREE_TARGET_MAX);
-        wanted.saturating_sub(self.free)
+        let target = (self.total / 100 * FREE_PERCENT).min(FREE_TARGET_MAX);
+        target.saturating_sub(self.free)
     }
 }
 
@@ -125,7 +125,7 @@ impl LogStore {
             .open(shared.dir.join(UPTIME_FILE))
             .and_then(|file| file.write_all_at(text.as_bytes(), 0));
 
-        let part = |time: Duration| time.as_millis() / retention.period().as_millis();
+        let period_number = |time: Duration| time.as_millis() / retention.period().as_millis();
         // Compare against the previous sweep's uptime, because segments are stamped with the uptime
         // of the sweep before they were sealed, up to one period early.
         let is_old =
@@ -137,7 +137,7 @@ impl LogStore {
             let log = self.log(&name);
             let segments = &mut log.stored().segments;
 
-            if part(before) != part(uptime) {
+            if period_number(before) != period_number(uptime) {
                 // If the disk is full, the lines stay in the active segment.
                 _ = segments.seal(uptime);
             }
@@ -166,14 +166,14 @@ impl LogStore {
     }
 }
 
-/// Frees `wanted` bytes by repeatedly deleting the oldest segment of the largest log, so a noisy
+/// Frees `excess` bytes by repeatedly deleting the oldest segment of the largest log, so a noisy
 /// component cannot evict others' logs. Each log keeps its newest segment.
-fn prune(mut logs: Vec<(u64, VecDeque<SealedSegment>)>, wanted: u64) -> Option<PruneSummary> {
+fn prune(mut logs: Vec<(u64, VecDeque<SealedSegment>)>, excess: u64) -> Option<PruneSummary> {
     let mut pruned = PruneSummary {
         bytes: 0,
         complete_since: Wall(0),
     };
-    while pruned.bytes < wanted {
+    while pruned.bytes < excess {
         let candidates = logs.iter_mut().filter(|(_, files)| files.len() > 1);
         let Some((bytes, files)) = candidates.max_by_key(|(bytes, _)| *bytes) else {
             break;

@@ -453,9 +453,9 @@ impl LogStore {
                 found.lines.sort_by_key(|line| line.at);
             }
 
-            let wanted = found.lines.len().min(selection.tail);
-            let kept = search.fitting(found.lines.iter().rev().take(wanted));
-            found.is_too_large |= kept < wanted;
+            let within_tail = found.lines.len().min(selection.tail);
+            let kept = search.fitting(found.lines.iter().rev().take(within_tail));
+            found.is_too_large |= kept < within_tail;
             found.lines.drain(..found.lines.len() - kept);
         }
         found

@@ -12,10 +12,10 @@ use super::*;
 #[test]
 fn the_last_lines_come_back_in_order_after_a_restart() {
     let (dir, component) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     logs.append(&component, (0..10).map(|n| line(1, n, "out")));
     drop(logs);
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     assert_eq!(
         texts(&logs.tail(&component, 3, None)),
         ["out 7", "out 8", "out 9"]
@@ -27,7 +27,7 @@ fn the_last_lines_come_back_in_order_after_a_restart() {
 #[test]
 fn lines_of_one_instance_are_found_among_those_of_others() {
     let (dir, component) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     logs.append(
         &component,
         (0..5000).map(|n| line(n % 3, n, "a line that makes the file longer than one block")),
@@ -42,12 +42,12 @@ fn lines_of_one_instance_are_found_among_those_of_others() {
 fn a_torn_last_line_is_dropped_and_the_next_one_is_whole() {
     let (dir, component) = bench();
     let path = dir.path().join("logs/api.log");
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     logs.append(&component, [line(1, 1, "whole"), line(1, 2, "torn")]);
     drop(logs);
     let bytes = std::fs::read(&path).expect("the file");
     std::fs::write(&path, &bytes[..bytes.len() - 3]).expect("torn");
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     assert_eq!(texts(&logs.tail(&component, 9, None)), ["whole 1"]);
     logs.append(&component, [line(1, 3, "next")]);
     assert_eq!(
@@ -63,7 +63,7 @@ fn size_limit_is_enforced_and_truncation_is_reported() {
         bytes: 2 << 20,
         ..Retention::default()
     };
-    let logs = LogStore::open_with(dir.path(), retention).expect("a log book");
+    let logs = LogStore::open_with(dir.path(), retention).expect("a log store");
     flood(&logs, &component, 0..100);
     let all = LogFilter {
         since: Some(Wall(0)),
@@ -93,7 +93,7 @@ fn size_limit_is_enforced_and_truncation_is_reported() {
 fn search_filters_by_time_and_text_with_context() {
     let (dir, api) = bench();
     let db: ComponentName = "db".parse().expect("a name");
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     logs.append(
         &api,
         [
@@ -170,7 +170,7 @@ fn context_is_that_of_grep_across_segments_and_logs_and_when_following() {
         let mut below = |bound| rng.below(bound) as usize;
         let (dir, api) = bench();
         let names = [api, "db".parse().expect("a name")];
-        let logs = LogStore::open(dir.path()).expect("a log book");
+        let logs = LogStore::open(dir.path()).expect("a log store");
         let filter = LogFilter {
             grep: Some(["hit", "^h.t"][below(2)].into()),
             stream: (below(3) == 0).then_some(Stream::Stdout),
@@ -220,7 +220,7 @@ fn context_is_that_of_grep_across_segments_and_logs_and_when_following() {
 fn disk_pressure_prunes_largest_log_first() {
     let (dir, loud) = bench();
     let quiet: ComponentName = "quiet".parse().expect("a name");
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     flood(&logs, &quiet, 0..140);
     flood(&logs, &loud, 1000..1330);
     let sweep = |free| {
@@ -246,7 +246,7 @@ fn disk_pressure_prunes_largest_log_first() {
 #[test]
 fn a_long_line_is_split_on_a_character_and_line_feeds_end_lines() {
     let (dir, component) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     let text = "é".repeat(LINE_MAX);
     logs.append(
         &component,
@@ -272,7 +272,7 @@ fn a_long_line_is_split_on_a_character_and_line_feeds_end_lines() {
 #[test]
 fn control_characters_are_kept() {
     let (dir, component) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     logs.append(
         &component,
         [Line {
@@ -287,7 +287,7 @@ fn control_characters_are_kept() {
 #[test]
 fn files_are_readable_by_their_owner_alone() {
     let (dir, component) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     logs.append(&component, [line(1, 0, "secret")]);
     let mode = |path: &str| {
         std::fs::metadata(dir.path().join(path))
@@ -302,7 +302,7 @@ fn files_are_readable_by_their_owner_alone() {
 #[tokio::test]
 async fn a_follower_gets_old_and_new_lines_and_sees_a_gap() {
     let (dir, component) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     logs.append(&component, [line(1, 0, "before")]);
     let (lines, mut follow) = logs.follow(&component, 10, None);
     assert_eq!(texts(&lines), ["before 0"]);
@@ -342,7 +342,7 @@ async fn a_followers_backlog_is_bounded_in_bytes() {
 #[tokio::test]
 async fn a_follower_of_one_instance_gets_no_lines_of_others() {
     let (dir, component) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     let (_, mut follow) = logs.follow(&component, 0, Some(&instance(2)));
     logs.append(&component, [line(1, 0, "theirs"), line(2, 1, "ours")]);
     assert_eq!(
@@ -354,7 +354,7 @@ async fn a_follower_of_one_instance_gets_no_lines_of_others() {
 #[test]
 fn logs_survive_lru_close() {
     let (dir, _) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     let names: Vec<ComponentName> = (0..OPEN_MAX + 10)
         .map(|n| format!("c{n}").parse().expect("a name"))
         .collect();
@@ -377,7 +377,7 @@ fn logs_survive_lru_close() {
 #[test]
 fn retention_uses_uptime_not_wall_clock() {
     let (dir, component) = bench();
-    let open = || LogStore::open(dir.path()).expect("a log book");
+    let open = || LogStore::open(dir.path()).expect("a log store");
     // One line is dated 1970 and one in the far future.
     open().append(&component, [line(1, 0, "old"), line(1, 1 << 46, "old")]);
     let advance_one_day = || open().sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
@@ -454,7 +454,7 @@ fn texts(lines: &[Line]) -> Vec<&str> {
 #[test]
 fn system_messages_do_not_block_on_disk_stall_and_drops_are_counted() {
     let (dir, component) = bench();
-    let logs = LogStore::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log store");
     logs.append(&component, [line(1, 0, "before")]);
     let log = logs.log(&LogName::output(&component));
     // Simulate a stalled write. A blocking `system` call would deadlock.

@@ -199,7 +199,7 @@ impl OutputFile {
         loop {
             let count = self.file.read_at(&mut chunk, self.position)?;
             let is_at_end = count < chunk.len();
-            let used = lines_in(&chunk[..count], last && is_at_end, |texts| {
+            let used = split_lines(&chunk[..count], last && is_at_end, |texts| {
                 sink(self.stream, texts)
             });
             if used == 0 && !is_at_end {
@@ -209,7 +209,7 @@ impl OutputFile {
 
             self.position += used as u64;
             total += used;
-            self.free();
+            self.punch_hole();
 
             if used == 0 || (is_at_end && !last) {
                 self.partial = (count - used) as u64;
@@ -229,7 +229,7 @@ impl OutputFile {
         if backlog > BACKLOG_MAX {
             let skipped = backlog - BACKLOG_KEPT;
             self.position += skipped;
-            self.free();
+            self.punch_hole();
             sink(
                 Stream::System,
                 vec![format!(
@@ -243,7 +243,7 @@ impl OutputFile {
     }
 
     /// Reclaims the disk space of consumed bytes by punching a hole.
-    fn free(&mut self) {
+    fn punch_hole(&mut self) {
         let end = self.position / BLOCK * BLOCK;
         if end < self.freed + HOLE_PUNCH_STEP {
             return;
@@ -271,7 +271,7 @@ impl OutputFile {
 
 /// Passes complete lines to `sink` and returns the number of bytes consumed. An incomplete line is
 /// left unread unless it exceeds `LINE_MAX` or `last` is set.
-fn lines_in(bytes: &[u8], last: bool, sink: impl FnOnce(Vec<String>)) -> usize {
+fn split_lines(bytes: &[u8], last: bool, sink: impl FnOnce(Vec<String>)) -> usize {
     let end = match memchr::memrchr(b'\n', bytes) {
         Some(at) => at + 1,
         // Do not split before a UTF-8 continuation byte.
@@ -403,7 +403,7 @@ mod tests {
             let instance_dir = InstanceDir(dir.path().join("api-1"));
             instance_dir.create(false, None).expect("a home");
             let (out, _) = create(&instance_dir).expect("files");
-            let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
+            let logs = Arc::new(LogStore::open(dir.path()).expect("a log store"));
             let capture = OutputCapture::open(&instance_dir, &instance, Arc::clone(&logs))
                 .expect("a capture");
             Self {

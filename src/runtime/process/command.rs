@@ -111,9 +111,9 @@ pub(super) fn build(
     role: CommandRole,
 ) -> Result<Command, RuntimeError> {
     let component = &spec.component;
-    let wanted = command_of(component)?;
-    let cwd = working_directory(component, wanted, home)?;
-    let Some((name, arguments)) = wanted.argv.split_first() else {
+    let workload = command_of(component)?;
+    let cwd = working_directory(component, workload, home)?;
+    let Some((name, arguments)) = workload.argv.split_first() else {
         return Err(failed(format!(
             "component {} has an empty command",
             component.name
@@ -200,10 +200,10 @@ pub(super) fn build(
 
 fn working_directory(
     component: &Component,
-    wanted: &CommandSpec,
+    workload: &CommandSpec,
     home: &InstanceDir,
 ) -> Result<PathBuf, RuntimeError> {
-    let cwd = wanted
+    let cwd = workload
         .cwd
         .as_ref()
         .map_or_else(|| home.scratch(), PathBuf::from);
@@ -347,12 +347,12 @@ mod tests {
 
     #[test]
     fn error_suggests_application_local_executable() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let refused = || program("flask", &"/nowhere".into(), dir.path());
         let reason = refused().expect_err("not found").reason;
         assert!(reason.ends_with("not found in PATH (/nowhere)"), "{reason}");
         let folder = dir.path().join(".venv/bin");
-        fs::create_dir_all(&folder).expect("a folder");
+        fs::create_dir_all(&folder).expect("a directory");
         fs::write(folder.join("flask"), "").expect("a file");
         let mode = fs::Permissions::from_mode(0o755);
         fs::set_permissions(folder.join("flask"), mode).expect("a mode");

@@ -52,7 +52,8 @@ fn spawn(
         Workload::Command(command) => command.argv.as_slice(),
         Workload::Image(_) => &[],
     };
-    let mut command = inner.beside(spec, address, arguments(&program, exec, &[], argv))?;
+    let mut command =
+        inner.auxiliary_command(spec, address, arguments(&program, exec, &[], argv))?;
     command.envs(&exec.env);
     if let Some(dir) = &exec.workdir {
         command.current_dir(dir);

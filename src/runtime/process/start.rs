@@ -56,7 +56,7 @@ impl Inner {
         files: Option<&Path>,
     ) -> Result<RunningInstance, RuntimeError> {
         let component = &spec.component;
-        let wanted = command::command_of(component)?;
+        let workload = command::command_of(component)?;
 
         let used_ports = self
             .running
@@ -78,7 +78,7 @@ impl Inner {
         instance_dir.remove().map_err(io)?;
         self.reserve.release_if_full();
         instance_dir
-            .create(wanted.cwd.is_none(), files)
+            .create(workload.cwd.is_none(), files)
             .inspect_err(|_| instance_dir.clear())
             .map_err(io)?;
 
@@ -166,21 +166,21 @@ impl Inner {
     }
 
     /// Builds a command with an instance's environment, files and working directory.
-    pub(super) fn beside(
+    pub(super) fn auxiliary_command(
         &self,
         spec: &InstanceSpec,
         started: SocketAddr,
         argv: Vec<String>,
     ) -> Result<std::process::Command, RuntimeError> {
-        let mut beside = Component::clone(&spec.component);
-        if let Workload::Command(workload) = &mut beside.workload {
+        let mut component = Component::clone(&spec.component);
+        if let Workload::Command(workload) = &mut component.workload {
             workload.argv = argv;
         }
         // Run the auxiliary command as a worker: unlike a job or function, it does not wait for an
         // event.
-        beside.kind = Kind::Worker;
+        component.kind = Kind::Worker;
         let spec = InstanceSpec {
-            component: Arc::new(beside),
+            component: Arc::new(component),
             ..spec.clone()
         };
 

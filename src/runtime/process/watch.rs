@@ -53,7 +53,7 @@ impl Inner {
         Ok(running
             .values()
             .filter(|running| !running.gone.is_cancelled())
-            .map(|running| running.found())
+            .map(|running| running.to_adopted())
             .collect())
     }
 
@@ -242,7 +242,7 @@ impl Inner {
 }
 
 impl RunningProcess {
-    fn found(&self) -> AdoptedInstance {
+    fn to_adopted(&self) -> AdoptedInstance {
         AdoptedInstance {
             id: self.record.id.clone(),
             version: self.record.version.clone(),

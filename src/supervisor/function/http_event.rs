@@ -45,7 +45,7 @@ pub(super) fn event(
     let headers = &head.headers;
     let forwarded_host = first(headers, "x-forwarded-host").or_else(|| first(headers, "host"));
     let host = forwarded_host.unwrap_or_default();
-    let sent = RequestInfo {
+    let request = RequestInfo {
         head,
         names,
         id,
@@ -61,9 +61,9 @@ pub(super) fn event(
     };
 
     let event = match format {
-        EventFormat::V2 => sent.function_url(),
-        EventFormat::V1 => sent.rest_api(),
-        EventFormat::Alb => sent.load_balancer(),
+        EventFormat::V2 => request.function_url(),
+        EventFormat::V1 => request.rest_api(),
+        EventFormat::Alb => request.load_balancer(),
     };
     event.to_string().into()
 }
@@ -77,7 +77,7 @@ impl RequestInfo<'_> {
             "routeKey": route_key,
             "rawPath": uri.path(),
             "rawQueryString": uri.query().unwrap_or_default(),
-            "headers": joined(headers(self.head)),
+            "headers": joined_values(headers(self.head)),
             "requestContext": {
                 "accountId": "anonymous",
                 "apiId": self.domain_prefix(),
@@ -113,7 +113,10 @@ impl RequestInfo<'_> {
             add("cookies", cookies.into());
         }
         if uri.query().is_some_and(|query| !query.is_empty()) {
-            add("queryStringParameters", joined(query(uri.query(), decode)));
+            add(
+                "queryStringParameters",
+                joined_values(query(uri.query(), decode)),
+            );
         }
         // HTTP APIs decode path parameters, unlike REST APIs.
         let parameters = self
@@ -141,10 +144,10 @@ impl RequestInfo<'_> {
             "resource": resource,
             "path": path,
             "httpMethod": self.head.method.as_str(),
-            "headers": last(self.headers_as_written()),
-            "multiValueHeaders": listed(self.headers_as_written()),
-            "queryStringParameters": last(parameters.clone()),
-            "multiValueQueryStringParameters": listed(parameters),
+            "headers": last_values(self.headers_as_written()),
+            "multiValueHeaders": all_values(self.headers_as_written()),
+            "queryStringParameters": last_values(parameters.clone()),
+            "multiValueQueryStringParameters": all_values(parameters),
             "pathParameters": path_parameters,
             "stageVariables": null,
             "requestContext": {
@@ -173,13 +176,13 @@ impl RequestInfo<'_> {
         let region = environment::region();
         let group =
             format!("arn:aws:elasticloadbalancing:{region}:{ACCOUNT}:targetgroup/maelstrom/0");
-        let parameters = last(query(self.head.uri.query(), str::to_owned));
+        let parameters = last_values(query(self.head.uri.query(), str::to_owned));
         let mut event = json!({
             "requestContext": {"elb": {"targetGroupArn": group}},
             "httpMethod": self.head.method.as_str(),
             "path": self.head.uri.path(),
             "queryStringParameters": if parameters.is_null() { json!({}) } else { parameters },
-            "headers": last(headers(self.head)),
+            "headers": last_values(headers(self.head)),
             "body": self.body.as_deref().unwrap_or_default(),
             "isBase64Encoded": self.is_base64,
         });
@@ -203,7 +206,7 @@ impl RequestInfo<'_> {
         let pairs = all
             .into_iter()
             .filter_map(|(name, value)| Some((name, decode(value.as_str()?))));
-        last(pairs.collect())
+        last_values(pairs.collect())
     }
 
     fn headers_as_written(&self) -> KeyValuePairs {
@@ -263,7 +266,7 @@ fn decode(text: &str) -> String {
 }
 
 /// Joins the values of each name with commas.
-fn joined(pairs: KeyValuePairs) -> Json {
+fn joined_values(pairs: KeyValuePairs) -> Json {
     let mut object = Map::new();
     for (name, value) in pairs {
         match object.get_mut(&name) {
@@ -278,7 +281,7 @@ fn joined(pairs: KeyValuePairs) -> Json {
 }
 
 /// Builds a JSON object that maps each name to its last value, or null if `pairs` is empty.
-fn last(pairs: KeyValuePairs) -> Json {
+fn last_values(pairs: KeyValuePairs) -> Json {
     let object: Map<String, Json> = pairs
         .into_iter()
         .map(|(name, value)| (name, value.into()))
@@ -291,7 +294,7 @@ fn last(pairs: KeyValuePairs) -> Json {
 }
 
 /// Builds a JSON object that maps each name to an array of its values, or null if `pairs` is empty.
-fn listed(pairs: KeyValuePairs) -> Json {
+fn all_values(pairs: KeyValuePairs) -> Json {
     let mut object = Map::new();
     for (name, value) in pairs {
         let list = object.entry(name).or_insert_with(|| json!([]));

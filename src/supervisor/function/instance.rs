@@ -258,7 +258,10 @@ impl FunctionInstance {
 
     /// Takes the reply channel for streaming, along with whether the caller is an HTTP client. The
     /// invocation stays active until [`Self::finish`].
-    pub(super) fn stream(&self, id: &str) -> Option<(oneshot::Sender<InvocationResponse>, bool)> {
+    pub(super) fn take_reply(
+        &self,
+        id: &str,
+    ) -> Option<(oneshot::Sender<InvocationResponse>, bool)> {
         let mut state = self.state.borrow_mut();
         let running = state.running.get_mut(id)?;
         Some((running.reply.take()?, running.is_http))

@@ -19,8 +19,8 @@ impl FunctionInstance {
     pub(super) async fn shut_down(&self) {
         self.update(|state| state.is_shutting_down = true);
         self.until(|state| {
-            let works_on = state.after_response.is_some() && state.runtime.is_some();
-            (state.running.is_empty() && !works_on).then_some(())
+            let is_busy_after_response = state.after_response.is_some() && state.runtime.is_some();
+            (state.running.is_empty() && !is_busy_after_response).then_some(())
         })
         .await;
 

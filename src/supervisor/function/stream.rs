@@ -30,11 +30,11 @@ pub(super) async fn forward(
     content_type: HeaderValue,
     mut body: Incoming,
 ) -> bool {
-    let Some((reply, is_http)) = instance.stream(id) else {
+    let Some((reply, is_http)) = instance.take_reply(id) else {
         return false;
     };
 
-    let (parts, response_body) = ResponseBody::parts();
+    let (chunks, response_body) = ResponseBody::channel();
     let has_head = is_http && content_type == PRELUDE_CONTENT_TYPE;
     let mut reply = Some(reply);
     let transfer = async {
@@ -54,11 +54,11 @@ pub(super) async fn forward(
         send(reply.take(), outcome);
 
         if !rest.is_empty() {
-            _ = parts.send(BodyChunk::Data(rest)).await;
+            _ = chunks.send(BodyChunk::Data(rest)).await;
         }
         while let Some(frame) = body.frame().await {
             match frame.map_err(|_| broken())?.into_data() {
-                Ok(data) => _ = parts.send(BodyChunk::Data(data)).await,
+                Ok(data) => _ = chunks.send(BodyChunk::Data(data)).await,
                 Err(frame) => error_in(frame.trailers_ref())?,
             }
         }
@@ -82,7 +82,7 @@ pub(super) async fn forward(
     let Some(result) = result else { return false };
     let outcome = match result {
         Ok(()) => {
-            _ = parts.send(BodyChunk::End(HeaderMap::new())).await;
+            _ = chunks.send(BodyChunk::End(HeaderMap::new())).await;
             InvocationOutcome::Result(Bytes::new())
         }
         Err(error) => InvocationOutcome::Error(error),

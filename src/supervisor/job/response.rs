@@ -40,7 +40,7 @@ pub(super) struct ResponseWriter {
     /// `None` once the response head is sent.
     head: Option<oneshot::Sender<Response<ResponseBody>>>,
     /// Set while streaming to a connected client.
-    parts: Option<mpsc::Sender<BodyChunk>>,
+    chunks: Option<mpsc::Sender<BodyChunk>>,
     /// The job's buffered standard output.
     output: TailBuffer,
     /// Tail of stdout and stderr combined.
@@ -121,7 +121,7 @@ impl ResponseWriter {
         let mut reply = Self {
             mode,
             head: Some(head),
-            parts: None,
+            chunks: None,
             output: TailBuffer::new(match mode {
                 ResponseMode::Result => RESULT_MAX,
                 // No cap needed: large output switches to streaming.
@@ -140,18 +140,18 @@ impl ResponseWriter {
                 "application/octet-stream"
             };
             let trailer = (TRAILER, HeaderValue::from_name(EXIT_CODE));
-            reply.stream(HeaderValue::from_static(kind), Some(trailer));
+            reply.start_streaming(HeaderValue::from_static(kind), Some(trailer));
         }
         reply
     }
 
     /// Sends the head of a streaming response.
-    fn stream(&mut self, kind: HeaderValue, more: Option<(HeaderName, HeaderValue)>) {
-        let (parts, body) = ResponseBody::parts();
+    fn start_streaming(&mut self, kind: HeaderValue, more: Option<(HeaderName, HeaderValue)>) {
+        let (chunks, body) = ResponseBody::channel();
         let mut response = Response::new(body);
         response.headers_mut().insert(CONTENT_TYPE, kind);
         response.headers_mut().extend(more);
-        self.parts = Some(parts);
+        self.chunks = Some(chunks);
         self.send_head(response);
     }
 
@@ -188,22 +188,22 @@ impl ResponseWriter {
         self.output.push(bytes);
         if self.mode != ResponseMode::Result && self.output.len() > BUFFERED_OUTPUT_MAX {
             let output = self.output.take();
-            self.stream(text_or_bytes(&output), None);
+            self.start_streaming(text_or_bytes(&output), None);
             self.send(output).await;
         }
     }
 
     async fn send(&mut self, bytes: Bytes) {
-        self.send_part(BodyChunk::Data(bytes)).await;
+        self.send_chunk(BodyChunk::Data(bytes)).await;
     }
 
-    async fn send_part(&mut self, part: BodyChunk) {
-        let Some(parts) = &self.parts else {
+    async fn send_chunk(&mut self, chunk: BodyChunk) {
+        let Some(chunks) = &self.chunks else {
             return;
         };
-        let sent = tokio::time::timeout(WRITE_STALL_TIMEOUT, parts.send(part)).await;
+        let sent = tokio::time::timeout(WRITE_STALL_TIMEOUT, chunks.send(chunk)).await;
         if !matches!(sent, Ok(Ok(()))) {
-            self.parts = None;
+            self.chunks = None;
         }
     }
 
@@ -226,7 +226,7 @@ impl ResponseWriter {
                 trailers.insert(EXIT_CODE, HeaderValue::from(u16::from(code)));
             }
             if code == 0 || !trailers.is_empty() {
-                self.send_part(BodyChunk::End(trailers)).await;
+                self.send_chunk(BodyChunk::End(trailers)).await;
             }
             return result.kept();
         }
