@@ -208,7 +208,11 @@ impl BlobStore {
             rustix::fs::syncfs(File::open(&new)?).map_err(io::Error::from)?;
             // Ignore a failed rename if a concurrent instance start has already unpacked the same
             // archive.
-            fs::rename(&new, &dir).or_else(|error| dir.exists().then_some(()).ok_or(error))?;
+            if let Err(error) = fs::rename(&new, &dir)
+                && !dir.exists()
+            {
+                return Err(error.into());
+            }
         }
 
         let content = std::path::absolute(dir.join(CONTENT_ENTRY))?;

@@ -404,12 +404,14 @@ fn check_root(root: &Path) -> io::Result<()> {
     let is_ours = found.is_dir()
         && found.uid() == rustix::process::geteuid().as_raw()
         && found.mode() & 0o066 == 0;
-    is_ours.then_some(()).ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            "insecure permissions: other users can access the directory; remove it so that maelstromd can recreate it",
-        )
-    })
+    if is_ours {
+        return Ok(());
+    }
+
+    Err(io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        "insecure permissions: other users can access the directory; remove it so that maelstromd can recreate it",
+    ))
 }
 
 #[cfg(test)]

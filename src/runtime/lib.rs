@@ -83,10 +83,9 @@ impl InstanceSpec {
                 }
                 Workload::Command(command) => commands.push(&mut command.argv),
             }
-            commands
-                .into_iter()
-                .flatten()
-                .for_each(|word| *word = with_settings(word, &cfg));
+            for word in commands.into_iter().flatten() {
+                *word = with_settings(word, &cfg);
+            }
         }
 
         Self {

@@ -62,12 +62,11 @@ pub(super) fn of_processes(pids: &[Pid]) -> Vec<SocketAddr> {
 /// # Errors
 /// The socket is inaccessible; this requires Linux 5.6 and ptrace permission.
 pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -> io::Result<()> {
-    let is_open = |listener: &Listener| {
-        listener.address.port() == port && listener.reached_at().ip().is_unspecified()
-    };
     let mut open: BTreeSet<u64> = listeners(None)
         .into_iter()
-        .filter(is_open)
+        .filter(|listener| {
+            listener.address.port() == port && listener.reached_at().ip().is_unspecified()
+        })
         .map(|listener| listener.inode)
         .collect();
     if open.is_empty() {

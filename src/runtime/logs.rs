@@ -409,7 +409,9 @@ impl LogStore {
     /// Flushes buffered lines. Called at shutdown.
     pub fn flush(&self) {
         let logs: Vec<Arc<Log>> = self.logs.lock().logs.values().cloned().collect();
-        logs.iter().for_each(|log| drop(log.stored()));
+        for log in &logs {
+            drop(log.stored());
+        }
     }
 
     /// Returns the named log, closing the least recently used log if too many are open.

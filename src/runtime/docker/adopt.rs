@@ -23,13 +23,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
     let mut exited = Vec::new();
     let mut running = BTreeSet::new();
     for listed in list(shared, &shared.owner).await? {
-        let label = |name: &str| {
-            listed
-                .labels
-                .as_ref()
-                .and_then(|labels| labels.get(name))
-                .cloned()
-        };
+        let label = |name: &str| listed.labels.as_ref()?.get(name).cloned();
         let Some(container) = listed.id.clone() else {
             continue;
         };

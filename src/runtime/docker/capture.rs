@@ -14,6 +14,7 @@ use maelstrom_base::id::InstanceId;
 use maelstrom_base::time::{Backoff, Wall};
 use maelstrom_io::disk::on_disk;
 
+use super::client::CallError;
 use super::instance::Instance;
 use super::retry::RetryBackoff;
 use super::{Shared, tty_logs};
@@ -171,7 +172,9 @@ pub(super) async fn follow(
     // Docker may date the end of a very short run before its start, so the times alone prove nothing.
     if position == LogCursors::default() && state.running == Some(true) && finished < started {
         // The output of earlier runs has expired.
-        position.0.iter_mut().for_each(|it| it.advance(finished));
+        for cursor in &mut position.0 {
+            cursor.advance(finished);
+        }
     }
 
     let has_tty = instance.has_tty.get().copied();
@@ -238,6 +241,19 @@ enum ReadOutcome {
     Unsupported(String),
 }
 
+impl ReadOutcome {
+    fn of(call: CallError) -> Self {
+        match call.status {
+            Some(404) => Self::Gone,
+            // Docker returns 409 while removing a container, and 5xx if the log driver
+            // cannot be read.
+            Some(409) => Self::Closed,
+            Some(_) => Self::Unsupported(call.message),
+            None => Self::Closed,
+        }
+    }
+}
+
 async fn read(
     shared: &Shared,
     id: &InstanceId,
@@ -290,15 +306,7 @@ async fn read(
             let output = match output {
                 Ok(output) => output,
                 Err(error) => {
-                    let call = shared.client.explain("logs", &error);
-                    end = Some(match call.status {
-                        Some(404) => ReadOutcome::Gone,
-                        // Docker returns 409 while removing a container, and 5xx if the log driver
-                        // cannot be read.
-                        Some(409) => ReadOutcome::Closed,
-                        Some(_) => ReadOutcome::Unsupported(call.message),
-                        None => ReadOutcome::Closed,
-                    });
+                    end = Some(ReadOutcome::of(shared.client.explain("logs", &error)));
                     break;
                 }
             };
@@ -311,19 +319,7 @@ async fn read(
             records.extend(reassembler.0.iter_mut().filter_map(Option::take));
         }
 
-        let mut lines = Vec::with_capacity(records.len());
-        for (at, stream, bytes) in records {
-            if duplicates.is_known(stream, at) {
-                continue;
-            }
-            position.0[index(stream)].advance(at);
-            lines.push(Line {
-                at,
-                instance: id.clone(),
-                stream,
-                text: String::from_utf8_lossy(&bytes).into_owned(),
-            });
-        }
+        let lines = new_lines(id, records, &mut duplicates, position);
         for (at, stream, _) in reassembler.0.iter().flatten() {
             position.0[index(*stream)].begin(*at);
         }
@@ -339,6 +335,29 @@ async fn read(
             return end;
         }
     }
+}
+
+/// Converts the records that are not stored yet to lines, and advances `position` past them.
+fn new_lines(
+    id: &InstanceId,
+    records: Vec<Record>,
+    duplicates: &mut DuplicateFilter,
+    position: &mut LogCursors,
+) -> Vec<Line> {
+    let mut lines = Vec::with_capacity(records.len());
+    for (at, stream, bytes) in records {
+        if duplicates.is_known(stream, at) {
+            continue;
+        }
+        position.0[index(stream)].advance(at);
+        lines.push(Line {
+            at,
+            instance: id.clone(),
+            stream,
+            text: String::from_utf8_lossy(&bytes).into_owned(),
+        });
+    }
+    lines
 }
 
 /// Parses a line's timestamp prefix, falling back to `last` because some drivers store none.

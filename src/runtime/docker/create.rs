@@ -143,6 +143,56 @@ pub(super) fn body(
         return Err(RuntimeError::new(Phase::Start, reason));
     }
 
+    let container = &image.container;
+    let mut host_config = build_host_config(component, image, default_driver);
+
+    // A temporary container runs next to the instance that has the ports.
+    if !spec.is_temporary() {
+        publish_ports(container, &mut host_config);
+    }
+
+    let mut exposed: BTreeSet<_> = host_config
+        .port_bindings
+        .iter()
+        .flat_map(|ports| ports.keys().cloned())
+        .collect();
+    // A project's own proxy finds the port of a container among those that it exposes.
+    if component.locality().is_direct() {
+        exposed.extend(component.declared_ports().map(|port| format!("{port}/tcp")));
+    }
+
+    let (hostname, domainname) = host_and_domain(spec, container);
+    Ok(ContainerCreateBody {
+        exposed_ports: (!exposed.is_empty()).then(|| exposed.into_iter().collect()),
+        image: Some(image.resolved_reference()),
+        cmd: Some(image.command.clone()).filter(|words| !words.is_empty()),
+        entrypoint: match &image.entrypoint[..] {
+            [] => None,
+            [word] if word.is_empty() => Some(Vec::new()),
+            words => Some(words.to_vec()),
+        },
+        user: container.user.clone(),
+        working_dir: container.cwd.clone(),
+        hostname,
+        domainname,
+        tty: container.tty.then_some(true),
+        open_stdin: container.stdin_open.then_some(true),
+        env: Some(env(spec, owner, port)),
+        labels: Some(labels(spec, owner, port).collect()),
+        // Defaults to the image's stop signal.
+        stop_signal: Some(component.stop.signal.clone()).filter(|signal| signal != STOP_SIGNAL),
+        host_config: Some(host_config),
+        networking_config: if spec.is_temporary() {
+            None
+        } else {
+            networking_config(component)
+        },
+        ..ContainerCreateBody::default()
+    })
+}
+
+/// The resource limits, container options and mounts of a component.
+fn build_host_config(component: &Component, image: &Image, default_driver: &str) -> HostConfig {
     let limit = component.memory_limit.map(signed);
     let mut host_config = HostConfig {
         memory: limit,
@@ -178,81 +228,49 @@ pub(super) fn body(
     {
         mount(volume, &mut host_config);
     }
-    let container = &image.container;
-    add_volume_drivers(container, &mut host_config);
+    add_volume_drivers(&image.container, &mut host_config);
+    host_config
+}
 
-    let (host, domain) = qualified_hostname(component)
+fn publish_ports(container: &ContainerOptions, host_config: &mut HostConfig) {
+    for mapping in &container.publish {
+        let protocol = if mapping.is_udp { "udp" } else { "tcp" };
+        let ports = host_config.port_bindings.get_or_insert_default();
+        let bindings = ports
+            .entry(format!("{}/{protocol}", mapping.container_port))
+            .or_default();
+        bindings.get_or_insert_default().push(PortBinding {
+            host_ip: mapping.address.map(|address| address.to_string()),
+            host_port: Some(mapping.host_port.to_string()),
+        });
+    }
+}
+
+/// The hostname and the domain name that Docker is given.
+fn host_and_domain(
+    spec: &InstanceSpec,
+    container: &ContainerOptions,
+) -> (Option<String>, Option<String>) {
+    // Docker rejects a hostname in the node's UTS namespace.
+    if container.uts.is_some() {
+        return (None, None);
+    }
+
+    let (host, domain) = qualified_hostname(&spec.component)
         .and_then(|name| name.split_once('.'))
         .unzip();
     let mut hostname = host.or(container.hostname.as_deref()).map(str::to_owned);
     // In /etc/hosts, it would hide the service from a command such as `psql -h db`.
-    hostname.take_if(|name| spec.is_temporary() && component.peer_names().contains_key(name));
+    hostname.take_if(|name| spec.is_temporary() && spec.component.peer_names().contains_key(name));
 
-    // A temporary container runs next to the instance that has the ports.
-    if !spec.is_temporary() {
-        for mapping in &container.publish {
-            let protocol = if mapping.is_udp { "udp" } else { "tcp" };
-            let ports = host_config.port_bindings.get_or_insert_default();
-            let bindings = ports
-                .entry(format!("{}/{protocol}", mapping.container_port))
-                .or_default();
-            bindings.get_or_insert_default().push(PortBinding {
-                host_ip: mapping.address.map(|address| address.to_string()),
-                host_port: Some(mapping.host_port.to_string()),
-            });
-        }
-    }
-
-    let mut exposed: BTreeSet<_> = host_config
-        .port_bindings
-        .iter()
-        .flat_map(|ports| ports.keys().cloned())
-        .collect();
-    // A project's own proxy finds the port of a container among those that it exposes.
-    if component.locality().is_direct() {
-        exposed.extend(component.declared_ports().map(|port| format!("{port}/tcp")));
-    }
-
-    Ok(ContainerCreateBody {
-        exposed_ports: (!exposed.is_empty()).then(|| exposed.into_iter().collect()),
-        image: Some(image.resolved_reference()),
-        cmd: Some(image.command.clone()).filter(|words| !words.is_empty()),
-        entrypoint: match &image.entrypoint[..] {
-            [] => None,
-            [word] if word.is_empty() => Some(Vec::new()),
-            words => Some(words.to_vec()),
-        },
-        user: container.user.clone(),
-        working_dir: container.cwd.clone(),
-        // Docker rejects a hostname in the node's UTS namespace.
-        hostname: if container.uts.is_none() {
-            hostname
-        } else {
-            None
-        },
-        domainname: if container.uts.is_none() {
-            container
-                .domainname
-                .as_deref()
-                .or(domain)
-                .map(str::to_owned)
-        } else {
-            None
-        },
-        tty: container.tty.then_some(true),
-        open_stdin: container.stdin_open.then_some(true),
-        env: Some(env(spec, owner, port)),
-        labels: Some(labels(spec, owner, port).collect()),
-        // Defaults to the image's stop signal.
-        stop_signal: Some(component.stop.signal.clone()).filter(|signal| signal != STOP_SIGNAL),
-        host_config: Some(host_config),
-        networking_config: if spec.is_temporary() {
-            None
-        } else {
-            networking_config(component)
-        },
-        ..ContainerCreateBody::default()
-    })
+    (
+        hostname,
+        container
+            .domainname
+            .as_deref()
+            .or(domain)
+            .map(str::to_owned),
+    )
 }
 
 /// Maps container options to a `HostConfig`. Unset options are omitted, except for the PID limit

@@ -235,7 +235,10 @@ pub(super) async fn own_exit(shared: &Shared, id: &InstanceId) -> Option<(String
     // The process exited by itself only if `die` is the sole event since its last start.
     let last_run = events.rev().take_while(|(action, _)| action != "start");
     let [(action, mut attributes)] = <[_; 1]>::try_from(last_run.collect::<Vec<_>>()).ok()?;
-    (action == "die").then_some(())?;
+    if action != "die" {
+        return None;
+    }
+
     let code = attributes.get("exitCode")?.parse().ok()?;
     Some((attributes.remove(LABEL_VERSION)?, code))
 }

@@ -48,10 +48,9 @@ pub(super) struct ImageMetadata {
 impl ImageMetadata {
     /// The port of `EXPOSE`, if there is exactly one.
     pub(super) fn port(&self) -> Option<u16> {
-        if self.ports.len() == 1 {
-            self.ports.first().copied()
-        } else {
-            None
+        match self.ports[..] {
+            [port] => Some(port),
+            _ => None,
         }
     }
 }
@@ -76,10 +75,9 @@ impl ImageCache {
         client: &Client,
         name: String,
     ) -> Result<ImageMetadata, CallError> {
-        let known = |cache: &BTreeMap<String, ImageMetadata>| cache.get(&name).cloned();
         // Tags are mutable, so images referenced by tag are inspected every time.
         let is_fixed = name.contains('@') || name.starts_with("sha256:");
-        if is_fixed && let Some(metadata) = known(&self.0.lock()) {
+        if is_fixed && let Some(metadata) = self.0.lock().get(&name).cloned() {
             return Ok(metadata);
         }
 

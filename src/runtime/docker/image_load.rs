@@ -78,8 +78,9 @@ pub(super) async fn load(
     if !error.unavailable {
         let store = blobs.store().clone();
         on_disk(move || {
-            all.iter()
-                .for_each(|digest| store.remove_if_damaged(*digest))
+            for digest in all {
+                store.remove_if_damaged(digest);
+            }
         })
         .await;
     }

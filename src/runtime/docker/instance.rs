@@ -208,12 +208,10 @@ impl ContainerTable {
     /// Reserves a host port for an instance. False if another live instance holds it.
     pub(super) fn claim_port(&self, instance: &Instance, port: u16) -> bool {
         let table = self.0.lock();
-        let others = table
+        let mut others = table
             .values()
             .filter(|other| other.id != instance.id && !other.is_ended());
-        let is_free = !others
-            .into_iter()
-            .any(|other| other.host_port.get() == Some(&port));
+        let is_free = !others.any(|other| other.host_port.get() == Some(&port));
         if is_free {
             // The port is set only once, by the task that starts or adopts the instance.
             _ = instance.host_port.set(port);

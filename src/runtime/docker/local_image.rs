@@ -13,7 +13,9 @@ pub(super) async fn find(client: &Client, image: &Image) -> Option<Image> {
     let kept = kept(image, digest)?.to_string();
     if client.inspect_image(&kept).await.is_err() {
         let named = client.inspect_image(&image.reference).await.ok()?;
-        named.id.filter(|id| id == digest)?;
+        if named.id? != digest {
+            return None;
+        }
         keep(client, image, digest, digest).await;
     }
 

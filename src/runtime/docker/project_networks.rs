@@ -54,7 +54,10 @@ impl NetworkOwner {
     /// `None` for a network that this cluster did not create.
     pub(super) fn read(network: &Network, shared: &Shared) -> Option<Self> {
         let labels = network.labels.as_ref()?;
-        (*labels.get(LABEL_CLUSTER)? == shared.owner.cluster.to_string()).then_some(())?;
+        if *labels.get(LABEL_CLUSTER)? != shared.owner.cluster.to_string() {
+            return None;
+        }
+
         Some(Self {
             node: labels.get(LABEL_NODE)?.parse().ok()?,
             project: labels.get(LABEL_PROJECT)?.parse().ok()?,

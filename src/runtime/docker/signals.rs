@@ -118,12 +118,11 @@ impl SignalDisposition {
 /// Whether a process is blocked in `rt_sigtimedwait`, as minimal init processes are. Returns `true`
 /// if its current system call cannot be read.
 fn waits_for_signals(pid: i32) -> bool {
-    let call = fs::read_to_string(format!("/proc/{pid}/syscall"));
-    let waits = |call: String| {
-        let number = call.split(' ').next().unwrap_or_default();
-        SIGWAIT_SYSCALLS.contains(&number)
+    let Ok(call) = fs::read_to_string(format!("/proc/{pid}/syscall")) else {
+        return true;
     };
-    call.map_or(true, waits)
+    let number = call.split(' ').next().unwrap_or_default();
+    SIGWAIT_SYSCALLS.contains(&number)
 }
 
 /// Whether a process is PID 1 of a nested namespace. Guards against mistaking a remote engine's PID

@@ -409,9 +409,47 @@ pub(super) async fn prepare(
         });
     }
 
-    _ = instance.image.set(metadata.clone());
     let is_supervised = spec.component.kind.is_supervised() && !spec.is_temporary();
     let port = listen_port(spec, &metadata, is_supervised);
+    record_image(shared, instance, &metadata, is_supervised);
+
+    let mut body = create::body(spec, &image, &shared.owner, &shared.log_driver, port)?;
+    let warnings = former_volumes::unmount_hiding(shared, &spec.component, &metadata, &mut body);
+    let warnings = warnings.await.map_err(|error| error.at(Phase::Start))?;
+    _ = instance.warnings.set(warnings);
+    add_files(shared, spec, &mut body, progress).await?;
+
+    if spec.component.network.as_deref() == Some(create::HOST)
+        && spec.component.kind != Kind::Worker
+        && !spec.is_temporary()
+    {
+        claim_port(shared, instance, port)?;
+    }
+
+    let endpoints = attach_networks(shared, spec, &image, &mut body)
+        .await
+        .map_err(|error| error.at(Phase::Start))?;
+
+    let mut plan = ContainerPlan {
+        body,
+        metadata,
+        image,
+        endpoints,
+        fetched,
+        port,
+    };
+    add_settings_and_supervisor(shared, spec, &mut plan, is_supervised)?;
+    Ok(plan)
+}
+
+/// Records what health checks, `exec` and the exit message need to know about an instance's image.
+fn record_image(
+    shared: &Shared,
+    instance: &Instance,
+    metadata: &ImageMetadata,
+    is_supervised: bool,
+) {
+    _ = instance.image.set(metadata.clone());
     if let Some(check) = metadata.check.clone()
         && !is_supervised
     {
@@ -428,44 +466,49 @@ pub(super) async fn prepare(
             .architectures
             .set((processor.clone(), shared.processor.to_owned()));
     }
+}
 
-    let mut body = create::body(spec, &image, &shared.owner, &shared.log_driver, port)?;
-    let warnings = former_volumes::unmount_hiding(shared, &spec.component, &metadata, &mut body);
-    let warnings = warnings.await.map_err(|error| error.at(Phase::Start))?;
-    _ = instance.warnings.set(warnings);
-    add_files(shared, spec, &mut body, progress).await?;
-
-    if spec.component.network.as_deref() == Some(create::HOST)
-        && spec.component.kind != Kind::Worker
-        && !spec.is_temporary()
-    {
-        claim_port(shared, instance, port)?;
-    }
-
-    let endpoints = Endpoints::prepare(shared, spec, &mut body)
-        .await
-        .map_err(|error| error.at(Phase::Start))?;
+/// Puts a container on its project's networks, or on the node's own if its definition names none.
+async fn attach_networks(
+    shared: &Shared,
+    spec: &InstanceSpec,
+    image: &Image,
+    body: &mut ContainerCreateBody,
+) -> Result<Endpoints, CallError> {
+    let endpoints = Endpoints::prepare(shared, spec, body).await?;
     if spec.component.network.is_none() && endpoints.subnets.is_empty() {
         let network = shared
             .network
             .name(&shared.client, image.container.internal)
-            .await
-            .map_err(|error| error.at(Phase::Start))?;
+            .await?;
         body.host_config.get_or_insert_default().network_mode = network;
     }
+    Ok(endpoints)
+}
+
+/// Writes and mounts an instance's settings and service mesh files, and wraps its command in the
+/// supervisor if it needs one.
+fn add_settings_and_supervisor(
+    shared: &Shared,
+    spec: &InstanceSpec,
+    plan: &mut ContainerPlan,
+    is_supervised: bool,
+) -> Result<(), RuntimeError> {
+    let port = plan.port;
+    let body = &mut plan.body;
 
     let own_ports = match spec.component.kind {
-        Kind::Service => [&metadata.ports[..], &[port]].concat(),
+        Kind::Service => [&plan.metadata.ports[..], &[port]].concat(),
         Kind::Job | Kind::Function => vec![port],
         Kind::Worker => Vec::new(),
     };
-    let mut settings_files = write_instance_files(shared, spec, &own_ports, &endpoints)?;
+    let mut settings_files = write_instance_files(shared, spec, &own_ports, &plan.endpoints)?;
     // A container without dependencies also runs where the supervisor is unavailable.
     settings_files
         .calls
         .take_if(|_| spec.component.uses.is_empty() && find_supervisor(shared, spec).is_err());
-    create::add_settings(&mut body, &settings_files);
-    let mesh_config = create::add_mesh_names(&mut body, spec, &settings_files, port);
+    create::add_settings(body, &settings_files);
+    let mesh_config = create::add_mesh_names(body, spec, &settings_files, port);
 
     if is_supervised || mesh_config.is_some() {
         let binary = find_supervisor(shared, spec)?;
@@ -481,27 +524,19 @@ pub(super) async fn prepare(
             is_metadata_blocked: is_on_own_bridge && shared.network.blocks_metadata(),
         };
         create::add_supervisor(
-            &mut body,
+            body,
             &binary,
             spec,
-            &metadata,
+            &plan.metadata,
             launch_options,
             mesh_config,
         );
     }
 
     if let Ok(binary) = find_supervisor(shared, spec) {
-        create::add_exec_supervisor(&mut body, &binary);
+        create::add_exec_supervisor(body, &binary);
     }
-
-    Ok(ContainerPlan {
-        body,
-        metadata,
-        image,
-        endpoints,
-        fetched,
-        port,
-    })
+    Ok(())
 }
 
 /// The port on which an instance is expected to listen.

@@ -361,10 +361,10 @@ impl Search {
             return;
         }
 
-        let is_selected =
-            |line: &RawLine<'_>| line.at >= floor && self.selection.matches_line(line);
-        let lines: Vec<RawLine<'_>> = segments::decode(text).filter(is_selected).collect();
         let selection = &self.selection;
+        let lines: Vec<RawLine<'_>> = segments::decode(text)
+            .filter(|line| line.at >= floor && selection.matches_line(line))
+            .collect();
         for line in lines.iter().rev() {
             if self.is_complete(scan) {
                 break;

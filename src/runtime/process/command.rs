@@ -122,19 +122,7 @@ pub(super) fn build(
     let program = program(name, &search_path(component), &cwd)?;
 
     let is_supervised = component.kind.is_supervised();
-    let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
-    let hosts = if has_hosts {
-        settings_files
-            .calls
-            .as_ref()
-            .map(|(_, dir)| dir.join(HOSTS))
-    } else {
-        None
-    };
-    let mesh_config = settings_files.calls.as_ref().map(|(names, dir)| {
-        let dir = (role == CommandRole::Instance).then_some(dir.as_path());
-        supervisor::calls(names, dir, hosts.as_deref())
-    });
+    let mesh_config = mesh_config(component, settings_files, role);
 
     let mut command = if is_supervised || mesh_config.is_some() {
         let mut command = Command::new(supervisor::host_binary());
@@ -149,15 +137,9 @@ pub(super) fn build(
         .args(arguments)
         .current_dir(cwd)
         .stdin(Stdio::null())
-        .process_group(0)
-        .env_clear()
-        .envs(user::variables().iter().cloned());
+        .process_group(0);
 
-    for name in INHERITED_ENV_VARS {
-        if let Some(value) = std::env::var_os(name) {
-            command.env(name, value);
-        }
-    }
+    reset_environment(&mut command);
     // Use a per-instance PID file; Rails and others refuse to start if they share one.
     command.env("PIDFILE", home.pid_file());
     command.envs(spec.variables());
@@ -196,6 +178,30 @@ pub(super) fn build(
         .env("MAELSTROM_NODE_ID", owner.node.to_string())
         .env("MAELSTROM_CLUSTER_ID", owner.cluster.to_string());
     Ok(command)
+}
+
+/// The supervisor's service mesh configuration, if the instance has mesh names.
+fn mesh_config(
+    component: &Component,
+    settings_files: &SettingsFiles,
+    role: CommandRole,
+) -> Option<serde_json::Value> {
+    let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
+    let (names, dir) = settings_files.calls.as_ref()?;
+
+    let hosts = has_hosts.then(|| dir.join(HOSTS));
+    let dir = (role == CommandRole::Instance).then_some(dir.as_path());
+    Some(supervisor::calls(names, dir, hosts.as_deref()))
+}
+
+/// Replaces the daemon's environment with the few variables that an instance may inherit.
+fn reset_environment(command: &mut Command) {
+    command.env_clear().envs(user::variables().iter().cloned());
+    for name in INHERITED_ENV_VARS {
+        if let Some(value) = std::env::var_os(name) {
+            command.env(name, value);
+        }
+    }
 }
 
 fn working_directory(

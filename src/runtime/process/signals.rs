@@ -72,11 +72,14 @@ impl Inner {
             }
         });
 
-        let result = stopped.await.map_err(io::Error::from);
-        result.or_else(|error| {
+        if let Err(elapsed) = stopped.await {
             self.set_frozen(id, false)?;
-            Err(RuntimeError::new(Phase::Ready, error.to_string()))
-        })
+            return Err(RuntimeError::new(
+                Phase::Ready,
+                io::Error::from(elapsed).to_string(),
+            ));
+        }
+        Ok(())
     }
 
     pub(super) fn set_frozen(&self, id: &InstanceId, frozen: bool) -> Result<(), RuntimeError> {

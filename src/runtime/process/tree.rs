@@ -42,9 +42,9 @@ pub(super) fn is_stopped(pid: Pid) -> bool {
 /// Returns the resource usage of `pids`, counting shared memory once.
 pub(super) fn usage(pids: &[i32]) -> ResourceUsage {
     let ticks = pids.iter().filter_map(|pid| stat(*pid));
-    let total =
-        |stat: Stat| (stat.utime + stat.stime).saturating_add_signed(stat.cutime + stat.cstime);
-    let ticks: u64 = ticks.map(total).sum();
+    let ticks: u64 = ticks
+        .map(|stat| (stat.utime + stat.stime).saturating_add_signed(stat.cutime + stat.cstime))
+        .sum();
     let memory = pids.iter().filter_map(|pid| proportional_memory(*pid));
     ResourceUsage {
         // `USER_HZ` is 100 on all supported systems.

@@ -150,6 +150,57 @@ impl Comparison {
         })
     }
 
+    /// Updates `paths` in the volume from the seed that was extracted to `scratch`.
+    fn write(
+        &self,
+        paths: &BTreeSet<OsString>,
+        scratch: &Path,
+        volume: &Path,
+    ) -> Result<(), CopyError> {
+        // A rollback could not tell half a merge from the writes of a container, so finish it.
+        let uncanceled = CancellationToken::new();
+        let mut extracted = Tree::open(scratch)?;
+        let mut writer = Writer::open(volume, &uncanceled)?;
+        writer.use_reserve();
+
+        let failed = |path: &OsString, error| CopyError::at(Path::new(path), error);
+        // Check every path first, so that a concurrent write is found before anything has changed.
+        for path in paths {
+            self.pin_unchanged(path, &mut writer.tree)
+                .map_err(|error| failed(path, error))?;
+        }
+
+        // Children sort after their directory, and must be removed before it.
+        for path in paths.iter().rev() {
+            self.remove(path, &mut writer.tree)
+                .map_err(|error| failed(path, error))?;
+        }
+
+        for (path, &Entry { owner, mode, .. }) in &self.local.entries {
+            if paths.contains(path) {
+                self.install(path, &mut extracted, &mut writer)
+                    .map_err(|error| failed(path, error))?;
+            }
+
+            // If Docker has created the volume, its root does not have the local owner yet.
+            let is_new_root =
+                path.is_empty() && self.base.entries.is_empty() && self.live.is_empty();
+            if (is_new_root || self.merge.permissions.contains(path))
+                && let Some(inode) = if_present(writer.tree.pin(Path::new(path)))?
+            {
+                writer.set_attributes(
+                    &inode,
+                    &Attributes {
+                        owner,
+                        mode,
+                        ..inode.attributes()?
+                    },
+                )?;
+            }
+        }
+        Ok(())
+    }
+
     /// Removes an entry that is deleted, or that a rename cannot replace.
     fn remove(&self, path: &OsStr, volume: &mut Tree) -> io::Result<()> {
         let is_dir = self.live.is_directory(path);
@@ -334,47 +385,7 @@ pub(crate) fn apply(
     let flush = || io::Result::Ok(fs::syncfs(File::open(volume)?)?);
     flush()?;
 
-    // A rollback could not tell half a merge from the writes of a container, so finish it.
-    let uncanceled = CancellationToken::new();
-    let mut extracted = Tree::open(scratch)?;
-    let mut writer = Writer::open(volume, &uncanceled)?;
-    writer.use_reserve();
-
-    let failed = |path: &OsString, error| CopyError::at(Path::new(path), error);
-    for path in &paths {
-        found
-            .pin_unchanged(path, &mut writer.tree)
-            .map_err(|error| failed(path, error))?;
-    }
-
-    for path in paths.iter().rev() {
-        found
-            .remove(path, &mut writer.tree)
-            .map_err(|error| failed(path, error))?;
-    }
-
-    for (path, &Entry { owner, mode, .. }) in &local.entries {
-        if paths.contains(path) {
-            found
-                .install(path, &mut extracted, &mut writer)
-                .map_err(|error| failed(path, error))?;
-        }
-
-        // If Docker has created the volume, its root does not have the local owner yet.
-        let is_new_root = path.is_empty() && base.entries.is_empty() && live.is_empty();
-        if (is_new_root || merge.permissions.contains(path))
-            && let Some(inode) = if_present(writer.tree.pin(Path::new(path)))?
-        {
-            writer.set_attributes(
-                &inode,
-                &Attributes {
-                    owner,
-                    mode,
-                    ..inode.attributes()?
-                },
-            )?;
-        }
-    }
+    found.write(&paths, scratch, volume)?;
 
     let entry: Journal = (recorded(volume, BASE), seed.index, paths);
     std::fs::write(journal, wire::encode(&entry).map_err(io::Error::other)?)?;
