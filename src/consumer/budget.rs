@@ -163,8 +163,9 @@ mod tests {
     fn limits_never_exceed_total() {
         let mut rng = maelstrom_base::rng::Rng::from_seed(4);
         for _ in 0..10_000 {
-            let total = usize::try_from(rng.below(60)).expect("small");
-            let mut some = |bound| usize::try_from(rng.below(bound)).expect("small");
+            let total = usize::try_from(rng.below(60)).expect("the number is in range");
+            let mut some =
+                |bound| usize::try_from(rng.below(bound)).expect("the number is in range");
             let queues: Vec<QueueUsage> = (0..some(6) + 1)
                 .map(|_| queue(some(9), some(9), some(2) == 0))
                 .collect();

@@ -218,7 +218,7 @@ pub struct Consumer {
     is_releasing: bool,
     held: BTreeMap<u64, HeldMessage>,
     ids: BTreeMap<String, u64>,
-    lines: WaitingMessages,
+    waiting: WaitingMessages,
     deliveries: BTreeMap<u64, Vec<u64>>,
     ends: BTreeSet<(Mono, u64)>,
     extensions: BTreeSet<(Mono, u64)>,
@@ -236,7 +236,7 @@ impl Consumer {
     /// Creates a consumer, which stays idle until [`Consumer::set_limit`] is called.
     pub(crate) fn new(options: Options, rng: Rng) -> Self {
         Self {
-            lines: WaitingMessages::new(options.fifo),
+            waiting: WaitingMessages::new(options.fifo),
             // FIFO deletes do not linger, since a group's next message cannot start until the
             // previous one is deleted.
             deletes: Outbox::new(if options.fifo { Duration::ZERO } else { LINGER }),
@@ -520,11 +520,11 @@ impl Consumer {
     }
 
     /// Whether another poller of this queue would help.
-    fn need(&self, now: Mono) -> ScalingHint {
-        self.polls.need(now)
+    fn scaling_hint(&self, now: Mono) -> ScalingHint {
+        self.polls.scaling_hint(now)
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
@@ -547,9 +547,9 @@ impl Consumer {
     /// group, however many of its messages wait, because they cannot run side by side.
     fn active(&self) -> usize {
         if self.options.fifo {
-            self.lines.groups() * self.batch()
+            self.waiting.groups() * self.batch()
         } else {
-            self.deliveries.len() * self.batch() + self.lines.len()
+            self.deliveries.len() * self.batch() + self.waiting.len()
         }
     }
 
@@ -603,9 +603,9 @@ impl Consumer {
     }
 
     fn add_new(&mut self, now: Mono, ends: Mono, message: Arc<Message>) {
-        let key = self.number();
+        let key = self.next_id();
         self.ids.insert(message.id.clone(), key);
-        self.lines.push(key, message.group.as_ref());
+        self.waiting.push(key, message.group.as_ref());
 
         let receipt = Arc::clone(&message.receipt);
         let held = HeldMessage {
@@ -639,12 +639,12 @@ impl Consumer {
                         held.message.receives >= ISOLATION_THRESHOLD
                     })
             };
-            let keys = self.lines.next(self.batch(), is_alone);
+            let keys = self.waiting.next(self.batch(), is_alone);
             if keys.is_empty() {
                 return;
             }
 
-            let delivery = self.number();
+            let delivery = self.next_id();
             let mut messages = Vec::with_capacity(keys.len());
             for key in &keys {
                 if let Some(held) = self.held.get_mut(key) {
@@ -674,12 +674,12 @@ impl Consumer {
         if self.options.fifo
             || self.is_stopping
             || self.options.window.is_zero()
-            || self.lines.len() >= self.batch()
+            || self.waiting.len() >= self.batch()
             || self.deliveries.len() >= self.limit
         {
             return None;
         }
-        let held = self.held.get(&self.lines.first()?)?;
+        let held = self.held.get(&self.waiting.first()?)?;
         Some(held.since.after(self.options.window))
     }
 
@@ -687,7 +687,7 @@ impl Consumer {
     /// kept, because releasing them would raise their receive count without a delivery.
     fn release_waiting(&mut self, now: Mono) {
         if self.is_releasing {
-            for key in self.lines.take_all() {
+            for key in self.waiting.take_all() {
                 self.settle(now, key, MessageState::Releasing(Duration::ZERO));
             }
         }
@@ -718,7 +718,7 @@ impl Consumer {
                 }
                 // Preserve FIFO order by also releasing the group's later messages, last first. SQS
                 // withholds the group until the current message is visible again.
-                for later in self.lines.take_group(group.as_ref()) {
+                for later in self.waiting.take_group(group.as_ref()) {
                     self.settle(now, later, MessageState::Releasing(Duration::ZERO));
                 }
                 self.releases.push(now, key);
@@ -734,7 +734,7 @@ impl Consumer {
         };
         held.state = MessageState::Waiting;
         let group = held.message.group.clone();
-        self.lines.push_front(key, group.as_ref());
+        self.waiting.push_front(key, group.as_ref());
     }
 
     fn forget(&mut self, key: u64) {
@@ -751,14 +751,14 @@ impl Consumer {
         }
 
         if held.state == MessageState::Waiting {
-            self.lines.remove(key, held.message.group.as_ref());
+            self.waiting.remove(key, held.message.group.as_ref());
         } else {
-            self.lines.ended(held.message.group.as_ref());
+            self.waiting.ended(held.message.group.as_ref());
         }
     }
 
     fn deleted(&mut self, now: Mono, key: u64, result: EntryResult) {
-        let again = match self.held.get_mut(&key) {
+        let held = match self.held.get_mut(&key) {
             Some(held) if held.state == MessageState::Handled => held,
             _ => return,
         };
@@ -770,22 +770,22 @@ impl Consumer {
             }
             EntryResult::Gone => self.give_up(now, key),
             EntryResult::Failed => {
-                let at = now.after(backoff::call_delay(again.tries, &mut self.rng));
-                again.tries += 1;
+                let at = now.after(backoff::call_delay(held.tries, &mut self.rng));
+                held.tries += 1;
                 self.deletes.push_alone(at, key);
             }
         }
     }
 
     fn released(&mut self, now: Mono, key: u64, result: EntryResult) {
-        let again = match self.held.get_mut(&key) {
+        let held = match self.held.get_mut(&key) {
             Some(held) if matches!(held.state, MessageState::Releasing(_)) => held,
             _ => return,
         };
 
-        if result == EntryResult::Failed && again.tries < RELEASE_TRIES {
-            let at = now.after(backoff::call_delay(again.tries, &mut self.rng));
-            again.tries += 1;
+        if result == EntryResult::Failed && held.tries < RELEASE_TRIES {
+            let at = now.after(backoff::call_delay(held.tries, &mut self.rng));
+            held.tries += 1;
             self.releases.push_alone(at, key);
             return;
         }
@@ -872,10 +872,10 @@ impl Consumer {
     }
 
     fn call(&mut self, call: PendingCall) -> u64 {
-        let number = self.number();
-        self.calls.insert(number, call);
+        let id = self.next_id();
+        self.calls.insert(id, call);
         self.counters.calls += 1;
-        number
+        id
     }
 
     /// Whether receiving is suspended.
@@ -896,7 +896,7 @@ impl Consumer {
                 return;
             };
 
-            let call = self.number();
+            let call = self.next_id();
             let (max, wait, attempt) = self.polls.begin(now, call, poll);
             self.counters.calls += 1;
             self.effects.push_back(Effect::Receive {

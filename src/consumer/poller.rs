@@ -120,7 +120,7 @@ pub struct Poller {
     index: u32,
     partitions: u32,
     /// The partition count last requested by this poller, and when.
-    wanted: (u32, Mono),
+    requested_partitions: (u32, Mono),
     queues: BTreeMap<String, PolledQueue>,
     throttle: Throttle,
     /// Whether a queue is starved of concurrency.
@@ -147,7 +147,7 @@ impl Poller {
             capacity: u32::MAX,
             index,
             partitions,
-            wanted: (1, now),
+            requested_partitions: (1, now),
             queues: BTreeMap::new(),
             is_starved: false,
             is_stopping: false,
@@ -492,24 +492,24 @@ impl Poller {
 
     /// Scales the partition count by one step. Only partition 0 does this.
     fn count_partitions(&mut self, now: Mono) {
-        let (before, since) = self.wanted;
+        let (before, since) = self.requested_partitions;
         if self.index != 0 || now.since(since) < CHANGE_INTERVAL {
             return;
         }
 
         let concurrency = self.settings.concurrency.get().min(self.capacity);
         let most = (concurrency / CONCURRENCY_MIN).clamp(1, POLLERS_MAX);
-        let needs = || self.queues().map(|queue| queue.consumer.need(now));
-        let wanted = if needs().any(|need| need == ScalingHint::More) {
+        let hints = || self.queues().map(|queue| queue.consumer.scaling_hint(now));
+        let wanted = if hints().any(|hint| hint == ScalingHint::More) {
             (self.partitions + 1).min(most)
-        } else if needs().all(|need| need == ScalingHint::Fewer) {
+        } else if hints().all(|hint| hint == ScalingHint::Fewer) {
             self.partitions.saturating_sub(1).max(1)
         } else {
             self.partitions.min(most)
         };
 
         if wanted != before {
-            self.wanted = (wanted, now);
+            self.requested_partitions = (wanted, now);
             self.outputs.push_back(Output::Partitions(wanted));
         }
     }

@@ -52,7 +52,7 @@ pub(super) struct ReceiveRequest {
     max: usize,
     wait: Duration,
     /// The receive attempt ID (the ID of the first call) and the retry count.
-    again: Option<(u64, u32)>,
+    attempt: Option<(u64, u32)>,
 }
 
 #[derive(Debug)]
@@ -156,7 +156,7 @@ impl ReceiveScheduler {
         Some(ReceiveRequest {
             max,
             wait,
-            again: None,
+            attempt: None,
         })
     }
 
@@ -169,11 +169,11 @@ impl ReceiveScheduler {
         poll: ReceiveRequest,
     ) -> (usize, Duration, u64) {
         self.last = now;
-        let attempt = poll.again.map_or(call, |(attempt, _)| attempt);
+        let attempt = poll.attempt.map_or(call, |(attempt, _)| attempt);
         self.in_progress.insert(
             call,
             ReceiveRequest {
-                again: Some((attempt, poll.again.map_or(0, |(_, tries)| tries))),
+                attempt: Some((attempt, poll.attempt.map_or(0, |(_, tries)| tries))),
                 ..poll
             },
         );
@@ -204,15 +204,15 @@ impl ReceiveScheduler {
         } else {
             BATCH_ENTRIES_MAX
         };
-        let is_at_most = self.parallel >= CONCURRENT_RECEIVES_MAX.min(limit.div_ceil(each));
+        let is_at_max_parallel = self.parallel >= CONCURRENT_RECEIVES_MAX.min(limit.div_ceil(each));
         if self.was_full {
-            let has_spare = is_at_most && free >= BATCH_ENTRIES_MAX;
+            let has_spare = is_at_max_parallel && free >= BATCH_ENTRIES_MAX;
             self.full_since = if has_spare {
                 self.full_since.or(Some(now))
             } else {
                 None
             };
-            self.parallel += usize::from(!is_at_most);
+            self.parallel += usize::from(!is_at_max_parallel);
         } else {
             self.full_since = None;
             if count * 2 < poll.max {
@@ -232,10 +232,10 @@ impl ReceiveScheduler {
         self.was_full = false;
         self.full_since = None;
 
-        let (attempt, tries) = poll.again.unwrap_or((call, 0));
+        let (attempt, tries) = poll.attempt.unwrap_or((call, 0));
         if self.fifo && (error == ReceiveError::NoResponse || tries > 0) && tries < REPEATS_MAX {
             self.lost.push(ReceiveRequest {
-                again: Some((attempt, tries + 1)),
+                attempt: Some((attempt, tries + 1)),
                 ..poll
             });
         }
@@ -246,7 +246,7 @@ impl ReceiveScheduler {
             .or_else(|| Some(self.lingers?.after(LINGER)))
     }
 
-    pub(super) fn need(&self, now: Mono) -> ScalingHint {
+    pub(super) fn scaling_hint(&self, now: Mono) -> ScalingHint {
         match self.full_since {
             Some(since) if now.since(since) >= SCALE_OUT_DELAY => ScalingHint::More,
             None if self.was_empty => ScalingHint::Fewer,

@@ -123,7 +123,7 @@ fn an_idle_queue_has_one_long_poll_for_as_many_messages_as_could_start() {
     assert_eq!(drain(&mut consumer), []);
     consumer.handle_received(at(20_000), 1, Ok(vec![]));
     assert_eq!(receives(&drain(&mut consumer)).len(), 1);
-    assert_eq!(consumer.need(at(20_000)), ScalingHint::Fewer);
+    assert_eq!(consumer.scaling_hint(at(20_000)), ScalingHint::Fewer);
 }
 
 #[test]
@@ -489,7 +489,11 @@ fn a_rejected_message_is_deleted_only_after_it_went_to_the_dead_letter_queue() {
             .iter()
             .any(|effect| matches!(effect, Effect::Delete { .. }))
     );
-    consumer.handle_called(at(2), call.expect("buried"), &[EntryResult::Done]);
+    consumer.handle_called(
+        at(2),
+        call.expect("a dead-letter call"),
+        &[EntryResult::Done],
+    );
     consumer.handle_tick(at(200));
     assert!(
         drain(&mut consumer)
@@ -753,7 +757,8 @@ impl Simulation {
                 wait,
                 attempt,
             } => {
-                let until = self.now + u64::try_from(wait.as_millis()).expect("small");
+                let until =
+                    self.now + u64::try_from(wait.as_millis()).expect("the number is in range");
                 self.push(
                     latency,
                     SimulationEvent::Receive {
@@ -801,14 +806,20 @@ impl Simulation {
             );
         }
         if self.fifo {
-            let group = self.stored[usize::try_from(ids[0]).expect("small")].group;
-            let same = |id: &u64| self.stored[usize::try_from(*id).expect("small")].group == group;
+            let group = self.stored[usize::try_from(ids[0]).expect("the number is in range")].group;
+            let same = |id: &u64| {
+                self.stored[usize::try_from(*id).expect("the number is in range")].group == group
+            };
             assert!(
                 !self.running.values().flatten().any(same),
                 "two of a group at once"
             );
             let open: Vec<u64> = (0..self.stored.len() as u64)
-                .filter(|id| same(id) && !self.stored[usize::try_from(*id).expect("small")].deleted)
+                .filter(|id| {
+                    same(id)
+                        && !self.stored[usize::try_from(*id).expect("the number is in range")]
+                            .deleted
+                })
                 .take(ids.len())
                 .collect();
             assert_eq!(open, ids, "out of order in its group");
@@ -828,7 +839,7 @@ impl Simulation {
             self.rng.below(50)
         };
         for id in &ids {
-            self.stored[usize::try_from(*id).expect("small")].given += 1;
+            self.stored[usize::try_from(*id).expect("the number is in range")].given += 1;
         }
         self.running.insert(delivery, ids);
         self.push(length, SimulationEvent::Delivered { delivery, outcome });
@@ -859,7 +870,8 @@ impl Simulation {
         let now = self.now;
         match self.by_receipt(receipt) {
             Some(stored) if stored.visible > now => {
-                stored.visible = now + u64::try_from(after.as_millis()).expect("small");
+                stored.visible =
+                    now + u64::try_from(after.as_millis()).expect("the number is in range");
                 EntryResult::Done
             }
             _ => EntryResult::Gone,
@@ -946,7 +958,8 @@ impl Simulation {
                         .take_while(|id| !self.fifo || report.is_good(&id.to_string()))
                     {
                         let is_good = report.is_good(&id.to_string());
-                        self.stored[usize::try_from(*id).expect("small")].handled |= is_good;
+                        self.stored[usize::try_from(*id).expect("the number is in range")]
+                            .handled |= is_good;
                     }
                 }
                 if let Outcome::Busy(_) | Outcome::Unserved = outcome {
@@ -1001,9 +1014,9 @@ fn simulation(seed: u64, fifo: bool) {
     let batch = if rng.below(2) == 0 {
         1
     } else {
-        1 + usize::try_from(rng.below(10)).expect("small")
+        1 + usize::try_from(rng.below(10)).expect("the number is in range")
     };
-    let limit = batch + usize::try_from(rng.below(30)).expect("small");
+    let limit = batch + usize::try_from(rng.below(30)).expect("the number is in range");
     let groups = 1 + rng.below(8);
     let stored = (0..count)
         .map(|_| SimulatedMessage {
@@ -1019,7 +1032,7 @@ fn simulation(seed: u64, fifo: bool) {
         now: 0,
         fifo,
         limit,
-        faults: [0, 5, 30][usize::try_from(seed % 3).expect("small")],
+        faults: [0, 5, 30][usize::try_from(seed % 3).expect("the number is in range")],
         stored: stored.collect(),
         attempts: BTreeMap::new(),
         events: BTreeMap::new(),

@@ -75,7 +75,7 @@ impl Consumer {
 
         if is_loss {
             self.counters.lease_lost += 1;
-            for later in self.lines.take_group(message.group.as_ref()) {
+            for later in self.waiting.take_group(message.group.as_ref()) {
                 self.settle(now, later, MessageState::Releasing(Duration::ZERO));
             }
             self.effects.push_back(Effect::Lost(message));

@@ -193,64 +193,64 @@ mod tests {
     use super::*;
 
     fn fifo(messages: &[(u64, &str)]) -> WaitingMessages {
-        let mut lines = WaitingMessages::new(true);
+        let mut waiting = WaitingMessages::new(true);
         for (key, group) in messages {
-            lines.push(*key, Some(&Arc::from(*group)));
+            waiting.push(*key, Some(&Arc::from(*group)));
         }
-        lines
+        waiting
     }
 
     #[test]
     fn busy_group_blocks_only_itself() {
-        let mut lines = fifo(&[(1, "a"), (2, "a"), (3, "b")]);
-        assert_eq!(lines.next(1, |_| false), [1]);
-        assert_eq!(lines.next(1, |_| false), [3]);
-        assert!(lines.next(1, |_| false).is_empty());
-        lines.ended(Some(&Arc::from("a")));
-        assert_eq!(lines.next(1, |_| false), [2]);
-        assert_eq!(lines.len(), 0);
-        lines.push(5, Some(&Arc::from("b")));
+        let mut waiting = fifo(&[(1, "a"), (2, "a"), (3, "b")]);
+        assert_eq!(waiting.next(1, |_| false), [1]);
+        assert_eq!(waiting.next(1, |_| false), [3]);
+        assert!(waiting.next(1, |_| false).is_empty());
+        waiting.ended(Some(&Arc::from("a")));
+        assert_eq!(waiting.next(1, |_| false), [2]);
+        assert_eq!(waiting.len(), 0);
+        waiting.push(5, Some(&Arc::from("b")));
         assert!(
-            lines.next(1, |_| false).is_empty(),
+            waiting.next(1, |_| false).is_empty(),
             "one of its group is under way, though nothing waited behind it"
         );
-        lines.remove(5, Some(&Arc::from("b")));
-        lines.ended(Some(&Arc::from("a")));
-        lines.ended(Some(&Arc::from("b")));
+        waiting.remove(5, Some(&Arc::from("b")));
+        waiting.ended(Some(&Arc::from("a")));
+        waiting.ended(Some(&Arc::from("b")));
         assert!(
-            lines.groups.is_empty(),
+            waiting.groups.is_empty(),
             "a group that is done with is forgotten"
         );
     }
 
     #[test]
     fn group_drains_tail_first_and_stays_blocked_until_released() {
-        let mut lines = fifo(&[(1, "a"), (2, "a"), (3, "a")]);
-        assert_eq!(lines.next(1, |_| false), [1]);
-        assert_eq!(lines.take_group(Some(&Arc::from("a"))), [3, 2]);
-        lines.push(4, Some(&Arc::from("a")));
+        let mut waiting = fifo(&[(1, "a"), (2, "a"), (3, "a")]);
+        assert_eq!(waiting.next(1, |_| false), [1]);
+        assert_eq!(waiting.take_group(Some(&Arc::from("a"))), [3, 2]);
+        waiting.push(4, Some(&Arc::from("a")));
         for _ in 0..3 {
-            assert!(lines.next(1, |_| false).is_empty());
-            lines.ended(Some(&Arc::from("a")));
+            assert!(waiting.next(1, |_| false).is_empty());
+            waiting.ended(Some(&Arc::from("a")));
         }
-        assert_eq!(lines.next(1, |_| false), [4]);
+        assert_eq!(waiting.next(1, |_| false), [4]);
     }
 
     #[test]
     fn a_suspect_message_is_delivered_alone() {
-        let mut lines = WaitingMessages::new(false);
-        (1..=5).for_each(|key| lines.push(key, None));
+        let mut waiting = WaitingMessages::new(false);
+        (1..=5).for_each(|key| waiting.push(key, None));
         let alone = |key| key == 3;
-        assert_eq!(lines.next(10, alone), [1, 2]);
-        assert_eq!(lines.next(10, alone), [3]);
-        assert_eq!(lines.next(10, alone), [4, 5]);
+        assert_eq!(waiting.next(10, alone), [1, 2]);
+        assert_eq!(waiting.next(10, alone), [3]);
+        assert_eq!(waiting.next(10, alone), [4, 5]);
     }
 
     #[test]
     fn an_unhandled_message_returns_to_the_front() {
-        let mut lines = fifo(&[(1, "a"), (2, "a")]);
-        assert_eq!(lines.next(1, |_| false), [1]);
-        lines.push_front(1, Some(&Arc::from("a")));
-        assert_eq!(lines.next(2, |_| false), [1, 2]);
+        let mut waiting = fifo(&[(1, "a"), (2, "a")]);
+        assert_eq!(waiting.next(1, |_| false), [1]);
+        waiting.push_front(1, Some(&Arc::from("a")));
+        assert_eq!(waiting.next(2, |_| false), [1, 2]);
     }
 }

@@ -202,7 +202,7 @@ mod tests {
         let end = spawn("doomed", async { panic!("as planned") }).await;
 
         assert!(end.expect_err("it panicked").is_panic());
-        let text = String::from_utf8(lines.0.lock().clone()).expect("text");
+        let text = String::from_utf8(lines.0.lock().clone()).expect("valid text");
         assert!(text.contains("task=\"doomed\""), "{text}");
     }
 

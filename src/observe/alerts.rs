@@ -187,10 +187,10 @@ impl Notifier {
         }
 
         self.observe(open, now);
-        self.change(now.mono, |this| {
-            this.begin(now);
+        self.update_log(now.mono, |this| {
+            this.open_new_problems(now);
             this.refresh(now);
-            this.end(now);
+            this.resolve_and_expire(now);
         });
 
         let has_unsent = self.log.marks.values().any(|entry| !entry.is_told);
@@ -226,7 +226,11 @@ impl Notifier {
         let is_saved = self
             .unsaved_since
             .is_none_or(|since| now.since(since) >= SAVE_TIMEOUT);
-        if !self.acts(now) || !is_saved || self.sending.is_some() || now < self.sends.not_before {
+        if !self.is_active_owner(now)
+            || !is_saved
+            || self.sending.is_some()
+            || now < self.sends.not_before
+        {
             return None;
         }
 
@@ -300,13 +304,13 @@ impl Notifier {
         }
     }
 
-    fn takeover(&self) -> Duration {
+    fn takeover_delay(&self) -> Duration {
         self.alert.wait + TAKEOVER_DELAY
     }
 
-    fn acts(&self, now: Mono) -> bool {
+    fn is_active_owner(&self, now: Mono) -> bool {
         self.owner_since
-            .is_some_and(|since| now.since(since) >= self.takeover())
+            .is_some_and(|since| now.since(since) >= self.takeover_delay())
     }
 
     /// Merges other writers' changes. Our own writes, including rolled-back ones, are ignored.
@@ -321,7 +325,7 @@ impl Notifier {
         self.stored = stored;
     }
 
-    fn change(&mut self, now: Mono, change: impl FnOnce(&mut Self)) {
+    fn update_log(&mut self, now: Mono, change: impl FnOnce(&mut Self)) {
         let before = self.log.clone();
         change(self);
         if self.log != before {
@@ -368,15 +372,15 @@ impl Notifier {
 
     /// Adds new problems to the notification log. The alert's owner does so immediately; other
     /// nodes add those that the owner missed, e.g. while restarting.
-    fn begin(&mut self, now: Now) {
-        let acts = self.acts(now.mono);
-        let missed_after = self.takeover() * 2;
+    fn open_new_problems(&mut self, now: Now) {
+        let is_active_owner = self.is_active_owner(now.mono);
+        let missed_after = self.takeover_delay() * 2;
         for observation in self
             .observations
             .values_mut()
             .filter(|observation| !observation.is_logged)
         {
-            if acts || now.mono.since(observation.first) >= missed_after {
+            if is_active_owner || now.mono.since(observation.first) >= missed_after {
                 observation.is_logged = self.log.open(&observation.problem, now.wall);
             }
         }
@@ -387,7 +391,7 @@ impl Notifier {
     /// that await their first delivery, because the root cause often becomes known after the symptom.
     fn refresh(&mut self, now: Now) {
         use ProblemKind::{Errors, Node, Overloaded, Unavailable};
-        if !self.acts(now.mono) || self.sending.is_some() {
+        if !self.is_active_owner(now.mono) || self.sending.is_some() {
             return;
         }
 
@@ -436,8 +440,8 @@ impl Notifier {
     }
 
     /// Resolves problems and expires old entries.
-    fn end(&mut self, now: Now) {
-        if !self.acts(now.mono) {
+    fn resolve_and_expire(&mut self, now: Now) {
+        if !self.is_active_owner(now.mono) {
             return;
         }
 

@@ -26,7 +26,7 @@ impl StickySession {
     /// Extracts and removes the affinity cookie. Call after rewriting the other headers for the
     /// instance.
     pub(super) fn of(parts: &mut request::Parts, component: &Component) -> Self {
-        let instance = take(&mut parts.headers, &component.name);
+        let instance = take_cookie(&mut parts.headers, &component.name);
         let is_single = component.max_instances.get() == 1 && component.affinity == Affinity::Auto;
         let affinity = match component.kind {
             Kind::Service if !is_single => component.affinity,
@@ -84,7 +84,7 @@ fn is_private<B>(response: &Response<B>) -> bool {
 }
 
 /// Strips Maelstrom's affinity cookies, including those of other components on the same host.
-fn take(headers: &mut HeaderMap, component: &ComponentName) -> Option<InstanceId> {
+fn take_cookie(headers: &mut HeaderMap, component: &ComponentName) -> Option<InstanceId> {
     join_cookies(headers);
     let cookies = headers.get(header::COOKIE)?.as_bytes();
 
@@ -149,7 +149,7 @@ mod tests {
         let cookie = parts
             .headers
             .get(header::COOKIE)
-            .map(|cookie| cookie.to_str().expect("text").to_owned());
+            .map(|cookie| cookie.to_str().expect("valid text").to_owned());
         (session, cookie)
     }
 
@@ -170,7 +170,7 @@ mod tests {
             .get_all(header::SET_COOKIE)
             .iter()
             .skip(before);
-        let cookie = cookies.next()?.to_str().expect("text").to_owned();
+        let cookie = cookies.next()?.to_str().expect("valid text").to_owned();
         Some(cookie)
     }
 

@@ -591,7 +591,7 @@ impl HttpBody for Body {
 
         if let Some(watch) = &mut this.watch {
             if polled.is_ready() {
-                watch.registered.note();
+                watch.registered.count_frame();
             } else if watch.end.as_mut().poll(cx).is_ready() {
                 // End the stream cleanly, so that browsers reconnect.
                 this.source = BodySource::Empty;

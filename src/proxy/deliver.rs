@@ -101,7 +101,7 @@ pub(super) struct Delivery<'a> {
     /// Instances on which an attempt failed.
     pub(super) failed: Vec<InstanceId>,
     /// The last peer's rejection message.
-    pub(super) not_taken: Option<String>,
+    pub(super) last_rejection: Option<String>,
     /// Total time spent waiting for permits.
     pub(super) waited: Duration,
     /// Whether the event is a client request that any instance in the cluster may serve. Other
@@ -164,7 +164,7 @@ impl<'a> Delivery<'a> {
             client: None,
             queue_lock: None,
             failed: Vec::new(),
-            not_taken: None,
+            last_rejection: None,
             waited: Duration::ZERO,
             is_balanced: false,
             purpose: Purpose::Own,
@@ -432,10 +432,10 @@ impl<'a> Delivery<'a> {
     /// Adds the last peer's rejection to a placement failure, since the real cause may be a failed
     /// start there.
     fn explain(&self, failure: Failure) -> Failure {
-        match (failure, &self.not_taken) {
-            (Failure::Nowhere { component, reason }, Some(not_taken)) => Failure::Nowhere {
+        match (failure, &self.last_rejection) {
+            (Failure::Nowhere { component, reason }, Some(last_rejection)) => Failure::Nowhere {
                 component,
-                reason: format!("{reason}, {not_taken}"),
+                reason: format!("{reason}, {last_rejection}"),
             },
             (failure, _) => failure,
         }
@@ -547,7 +547,7 @@ mod tests {
     #[tokio::test]
     async fn raw_connection_is_retried_past_a_rejecting_instance_and_peer() {
         let (mut client, connection) = tokio::io::duplex(16);
-        client.write_u8(42).await.expect("room");
+        client.write_u8(42).await.expect("the receiver is open");
         let (asked, outcome) = deliver(DispatchScope::Cluster, connection).await;
         assert_eq!(asked, ["instance", "peer 2", "peer 3"]);
         let DeliveryOutcome::Responded(mut arrived) = outcome else {

@@ -69,7 +69,7 @@ pub(crate) struct LongLivedGuard {
 
 impl LongLivedGuard {
     /// Counts a frame of an event stream.
-    pub(crate) fn note(&self) {
+    pub(crate) fn count_frame(&self) {
         if let Some(frames) = &self.frames {
             frames.fetch_add(1, Ordering::Relaxed);
         }
@@ -181,7 +181,7 @@ mod tests {
             assert_eq!(socket.end.is_cancelled(), second >= 10, "{second}");
             assert_eq!(events.end.is_cancelled(), second >= 25, "{second}");
             if second < 15 {
-                events.note();
+                events.count_frame();
             }
         }
     }
@@ -195,7 +195,7 @@ mod tests {
         endpoint.close_and_disconnect();
         for second in 0..12 {
             all.sweep(at(second));
-            events.note();
+            events.count_frame();
             assert!(socket.end.is_cancelled());
             assert_eq!(events.end.is_cancelled(), second >= 10, "{second}");
         }

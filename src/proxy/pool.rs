@@ -205,7 +205,7 @@ impl Shard {
     fn check_out(&self, now: Mono, idle_max: Duration) -> Option<Box<Upstream>> {
         let mut state = self.state.lock();
         let found = state.idle.pop()?.upstream;
-        if now.since(found.answered) <= idle_max {
+        if now.since(found.responded_at) <= idle_max {
             return Some(found);
         }
 
@@ -283,7 +283,7 @@ impl InstancePool {
 
     /// Records the instance's observed or advertised keep-alive timeout. Connections are reused for
     /// up to half of it.
-    pub(crate) fn closes_after(&self, idle_time: Duration) {
+    pub(crate) fn record_keep_alive(&self, idle_time: Duration) {
         self.idle_max
             .fetch_min(nanos(idle_time / 2), Ordering::Relaxed);
     }
@@ -306,7 +306,7 @@ impl InstancePool {
 
     /// Call when a new connection gets a response. Marks the instance as able to serve connections
     /// concurrently if another connection is open and idle.
-    pub(crate) fn learn(&self) {
+    pub(crate) fn detect_parallelism(&self) {
         if self.may_be_serial() && self.idle() > 0 {
             self.is_parallel.store(true, Ordering::Relaxed);
         }

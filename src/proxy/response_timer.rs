@@ -69,7 +69,10 @@ mod tests {
             now += 1;
             if now <= seconds {
                 let frame = Frame::data(vec![0; rate as usize].into());
-                sender.send(BodyChunk::Frame(frame)).await.expect("room");
+                sender
+                    .send(BodyChunk::Frame(frame))
+                    .await
+                    .expect("the receiver is open");
                 body.frame().await.expect("a frame").expect("data");
             }
             if !timer.tick() {

@@ -114,7 +114,7 @@ pub(crate) struct Upstream {
     driver: Option<ConnectionDriver>,
     task: Option<AbortOnDropHandle<()>>,
     /// When the head of the last response arrived.
-    pub(crate) answered: Mono,
+    pub(crate) responded_at: Mono,
     /// Set if that response came from a function whose invocation is not over.
     pub(crate) invocation: Option<Invocation>,
 }
@@ -150,7 +150,7 @@ impl Upstream {
             sender,
             driver: Some(driver),
             task: None,
-            answered: Mono::default(),
+            responded_at: Mono::default(),
             invocation: None,
         }))
     }
@@ -203,7 +203,7 @@ impl Upstream {
 
     /// Converts this connection into the handle that backs the response body. `early` is set if the
     /// response began before the request was fully sent.
-    pub(crate) fn into_link(
+    pub(crate) fn into_handle(
         mut self: Box<Self>,
         pool: Arc<InstancePool>,
         early: bool,

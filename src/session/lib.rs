@@ -196,7 +196,7 @@ mod tests {
         let mut taken = Vec::new();
         for byte in sent.iter().flat_map(Frame::encode) {
             received.extend_from_slice(&[byte]);
-            taken.extend(Frame::take(&mut received).expect("frames"));
+            taken.extend(Frame::take(&mut received).expect("valid frames"));
         }
         assert_eq!(taken, sent);
     }

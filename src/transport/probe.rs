@@ -99,7 +99,9 @@ mod tests {
 
     #[tokio::test]
     async fn port_closed_during_probe_is_detected() {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.expect("loopback");
+        let socket = UdpSocket::bind("127.0.0.1:0")
+            .await
+            .expect("a free loopback port");
         let address = socket.local_addr().expect("bound");
         let closing = async move {
             // Close the port only after the first probe byte has arrived.
@@ -112,7 +114,7 @@ mod tests {
     #[tokio::test]
     async fn rejecting_router_is_ignored_even_with_one_forwarded_port() {
         let [rejected, forwarded] = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0"));
-        let forwarded = forwarded.expect("loopback");
+        let forwarded = forwarded.expect("a free loopback port");
         // A live node's port that the router reports as closed.
         let rejected = rejected
             .and_then(|socket| socket.local_addr())
@@ -128,7 +130,7 @@ mod tests {
     #[tokio::test]
     async fn detects_closed_port_on_ipv4_and_ipv6() {
         for host in ["127.0.0.1:0", "[::1]:0"] {
-            let socket = UdpSocket::bind(host).await.expect("loopback");
+            let socket = UdpSocket::bind(host).await.expect("a free loopback port");
             let address = socket.local_addr().expect("bound");
             assert!(!is_closed(address).await);
             drop(socket);

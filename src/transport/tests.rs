@@ -13,7 +13,8 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 fn node(id: u64) -> (Transport, Receiver<TransportEvent>) {
     let secret = Secret::from_bytes([5; 32]);
     let clock = maelstrom_io::clock::Clock::wall;
-    let trust = TlsIdentity::new(ClusterId(1), &secret, NodeId(id), clock()).expect("trust");
+    let trust =
+        TlsIdentity::new(ClusterId(1), &secret, NodeId(id), clock()).expect("a TLS identity");
     let listen: SocketAddr = "127.0.0.1:0".parse().expect("an address");
     let hello = Hello {
         node: NodeId(id),
@@ -97,7 +98,7 @@ async fn random_or_truncated_hello_closes_the_connection() {
             0 => noise(round, round * 7),
             1 => [u32::to_be_bytes(500).as_slice(), &noise(round, 500)].concat(),
             _ => {
-                let length = u32::try_from(hello.len()).expect("short");
+                let length = u32::try_from(hello.len()).expect("the number is in range");
                 [
                     length.to_be_bytes().as_slice(),
                     &hello[..hello.len() * round / 40],
@@ -120,7 +121,11 @@ async fn random_or_truncated_hello_closes_the_connection() {
 async fn wrong_length_prefix_closes_the_connection_with_a_reason() {
     let (one, _one) = node(1);
     let (two, mut reports) = node(2);
-    let head = |length: usize| u32::try_from(length).expect("fits").to_be_bytes();
+    let head = |length: usize| {
+        u32::try_from(length)
+            .expect("the number is in range")
+            .to_be_bytes()
+    };
     let cases = [
         (head(MESSAGE_MAX + 1).to_vec(), "the limit is"),
         (head(u32::MAX as usize).to_vec(), "the limit is"),
@@ -284,7 +289,7 @@ async fn blocked_worker_does_not_hold_back_gossip() {
 
 /// Returns an address with no listener.
 fn unused_address() -> SocketAddr {
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("loopback");
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("a free loopback port");
     socket.local_addr().expect("bound")
 }
 

@@ -285,7 +285,7 @@ mod tests {
             let mut typed = text.into_bytes();
             prop_assume!(at < typed.len() && typed[at] != DIGITS[to]);
             typed[at] = DIGITS[to];
-            prop_assert_eq!(String::from_utf8(typed).expect("ascii").parse::<Token>(), Err(TokenError::Damaged));
+            prop_assert_eq!(String::from_utf8(typed).expect("valid text").parse::<Token>(), Err(TokenError::Damaged));
         }
     }
 }

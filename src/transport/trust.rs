@@ -472,7 +472,7 @@ mod tests {
                 NodeId(node),
                 Wall(wall),
             )
-            .expect("trust")
+            .expect("a TLS identity")
         };
         let original = trust(1, 2, 3, 1_800_000_000_000);
         assert_eq!(original.authority.der(), trust(1, 2, 4, 0).authority.der());
@@ -485,7 +485,7 @@ mod tests {
         let secret = Secret::from_bytes([1; 32]);
         let mut trust =
             TlsIdentity::new(ClusterId(1), &secret, NodeId(77), Wall(1_800_000_000_000))
-                .expect("trust");
+                .expect("a TLS identity");
         assert_eq!(node_of(&trust.leaf), Some(NodeId(77)));
         let before = trust.leaf.clone();
         trust.renew(Wall(u64::MAX)).expect("renewed");

@@ -352,14 +352,12 @@ impl ProtocolSender for TcpSender<'_> {
             call::HopOutcome::Failed(failure) => return Err(failure),
             call::HopOutcome::Deadline => return Err(delivery.deadline_passed(Phase::Queue)),
             call::HopOutcome::NotAccepted {
-                reason,
-                why: rejection,
-                ..
+                reason, rejection, ..
             } => (reason, rejection),
             call::HopOutcome::Lost(reason) => (reason, PeerRejection::Unreachable),
         };
 
-        delivery.not_taken = Some(reason);
+        delivery.last_rejection = Some(reason);
         Ok(AttemptOutcome::NotAccepted((), rejection))
     }
 }

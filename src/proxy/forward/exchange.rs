@@ -64,7 +64,7 @@ impl HttpSender<'_> {
         // An upgraded connection never returns to the pool, so open a fresh one, which cannot be
         // stale.
         let mut started = admission.now();
-        let mut waiting = if self.is_upgrade {
+        let mut pooled = if self.is_upgrade {
             None
         } else {
             pool.check_out(started)
@@ -72,8 +72,8 @@ impl HttpSender<'_> {
 
         let start = self.orphan_start.take();
         loop {
-            let reused = waiting.is_some();
-            let opened = match waiting.take() {
+            let reused = pooled.is_some();
+            let opened = match pooled.take() {
                 Some(upstream) => Ok(upstream),
                 None if self.is_upgrade => {
                     Box::pin(Upstream::open_to_upgrade(to, self.tls.as_deref(), limit)).await
@@ -114,13 +114,13 @@ impl HttpSender<'_> {
             let mut error = match response {
                 Ok(response) => {
                     self.connect = connected.since(started);
-                    upstream.answered = admission.now();
-                    self.first_byte = upstream.answered.since(connected);
+                    upstream.responded_at = admission.now();
+                    self.first_byte = upstream.responded_at.since(connected);
                     if !reused {
-                        pool.learn();
+                        pool.detect_parallelism();
                     }
-                    if let Some(rest) = headers::keep_alive(response.headers()) {
-                        pool.closes_after(rest);
+                    if let Some(timeout) = headers::keep_alive(response.headers()) {
+                        pool.record_keep_alive(timeout);
                     }
                     let early = self
                         .progress
@@ -133,7 +133,7 @@ impl HttpSender<'_> {
                     } else {
                         None
                     };
-                    return Ok((response, upstream.into_link(pool, early)));
+                    return Ok((response, upstream.into_handle(pool, early)));
                 }
                 Err(error) => error,
             };
@@ -142,9 +142,9 @@ impl HttpSender<'_> {
                 // The instance closed this pooled connection while it was idle. Retry on a new
                 // connection, which shows whether the instance is alive.
                 Some(unsent) if reused => {
-                    let idle_time = connected.since(upstream.answered);
+                    let idle_time = connected.since(upstream.responded_at);
                     if idle_time > IDLE_MIN {
-                        pool.closes_after(idle_time);
+                        pool.record_keep_alive(idle_time);
                     }
                     request = unsent;
                     started = admission.now();

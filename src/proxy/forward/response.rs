@@ -21,7 +21,7 @@ use crate::upstream::UpstreamHandle;
 /// A response from an instance on this node.
 pub(super) struct LocalResponse {
     pub(super) response: Response<Incoming>,
-    pub(super) link: UpstreamHandle,
+    pub(super) connection: UpstreamHandle,
     pub(super) permit: Permit,
     /// Whether this is an event stream, which the client reopens when it ends.
     pub(super) is_events: bool,
@@ -83,7 +83,7 @@ impl Forwarder {
     ) -> Result<(Response<Body>, Timing), Failure> {
         let LocalResponse {
             mut response,
-            link,
+            connection,
             permit,
             is_events,
             timing,
@@ -94,12 +94,12 @@ impl Forwarder {
         headers::to_client(&mut parts, request_id, switched);
 
         let body = match (instance_end, upgrade) {
-            (None, _) => self.body(body, link, permit, is_events),
+            (None, _) => self.body(body, connection, permit, is_events),
             (Some(instance), Some(client)) => {
                 let tunnels = Arc::clone(&self.tunnels);
                 workers::spawn("tunnel", async move {
                     tunnels.run(client, instance, permit).await;
-                    drop(link);
+                    drop(connection);
                 });
                 Body::empty()
             }
@@ -113,15 +113,15 @@ impl Forwarder {
     pub(super) fn body(
         &self,
         body: Incoming,
-        link: UpstreamHandle,
+        connection: UpstreamHandle,
         permit: Permit,
         is_events: bool,
     ) -> Body {
         if !is_events {
-            return Body::streamed(body, link, permit);
+            return Body::streamed(body, connection, permit);
         }
         let registered = self.tunnels.long_lived.events(permit.endpoint());
-        Body::events(body, link, permit, registered)
+        Body::events(body, connection, permit, registered)
     }
 }
 

@@ -278,7 +278,7 @@ impl ProtocolSender for HttpSender<'_> {
             let class = StatusClass::of(response.status().as_u16());
             permit.endpoint().meter.count(class, self.took(delivery));
         }
-        let (response, link) = match result {
+        let (response, connection) = match result {
             // The job responded only because it was terminated at its deadline.
             Ok(Ok(_)) if is_job && self.forwarder.admission.now() > delivery.deadline => {
                 return Err(delivery.deadline_passed(Phase::Handler));
@@ -307,7 +307,7 @@ impl ProtocolSender for HttpSender<'_> {
             LocalResponse {
                 is_events,
                 response,
-                link,
+                connection,
                 permit,
                 timing,
             },
@@ -375,10 +375,10 @@ impl ProtocolSender for HttpSender<'_> {
             HopOutcome::NotAccepted {
                 request,
                 reason,
-                why: rejection,
+                rejection,
             } => {
                 tracing::debug!(%node, %component, reason, "a peer rejected a forwarded request");
-                delivery.not_taken = Some(reason);
+                delivery.last_rejection = Some(reason);
                 AttemptOutcome::NotAccepted(*request, rejection)
             }
             HopOutcome::Lost(reason) => {

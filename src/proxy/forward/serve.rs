@@ -97,13 +97,13 @@ impl Forwarder {
             () = abandoned => None,
         };
 
-        if let Some((instance, permit, link)) = switched {
+        if let Some((instance, permit, connection)) = switched {
             let stream = PeerStream {
                 send,
                 receive: body_reader.into_raw(),
             };
             self.tunnels.run_hop(instance, stream, Some(permit)).await;
-            drop(link);
+            drop(connection);
         }
         None
     }
@@ -145,7 +145,7 @@ impl Forwarder {
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
                 let LocalResponse {
                     mut response,
-                    link,
+                    connection,
                     permit,
                     is_events,
                     timing,
@@ -165,14 +165,14 @@ impl Forwarder {
                 .put(&mut buf);
                 if let Some(instance) = instance {
                     let written = hop::call::write(send, &mut buf, false).await.is_ok();
-                    return written.then_some((instance, permit, link));
+                    return written.then_some((instance, permit, connection));
                 }
 
                 let _stream = is_events.then(|| self.peer_event_streams.token());
                 if is_events {
                     drop(in_flight);
                 }
-                let mut body = self.body(body, link, permit, is_events);
+                let mut body = self.body(body, connection, permit, is_events);
                 hop::call::send_rest(&mut body, send, &mut buf).await
             }
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Remote(..))) => {

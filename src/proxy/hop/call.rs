@@ -41,7 +41,7 @@ pub(crate) enum HopOutcome {
     NotAccepted {
         request: Box<Request<Payload>>,
         reason: String,
-        why: PeerRejection,
+        rejection: PeerRejection,
     },
     /// The request may have reached an instance, but no response will arrive.
     Lost(String),
@@ -105,7 +105,7 @@ impl HopRequest<'_> {
                 return HopOutcome::NotAccepted {
                     request: Box::new(request),
                     reason: error.to_string(),
-                    why: PeerRejection::Unreachable,
+                    rejection: PeerRejection::Unreachable,
                 };
             }
         };
@@ -121,7 +121,7 @@ impl HopRequest<'_> {
             let reason = format!("the stream to the peer failed: {error}");
             // Without a body the head is the whole request, and it may have arrived.
             return if head.has_body {
-                back(head, payload, reason, PeerRejection::Unreachable)
+                not_accepted(head, payload, reason, PeerRejection::Unreachable)
             } else {
                 HopOutcome::Lost(reason)
             };
@@ -156,7 +156,7 @@ impl HopRequest<'_> {
                     Ok(Ok(response)) => return response_outcome(response, frames, hold),
                     Ok(Err(failure)) => match payload {
                         Some(payload) if is_retryable_elsewhere(&failure) => {
-                            return back(
+                            return not_accepted(
                                 head,
                                 payload,
                                 failure.to_string(),
@@ -170,7 +170,9 @@ impl HopRequest<'_> {
                 Some(Ok(Frame::Redirect)) => {
                     let reason = "its instances are on other nodes now".to_owned();
                     return match payload {
-                        Some(payload) => back(head, payload, reason, PeerRejection::Redirected),
+                        Some(payload) => {
+                            not_accepted(head, payload, reason, PeerRejection::Redirected)
+                        }
                         None => HopOutcome::Failed(Failure::Upstream {
                             component: head.component,
                             sent: false,
@@ -189,7 +191,7 @@ impl HopRequest<'_> {
                 // A request with a body reaches no instance until this node echoes `Continue`, so
                 // it is safe to retry.
                 Some(payload) if head.has_body => {
-                    back(head, payload, reason, PeerRejection::Unreachable)
+                    not_accepted(head, payload, reason, PeerRejection::Unreachable)
                 }
                 Some(_) | None => HopOutcome::Lost(reason),
             };
@@ -235,7 +237,7 @@ async fn wait_for_stall(stall_watch: &mut PeerStallWatch) {
     }
 }
 
-fn back(
+fn not_accepted(
     head: RequestHead,
     payload: Payload,
     reason: String,
@@ -244,7 +246,7 @@ fn back(
     HopOutcome::NotAccepted {
         request: Box::new(head.into_request(payload)),
         reason,
-        why: rejection,
+        rejection,
     }
 }
 

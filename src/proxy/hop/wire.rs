@@ -460,7 +460,7 @@ mod tests {
 
     fn frames(mut buf: BytesMut) -> Vec<Frame> {
         let frames =
-            std::iter::from_fn(|| FrameDecoder.decode(&mut buf).expect("frames")).collect();
+            std::iter::from_fn(|| FrameDecoder.decode(&mut buf).expect("valid frames")).collect();
         assert!(buf.is_empty());
         frames
     }

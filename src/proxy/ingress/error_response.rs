@@ -546,7 +546,7 @@ mod tests {
                 response
                     .headers()
                     .get("retry-after")
-                    .map(|value| value.to_str().expect("text")),
+                    .map(|value| value.to_str().expect("valid text")),
                 retry
             );
         }

@@ -174,12 +174,15 @@ mod tests {
         let (mut client, near) = duplex(1 << 20);
         let (far, mut server) = duplex(7);
         let sent: Vec<u8> = (0..200_000_u32).map(|n| (n % 251) as u8).collect();
-        client.write_all(&sent).await.expect("room");
+        client.write_all(&sent).await.expect("the receiver is open");
         client.shutdown().await.expect("a shutdown");
         let serve = async move {
             let mut got = Vec::new();
             server.read_to_end(&mut got).await.expect("all bytes");
-            server.write_all(b"the answer").await.expect("room");
+            server
+                .write_all(b"the answer")
+                .await
+                .expect("the receiver is open");
             got
         };
         let mut copy = LocalCopy::default();

@@ -287,7 +287,7 @@ mod tests {
                 .id(id)
                 .code(code)
                 .sender_fault(true);
-            entry.build().expect("whole")
+            entry.build().expect("all required fields are set")
         };
         let failed = [
             entry("1", "InternalError"),
