@@ -166,16 +166,17 @@ pub(super) async fn start(
         tokio::task::spawn_local(monitor(Rc::clone(instance), name, process));
     }
 
-    let all_registered = |state: &mut FunctionState| {
-        let is_registered = |name: &String| {
-            state
-                .extensions
-                .iter()
-                .any(|extension| extension.name == *name)
-        };
-        state.external.keys().all(is_registered).then_some(())
-    };
-    instance.until(all_registered).await;
+    instance
+        .until(|state| {
+            let is_registered = |name: &String| {
+                state
+                    .extensions
+                    .iter()
+                    .any(|extension| extension.name == *name)
+            };
+            state.external.keys().all(is_registered).then_some(())
+        })
+        .await;
     Ok(true)
 }
 

@@ -108,24 +108,20 @@ impl RequestInfo<'_> {
             .map(|cookie| String::from_utf8_lossy(cookie.trim_ascii()).into_owned())
             .collect();
 
-        let mut add = |name: &str, value: Json| event[name] = value;
         if !cookies.is_empty() {
-            add("cookies", cookies.into());
+            event["cookies"] = cookies.into();
         }
         if uri.query().is_some_and(|query| !query.is_empty()) {
-            add(
-                "queryStringParameters",
-                joined_values(query(uri.query(), decode)),
-            );
+            event["queryStringParameters"] = joined_values(query(uri.query(), decode));
         }
         // HTTP APIs decode path parameters, unlike REST APIs.
         let parameters = self
             .path_parameters(|value| percent_decode_str(value).decode_utf8_lossy().into_owned());
         if !parameters.is_null() {
-            add("pathParameters", parameters);
+            event["pathParameters"] = parameters;
         }
         if let Some(body) = &self.body {
-            add("body", body.as_str().into());
+            event["body"] = body.as_str().into();
         }
         event
     }

@@ -197,9 +197,9 @@ fn from_head(
         }
     }
 
-    RESERVED_HEADERS
-        .iter()
-        .for_each(|name| _ = headers.remove(name));
+    for name in RESERVED_HEADERS {
+        headers.remove(name);
+    }
     Ok(response)
 }
 

@@ -304,9 +304,9 @@ impl FunctionInstance {
 
         let reply = |log| {
             // The receiver may have been dropped.
-            _ = event
-                .reply
-                .map(|reply| reply.send(InvocationResponse { outcome, log }));
+            if let Some(reply) = event.reply {
+                _ = reply.send(InvocationResponse { outcome, log });
+            }
         };
         if event.wants_log {
             self.report(&finished);
@@ -383,7 +383,9 @@ impl FunctionInstance {
             if has_run {
                 state.overrun.insert(id.to_owned());
             } else {
-                state.extensions.iter_mut().for_each(|extension| extension.give_up(id));
+                for extension in &mut state.extensions {
+                    extension.give_up(id);
+                }
             }
 
             let is_stuck = !has_run && state.generation == generation && state.pending_polls == 0;

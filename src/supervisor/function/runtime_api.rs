@@ -58,22 +58,7 @@ async fn handle_request(
         }
         ["2018-06-01", "runtime", "init", "error"] => {
             let error = posted_error(&head.headers, body).await?;
-            let is_starting = instance.update(|state| {
-                let runtime = state
-                    .runtime
-                    .as_mut()
-                    .filter(|runtime| !runtime.has_polled)?;
-                runtime.init_error = Some(error);
-                Some(runtime.group)
-            });
-
-            if let Some(group) = is_starting {
-                tokio::task::spawn_local(async move {
-                    tokio::time::sleep(INIT_ERROR_EXIT_MAX).await;
-                    group.signal(Signal::KILL);
-                });
-            }
-            Ok(is_starting.map_or_else(wrong_state, |_| accepted()))
+            Ok(init_failed(instance, error))
         }
         ["2020-01-01", "extension", "register"] => register(instance, &head.headers, body).await,
         ["2020-01-01", "extension", "event", "next"] if is_get => {
@@ -103,6 +88,27 @@ async fn handle_request(
             "unknown Lambda Runtime API path",
         )),
     }
+}
+
+/// Records an init error, and kills the runtime process unless it exits by itself.
+fn init_failed(instance: &FunctionInstance, error: FunctionError) -> Response<ResponseBody> {
+    let group = instance.update(|state| {
+        let runtime = state
+            .runtime
+            .as_mut()
+            .filter(|runtime| !runtime.has_polled)?;
+        runtime.init_error = Some(error);
+        Some(runtime.group)
+    });
+    let Some(group) = group else {
+        return wrong_state();
+    };
+
+    tokio::task::spawn_local(async move {
+        tokio::time::sleep(INIT_ERROR_EXIT_MAX).await;
+        group.signal(Signal::KILL);
+    });
+    accepted()
 }
 
 async fn next(instance: &Rc<FunctionInstance>) -> Response<ResponseBody> {

@@ -48,10 +48,9 @@ impl FunctionInstance {
             let deadline = Timestamp(Timestamp::now().0 + EXTENSION_GRACE.as_millis() as u64);
             self.update(|state| {
                 state.kill_runtime();
-                state
-                    .extensions
-                    .iter_mut()
-                    .for_each(|extension| extension.shut_down(deadline));
+                for extension in &mut state.extensions {
+                    extension.shut_down(deadline);
+                }
             });
             let ended = self.until(|state| state.external.is_empty().then_some(()));
             _ = tokio::time::timeout(EXTENSION_GRACE, ended).await;

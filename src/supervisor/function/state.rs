@@ -88,12 +88,11 @@ impl FunctionState {
     }
 
     pub(super) fn extensions_have_started(&self) -> bool {
-        let has_started = |name: &String| {
+        self.external.keys().all(|name| {
             self.extensions
                 .iter()
                 .any(|extension| extension.has_started(name))
-        };
-        self.external.keys().all(has_started)
+        })
     }
 
     pub(super) fn measure_memory(&mut self) -> u64 {

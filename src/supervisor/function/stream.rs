@@ -93,7 +93,9 @@ pub(super) async fn forward(
 /// Sends the response unless it was already sent.
 fn send(to: Option<oneshot::Sender<InvocationResponse>>, outcome: InvocationOutcome) {
     let log = Bytes::new();
-    _ = to.map(|to| to.send(InvocationResponse { outcome, log }));
+    if let Some(to) = to {
+        _ = to.send(InvocationResponse { outcome, log });
+    }
 }
 
 async fn read_head(body: &mut Incoming) -> Result<(Bytes, Bytes), FunctionError> {

@@ -88,8 +88,9 @@ impl Telemetry {
 
         let mut subscribers = self.0.borrow_mut();
         // Replace any subscription from a previous runtime process and stop its task.
-        let earlier = subscribers.extract_if(.., |subscriber| subscriber.uri == uri);
-        earlier.for_each(|subscriber| subscriber.added.notify_one());
+        for earlier in subscribers.extract_if(.., |subscriber| subscriber.uri == uri) {
+            earlier.added.notify_one();
+        }
         if subscribers.len() >= SUBSCRIBERS_MAX {
             return Err(SubscribeError::TooMany);
         }
@@ -109,11 +110,9 @@ impl Telemetry {
 
     /// Whether all records have been delivered.
     pub(super) fn is_idle(&self) -> bool {
-        let subscribers = self.0.borrow();
-        let is_idle = |subscriber: &Rc<Subscriber>| {
+        self.0.borrow().iter().all(|subscriber| {
             !subscriber.is_sending.get() && subscriber.records.borrow().is_empty()
-        };
-        subscribers.iter().all(is_idle)
+        })
     }
 
     pub(super) fn platform(&self, event: &str, record: impl FnOnce() -> Json) {
