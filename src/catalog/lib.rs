@@ -105,7 +105,7 @@ impl Catalog {
             queue_changed: Notify::new(),
             run_updates: Mutex::default(),
         };
-        catalog.route();
+        catalog.rebuild_routes();
         catalog
     }
 
@@ -123,13 +123,13 @@ impl Catalog {
     }
 
     fn change(&self, change: impl FnOnce(&mut Definitions)) {
-        self.note(change);
+        self.change_silently(change);
         self.changes.send_modify(|count| *count += 1);
     }
 
     /// Like [`Self::change`], but without notifying definition watchers. Used for rows that are not
     /// definitions, such as run history.
-    fn note(&self, change: impl FnOnce(&mut Definitions)) {
+    fn change_silently(&self, change: impl FnOnce(&mut Definitions)) {
         change(&mut self.definitions.write());
     }
 
@@ -331,7 +331,7 @@ impl Catalog {
     }
 
     /// Builds a new routing table and publishes it to the data plane.
-    fn route(&self) {
+    fn rebuild_routes(&self) {
         let definitions = self.read();
         let routes = definitions.sources.values().map(|source| {
             let component = definitions.component(&source.value.component);

@@ -598,7 +598,8 @@ mod tests {
 
         let length = fs::metadata(path("backup")).expect("a file").len();
         let file = OpenOptions::new().write(true).open(path("backup"));
-        file.and_then(|file| file.set_len(length / 2)).expect("cut");
+        file.and_then(|file| file.set_len(length / 2))
+            .expect("the file is truncated");
         let cut = restore(&path("none"));
         assert!(matches!(cut, Err(StoreError::NoBackup { .. })), "{cut:?}");
         let left: Vec<_> = fs::read_dir(path("none"))
@@ -612,7 +613,7 @@ mod tests {
     #[test]
     fn open_waits_for_exiting_process_to_release_lock() {
         let dir = tempfile::tempdir().expect("a folder");
-        let first = lock(dir.path()).expect("free");
+        let first = lock(dir.path()).expect("the lock is free");
         fs::write(dir.path().join("lock"), format!("{}\n", u32::MAX)).expect("written");
         std::thread::scope(|scope| {
             let next = scope.spawn(|| lock(dir.path()));
@@ -625,7 +626,7 @@ mod tests {
     #[test]
     fn lock_is_released_despite_inherited_descriptor() {
         let dir = tempfile::tempdir().expect("a folder");
-        let first = lock(dir.path()).expect("free");
+        let first = lock(dir.path()).expect("the lock is free");
         let copy = first.0.try_clone().expect("as a fork makes it");
         assert!(lock(dir.path()).is_err());
         drop(first);

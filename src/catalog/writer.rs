@@ -253,13 +253,13 @@ impl WriterThread {
                 self.handle(request, &mut requests);
             }
             self.drain_outputs();
-            self.restore();
+            self.undo_cascade_deletes();
             self.report_synced();
 
             let RouteBuildState { stale, built, took } = self.routes;
             let is_delay_over = self.clock.mono().since(built) >= took * ROUTE_REBUILD_DELAY_FACTOR;
             if stale && (requests.is_empty() || is_delay_over) {
-                self.route();
+                self.rebuild_routes();
             }
         }
     }
@@ -312,7 +312,7 @@ impl WriterThread {
         });
 
         match written {
-            Ok(keys) => self.define(read(self.writer.replica().registry(), &keys), &keys),
+            Ok(keys) => self.set_rows(parse_rows(self.writer.replica().registry(), &keys), &keys),
             Err(error) => send_reply(reply, Err(error)),
         }
     }
@@ -336,16 +336,16 @@ impl WriterThread {
                 Output::Merged(keys) => {
                     let registry = self.writer.replica().registry();
                     self.cascade_deletes
-                        .note(registry, &self.catalog.read(), &keys);
+                        .record(registry, &self.catalog.read(), &keys);
                     let parsed = std::mem::take(&mut self.parsed);
-                    self.define(parsed, &keys);
+                    self.set_rows(parsed, &keys);
                     self.announce(&keys);
                     self.routes.stale |= !are_history_rows(&keys);
                 }
                 Output::Acknowledge { keys, edits } => {
                     self.announce(&keys);
                     if !are_history_rows(&keys) {
-                        self.route();
+                        self.rebuild_routes();
                     }
                     for (reply, edited) in edits {
                         send_reply(reply, Ok(edited));
@@ -354,7 +354,7 @@ impl WriterThread {
                 Output::Undone { keys, edits } => {
                     // Restore the previous definitions and notify readers, which may have seen the
                     // rolled-back values.
-                    self.define(read(self.writer.replica().registry(), &keys), &keys);
+                    self.set_rows(parse_rows(self.writer.replica().registry(), &keys), &keys);
                     self.announce(&keys);
                     for (reply, _) in edits {
                         send_reply(reply, Err(EditError::Disk(self.disk_error.clone())));
@@ -382,7 +382,7 @@ impl WriterThread {
         let forgotten = &commit.forgotten;
         self.parsed = run_both(
             keys.len() > PARALLEL_THRESHOLD,
-            || read(registry, &keys),
+            || parse_rows(registry, &keys),
             || {
                 stored = self
                     .store
@@ -418,9 +418,9 @@ impl WriterThread {
         }
     }
 
-    fn route(&mut self) {
+    fn rebuild_routes(&mut self) {
         let started_at = self.clock.mono();
-        self.catalog.route();
+        self.catalog.rebuild_routes();
         let built = self.clock.mono();
         self.routes = RouteBuildState {
             stale: false,
@@ -430,7 +430,7 @@ impl WriterThread {
     }
 
     /// Restores cascade-deleted rows of components that survived a concurrent removal.
-    fn restore(&mut self) {
+    fn undo_cascade_deletes(&mut self) {
         if self.writer.is_blocked() {
             return;
         }
@@ -456,10 +456,10 @@ impl WriterThread {
     }
 
     /// Swaps definitions into the catalog, blocking readers only for the swap.
-    fn define(&self, read: Vec<Option<ParsedRow>>, keys: &[Key]) {
-        let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|row| all.set(row));
+    fn set_rows(&self, rows: Vec<Option<ParsedRow>>, keys: &[Key]) {
+        let set = |all: &mut Definitions| rows.into_iter().flatten().for_each(|row| all.set(row));
         if are_history_rows(keys) {
-            self.catalog.note(set)
+            self.catalog.change_silently(set)
         } else {
             self.catalog.change(set)
         }
@@ -508,7 +508,7 @@ fn are_history_rows(keys: &[Key]) -> bool {
 }
 
 /// Parses the rows under these keys.
-fn read(registry: &Registry, keys: &[Key]) -> Vec<Option<ParsedRow>> {
+fn parse_rows(registry: &Registry, keys: &[Key]) -> Vec<Option<ParsedRow>> {
     parallel_map(keys, |key| ParsedRow::read(key, registry.register(key)))
 }
 

@@ -265,7 +265,7 @@ fn local_volume_name(path: &Path, mount: &Mount<'_>, files: &ComposeFiles, top: 
         .unwrap_or_else(|_| Path::new(source));
     let key = match files.dir.strip_prefix(path) {
         Ok(below) => format!("_root{}", "_up".repeat(below.iter().count())),
-        Err(_) => plain(&relative.to_string_lossy()),
+        Err(_) => sanitize(&relative.to_string_lossy()),
     };
 
     let name = format!("{}_{key}", files.name);
@@ -281,17 +281,17 @@ fn local_volume_name(path: &Path, mount: &Mount<'_>, files: &ComposeFiles, top: 
 }
 
 /// Sanitizes a string for use in a volume or setting name.
-fn plain(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c));
-    let plain = words
+    let name = words
         .filter(|word| !["", ".", ".."].contains(word))
         .collect::<Vec<_>>()
         .join("_");
     if text.is_ascii() {
-        plain
+        name
     } else {
         // Non-ASCII characters are dropped, so append a hash to avoid collisions.
-        format!("{plain}{:06x}", hash64(text.as_bytes()) >> 40)
+        format!("{name}{:06x}", hash64(text.as_bytes()) >> 40)
     }
 }
 
@@ -368,12 +368,12 @@ impl MountTranslator<'_> {
             }
             match (mount.source, mount.local_path(self.files)) {
                 (None, _) => {
-                    let name = format!("{}_{owner}_{}", self.files.name, plain(&mount.target));
+                    let name = format!("{}_{owner}_{}", self.files.name, sanitize(&mount.target));
                     volume(service, mount, &name);
                 }
-                (Some(source), Some(path)) => self.local(service, mount, source, &path),
+                (Some(source), Some(path)) => self.mount_local_path(service, mount, source, &path),
                 (Some(source), None) if mount.is_path => node_path(service, mount, source),
-                (Some(source), None) => self.named(service, mount, source),
+                (Some(source), None) => self.mount_named_volume(service, mount, source),
             }
         }
 
@@ -385,13 +385,13 @@ impl MountTranslator<'_> {
         for kind in ["secrets", "configs"] {
             node.list(kind)
                 .iter()
-                .for_each(|item| self.file(service, item, kind));
+                .for_each(|item| self.mount_secret_or_config(service, item, kind));
         }
 
         self.share_nested(service, mounts);
     }
 
-    fn named(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
+    fn mount_named_volume(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
         let Some(declared) = self.top.get("volumes").and_then(|all| all.child(source)) else {
             let text = format!(
                 "volume {source} is not defined in the top-level `volumes`; a host path must start with `./` or `/`"
@@ -470,7 +470,13 @@ impl MountTranslator<'_> {
     }
 
     /// Translates a mount of a local path.
-    fn local(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str, path: &Path) {
+    fn mount_local_path(
+        &mut self,
+        service: &mut Service<'_>,
+        mount: &Mount<'_>,
+        source: &str,
+        path: &Path,
+    ) {
         let diagnostics = service.diagnostics;
         let node = mount.node;
         let nested = self.nested(path).into_iter();
@@ -516,7 +522,7 @@ impl MountTranslator<'_> {
             !(path.is_file() || has_entries(path)) || service.may_read(path, &self.files.dir);
         let Some(name) = name else {
             if may_read {
-                self.send(service, node, &tree, &mount.target, Keep::Privacy);
+                self.upload_files(service, node, &tree, &mount.target, Keep::Privacy);
             }
             return;
         };
@@ -548,13 +554,13 @@ impl MountTranslator<'_> {
         if may_read {
             // The upload reports unreadable files.
             if let Ok(listing) = tree.list() {
-                Self::scan(service, node, path, &listing);
+                Self::warn_about_env_file(service, node, path, &listing);
             }
             self.project.folders.insert(name, tree);
         }
     }
 
-    fn send(
+    fn upload_files(
         &mut self,
         service: &mut Service<'_>,
         node: &Node,
@@ -573,7 +579,7 @@ impl MountTranslator<'_> {
                     json!({"type": "files", "source": blob.digest, "target": target}),
                 );
                 self.project.blobs.push(blob);
-                Self::scan(service, node, &tree.path, &listing);
+                Self::warn_about_env_file(service, node, &tree.path, &listing);
             }
             Err(error) => service.diagnostics.error(
                 node,
@@ -583,7 +589,7 @@ impl MountTranslator<'_> {
     }
 
     /// Looks for secrets in uploaded files.
-    fn scan(service: &Service<'_>, node: &Node, path: &Path, listing: &Listing) {
+    fn warn_about_env_file(service: &Service<'_>, node: &Node, path: &Path, listing: &Listing) {
         let files = listing.files();
         let env = path.join(".env");
         if files.contains(env.as_path()) {
@@ -595,7 +601,7 @@ impl MountTranslator<'_> {
     }
 
     /// Translates one item of `secrets` or `configs`.
-    fn file(&mut self, service: &mut Service<'_>, item: &Node, kind: &str) {
+    fn mount_secret_or_config(&mut self, service: &mut Service<'_>, item: &Node, kind: &str) {
         let source = item.key_or_text("source");
         let Some(declared) = self.top.get(kind).and_then(|all| all.child(source)) else {
             return service.diagnostics.error(
@@ -630,7 +636,7 @@ impl MountTranslator<'_> {
                     filter: self.project.filter.clone(),
                 };
                 // Like a secret, a config is meant for the service, whichever user it runs as.
-                return self.send(service, declared, &tree, &target, Keep::Executable);
+                return self.upload_files(service, declared, &tree, &target, Keep::Executable);
             }
             (Some(path), ..) => read_secret(&path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display())),
@@ -677,7 +683,7 @@ impl MountTranslator<'_> {
             }
             Ok(value) if !service.diagnostics.charge(value.len()) => {}
             Ok(value) => {
-                let name = format!("{kind}.{}", plain(source));
+                let name = format!("{kind}.{}", sanitize(source));
                 service.push("cfg", item, json!({"name": name, "file": target}));
                 service.secrets.insert(name, Some(value));
             }

@@ -193,7 +193,7 @@ impl ComposeFiles {
         diagnostics: &Diagnostics,
     ) {
         let host = self.host_or_default(project);
-        let mut order = self.order(&services, diagnostics);
+        let mut order = self.dependency_graph(&services, diagnostics);
         let topology = Topology {
             services: &services,
         };
@@ -314,7 +314,7 @@ impl ComposeFiles {
     }
 
     /// Maps each component to its dependencies, and reports cycles.
-    fn order(
+    fn dependency_graph(
         &self,
         services: &[Service<'_>],
         diagnostics: &Diagnostics,

@@ -185,19 +185,19 @@ impl Source {
 
     /// Returns the canonical document, which omits defaults. Equal sources give equal documents.
     pub fn to_doc(&self) -> Value {
-        self.part(FieldSet::Set)
+        self.doc_of(FieldSet::Set)
     }
 
     /// Returns the document with all defaults, for display.
     pub fn with_defaults(&self) -> Value {
-        self.part(FieldSet::All)
+        self.doc_of(FieldSet::All)
     }
 
-    fn part(&self, part: FieldSet) -> Value {
+    fn doc_of(&self, set: FieldSet) -> Value {
         let mut section = Map::new();
-        self.trigger.write(part, &mut section);
+        self.trigger.write(set, &mut section);
         let mut doc = json!({"component": self.component, self.trigger.name(): section});
-        if part.has(false, &self.enabled, &true) {
+        if set.has(false, &self.enabled, &true) {
             doc["enabled"] = self.enabled.into();
         }
         doc
@@ -237,9 +237,9 @@ macro_rules! triggers {
                 vec![$(FieldSpec::new(<$kind as TriggerSection>::NAME, FieldType::Object($kind::specs())),)+]
             }
 
-            fn write(&self, part: FieldSet, section: &mut Map<String, Value>) {
+            fn write(&self, set: FieldSet, section: &mut Map<String, Value>) {
                 match self {
-                    $(Self::$kind(it) => it.write(part, section),)+
+                    $(Self::$kind(it) => it.write(set, section),)+
                 }
             }
 

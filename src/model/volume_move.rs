@@ -296,7 +296,9 @@ mod tests {
     const B: NodeId = NodeId(2);
 
     fn copying() -> VolumeMove {
-        VolumeMove::begin(None, A, B).expect("possible").advanced()
+        VolumeMove::begin(None, A, B)
+            .expect("the move may begin")
+            .advanced()
     }
 
     #[test]
@@ -337,7 +339,7 @@ mod tests {
         let mut last = copying().advanced();
         for to in (3..6).map(NodeId) {
             let next = VolumeMove::begin(Some(&last), last.holder(), to);
-            last = next.expect("possible").advanced().advanced();
+            last = next.expect("the move may begin").advanced().advanced();
         }
         let winner = merged([&last, &VolumeMove::restored(None, 1, A, B, false)]);
         assert_eq!(winner.holder(), B);
@@ -352,7 +354,7 @@ mod tests {
         assert_eq!(winner.access(A), VolumeAccess::Open);
         assert_eq!(winner.access(B), VolumeAccess::Stale);
         assert!(VolumeMove::pause(Some(&winner), B).is_err());
-        let moved = VolumeMove::begin(Some(&winner), A, B).expect("possible");
+        let moved = VolumeMove::begin(Some(&winner), A, B).expect("the move may begin");
         let moved = merged([&loser, &moved.advanced().advanced()]);
         assert_eq!((moved.epoch, moved.access(B)), (2, VolumeAccess::Open));
         assert!(moved.diverged.is_empty());

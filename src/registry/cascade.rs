@@ -32,7 +32,7 @@ pub struct CascadeDeletes(VecDeque<DeletedRow>);
 
 impl CascadeDeletes {
     /// Records the deletions among `keys`. `definitions` is the state before the change.
-    pub fn note(&mut self, registry: &Registry, definitions: &Definitions, keys: &[Key]) {
+    pub fn record(&mut self, registry: &Registry, definitions: &Definitions, keys: &[Key]) {
         for key in keys {
             let Some(register) = registry.register(key) else {
                 continue;
@@ -68,11 +68,12 @@ impl CascadeDeletes {
             })
         };
 
-        let (back, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.0)
+        let (survivors, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.0)
             .into_iter()
             .partition(has_survived);
         self.0 = kept.into();
-        back.into_iter()
+        survivors
+            .into_iter()
             .map(|removed| (removed.component, removed.restores))
             .collect()
     }
@@ -93,7 +94,7 @@ mod tests {
         for (at, edit) in edits {
             let definitions = Definitions::of(registry);
             let checked = edit.check(&definitions, Wall(at));
-            let writes = checked.expect("possible").writes;
+            let writes = checked.expect("a valid edit").writes;
             registry.write(writes, Wall(at)).expect("written");
         }
         Definitions::of(registry)
@@ -158,7 +159,7 @@ mod tests {
             let mut restored = Vec::new();
             for (key, register) in rows(&first) {
                 second.merge(key.clone(), register);
-                removed.note(&second, &before, &[key]);
+                removed.record(&second, &before, &[key]);
                 restored.extend(removed.restore(&second));
             }
             let restored = restored.into_iter().map(|(_, edit)| (600, edit));

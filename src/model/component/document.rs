@@ -127,7 +127,7 @@ impl Component {
     /// Includes `credentials.password`, which the daemon encrypts beforehand. Use
     /// [`Self::redacted`] for display.
     pub fn to_doc(&self) -> Value {
-        let mut doc = self.part(FieldSet::Set);
+        let mut doc = self.doc_of(FieldSet::Set);
         if self.is_max_set {
             FieldSet::Set.put(&mut doc, "instances.max", self.max_instances.written());
         }
@@ -140,7 +140,7 @@ impl Component {
     /// Returns the document with all defaults, for display. The password is masked as `***`, which
     /// parsing rejects.
     pub fn redacted(&self) -> Value {
-        let mut doc = self.part(FieldSet::All);
+        let mut doc = self.doc_of(FieldSet::All);
 
         if matches!(self.workload, Workload::Command(_)) {
             for field in [
@@ -186,7 +186,7 @@ impl Component {
         const READABLE: &str = "-";
         let mut doc = shown.clone();
         let is_masked = replace_password(&mut doc, MASK, READABLE);
-        let mut brief = Value::Object(Self::parse(name, &doc).ok()?.part(FieldSet::Set));
+        let mut brief = Value::Object(Self::parse(name, &doc).ok()?.doc_of(FieldSet::Set));
         if is_masked {
             replace_password(&mut brief, READABLE, MASK);
         }
@@ -231,10 +231,10 @@ impl Component {
         image.credentials.as_ref().filter(|_| is_same)
     }
 
-    fn part(&self, part: FieldSet) -> Map<String, Value> {
+    fn doc_of(&self, set: FieldSet) -> Map<String, Value> {
         let mut doc = Map::new();
-        self.workload.write(part, &mut doc);
-        self.write(part, &mut doc);
+        self.workload.write(set, &mut doc);
+        self.write(set, &mut doc);
         doc
     }
 
@@ -242,7 +242,7 @@ impl Component {
     /// hash. Adding a field in a new version therefore replaces no instances. The hash is stable
     /// across builds, so that adopted instances are recognized.
     pub fn fingerprint(&self, settings: Option<&str>) -> String {
-        let mut doc = self.part(FieldSet::Instance);
+        let mut doc = self.doc_of(FieldSet::Instance);
         doc.extend(settings.map(|mark| ("cfg".to_owned(), mark.into())));
 
         if self.has_peers() {

@@ -68,10 +68,10 @@ impl NodeBinding {
         });
 
         let node = bindings.last().map(|earliest| earliest.node);
-        let there = bindings
+        let on_earliest_node = bindings
             .into_iter()
             .find(|binding| Some(binding.node) == node);
-        Some(there.unwrap_or(latest))
+        Some(on_earliest_node.unwrap_or(latest))
     }
 }
 

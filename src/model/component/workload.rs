@@ -65,21 +65,21 @@ impl Workload {
         Self::Command(program)
     }
 
-    pub(super) fn write(&self, part: FieldSet, doc: &mut Map<String, Value>) {
+    pub(super) fn write(&self, set: FieldSet, doc: &mut Map<String, Value>) {
         match self {
             Self::Image(image) => {
-                image.write(part, doc);
+                image.write(set, doc);
                 doc.insert("image".to_owned(), json!(image.reference));
                 let credentials = image.credentials.as_ref();
                 // Exclude registry credentials from the fingerprint, because running instances do
                 // not depend on them.
-                if part.has(true, &credentials, &None) {
+                if set.has(true, &credentials, &None) {
                     let credentials = credentials
                         .map(|l| json!({"username": l.username, "password": l.password}));
                     doc.insert("credentials".to_owned(), json!(credentials));
                 }
             }
-            Self::Command(command) => command.write(part, doc),
+            Self::Command(command) => command.write(set, doc),
         }
     }
 }

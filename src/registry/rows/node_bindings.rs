@@ -322,8 +322,8 @@ mod tests {
         let mut node_bindings = NodeBindingRows::default();
         let name: ComponentName = "db".parse().expect("a name");
         node_bindings.insert(BindingName::from(&name), node_binding(1, "old"));
-        let writes = node_bindings.replaced(&name, &node_binding(2, "new").expect("a home"));
-        for write in writes.expect("possible") {
+        let writes = node_bindings.replaced(&name, &node_binding(2, "new").expect("a binding"));
+        for write in writes.expect("valid writes") {
             let row: BindingName = write.key.name().parse().expect("a name");
             assert_eq!(row.user(), Some(&name));
             node_bindings.insert(
@@ -407,8 +407,8 @@ mod tests {
         node_bindings.insert("other".parse().expect("a name"), node_binding(2, "data"));
         let moved = node_bindings.moved(NodeId(1), NodeId(3)).expect("rows");
         let rows = moved.iter().map(|write| {
-            let bytes = &write.row.as_ref().expect("a home").bytes;
-            let binding: NodeBinding = serde_json::from_slice(bytes).expect("a home");
+            let bytes = &write.row.as_ref().expect("a binding").bytes;
+            let binding: NodeBinding = serde_json::from_slice(bytes).expect("a binding");
             (write.key.name().to_owned(), binding.node)
         });
         assert_eq!(rows.collect::<Vec<_>>(), [("db".to_owned(), NodeId(3))]);

@@ -198,11 +198,11 @@ mod tests {
         let begun = vec![write(&name, Some(&history)).expect("a write")];
         registry.write(begun, planned).expect("written");
         let now = Wall(planned.0 + 1000);
-        let writes = restored(&Definitions::of(&registry), now).expect("possible");
+        let writes = restored(&Definitions::of(&registry), now).expect("valid writes");
         registry.write(writes, now).expect("written");
         let history = Definitions::of(&registry)
             .run_history(&name)
-            .expect("a ledger");
+            .expect("a run history");
         assert!(
             history.open().is_empty() && history.ended().len() == 1,
             "{history:?}"

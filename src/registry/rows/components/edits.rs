@@ -357,7 +357,7 @@ mod tests {
     fn make(registry: &mut Registry, edit: Edit) {
         let edit_outcome = edit
             .check(&Definitions::of(registry), Wall(5))
-            .expect("possible");
+            .expect("a valid edit");
         registry
             .write(edit_outcome.writes, Wall(5))
             .expect("written");
