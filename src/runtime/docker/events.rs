@@ -176,6 +176,7 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
     // Each of these events makes a parked container unusable. Discarding it also makes it exit, so
     // that `docker stop` does not wait for its timeout.
     if parking::discard(shared, &instance.id) {
+        tracing::debug!(instance = %instance.id, event = event.action, "discarded a parked container after a Docker event");
         return;
     }
 

@@ -102,7 +102,14 @@ async fn remove_all(
                 .call("remove network", LONG_TIMEOUT, async |docker| {
                     docker.remove_network(id).await
                 });
-            result = result.and(call.await);
+            let removed = call.await;
+            if removed.is_ok() {
+                tracing::info!(
+                    network.name,
+                    "removed a network that its project no longer needs"
+                );
+            }
+            result = result.and(removed);
         }
     }
     result

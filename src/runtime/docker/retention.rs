@@ -110,6 +110,7 @@ pub(super) async fn collect(
     let Some(entry) = shared.table.insert(&container.id) else {
         return Ok(());
     };
+    tracing::debug!(instance = %container.id, "removing a stopped container that its service no longer needs");
     let result = remove(shared, &container.handle).await;
     shared.table.remove(&entry);
     result
@@ -121,6 +122,10 @@ pub(super) async fn unmount(shared: &Shared, volume: &str) -> Result<(), CallErr
     for listed in shared.client.list_labelled(vec![cluster]).await? {
         let mut mounts = listed.mounts.iter().flatten();
         if is_dormant(&listed) && mounts.any(|mount| mount.name.as_deref() == Some(volume)) {
+            tracing::info!(
+                volume,
+                "removing a stopped container, because its volume is being removed"
+            );
             remove(shared, &listed.id.unwrap_or_default()).await?;
         }
     }

@@ -169,6 +169,7 @@ async fn restart_or_create(
             shared.capture(instance, &inspected, false);
             return Ok(create::address(&inspected, plan.port));
         }
+        tracing::info!(instance = %spec.id, "replacing a stopped container, because its networks, host entries or mounts have changed");
         remove(shared, &container).await.map_err(failed)?;
     }
 
@@ -744,6 +745,10 @@ async fn create_container(
                     );
                     return Err(CallError { message, ..error });
                 };
+                tracing::info!(
+                    name,
+                    "removing a leftover container, because a new instance needs its name"
+                );
                 shared.thaw_unknown(&leftover).await;
                 remove(shared, &leftover).await?;
             }

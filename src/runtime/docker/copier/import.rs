@@ -242,6 +242,7 @@ impl VolumeCopier {
                 let is_marked =
                     blocking(move |_| Ok(live.is_some_and(|live| marker::beside(&live).exists())));
                 if !is_marked.await? {
+                    tracing::info!(name, "removing a volume whose import did not finish");
                     volumes::remove(&self.0.client, &name).await?;
                 }
             }
