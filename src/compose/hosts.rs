@@ -183,9 +183,9 @@ impl Hosts {
                 && let Some(service) = services.iter_mut().find(|it| it.name == target.service)
             {
                 let route = service.add_host_route(&flag.name, target.port, index == 0);
-                project
-                    .new_routes
-                    .extend((last != Some(target)).then_some(route));
+                if last != Some(target) {
+                    project.new_routes.push(route);
+                }
             }
         }
     }
@@ -466,7 +466,9 @@ impl Service<'_> {
         let field = |name: &str, text: String| (name.to_owned(), at.with(Value::Text(text)));
         let mut http = vec![field("host", host.to_owned())];
         http.extend(port.map(|port| field("port", port.to_string())));
-        http.extend(speaks_tls.then(|| field("upstream_tls", true.to_string())));
+        if speaks_tls {
+            http.push(field("upstream_tls", true.to_string()));
+        }
 
         if entry.is_some()
             && let Some(port) = port

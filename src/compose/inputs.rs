@@ -63,7 +63,9 @@ impl Selection {
             let omitted = earlier
                 .iter()
                 .filter(|it| !self.is_given || !self.files.contains(*it));
-            omitted.for_each(|flag| diagnostics.fail(missing(flag)));
+            for flag in omitted {
+                diagnostics.fail(missing(flag));
+            }
         }
     }
 }

@@ -383,9 +383,9 @@ impl MountTranslator<'_> {
             tmpfs(service, item, target, options);
         }
         for kind in ["secrets", "configs"] {
-            node.list(kind)
-                .iter()
-                .for_each(|item| self.mount_secret_or_config(service, item, kind));
+            for item in node.list(kind) {
+                self.mount_secret_or_config(service, item, kind);
+            }
         }
 
         self.share_nested(service, mounts);
@@ -615,14 +615,8 @@ impl MountTranslator<'_> {
             .get_text("file")
             .map(|file| self.files.local_path(file));
         // Docker Compose also ignores these for a file, which it bind-mounts.
-        if file.is_none()
-            && let Some(at) = ["uid", "gid", "mode"].iter().find_map(|key| item.get(key))
-        {
-            let text = format!(
-                "`uid`, `gid` and `mode` of {source} are ignored; if the application requires specific \
-                 file permissions, copy the file in the entrypoint and set them on the copy"
-            );
-            service.diagnostics.warn(at, text);
+        if file.is_none() {
+            warn_about_ownership(service, item, source);
         }
 
         let variable = declared.get_text("environment");
@@ -640,20 +634,7 @@ impl MountTranslator<'_> {
             }
             (Some(path), ..) => read_secret(&path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display())),
-            (_, Some(name), _) => {
-                let value = self.files.variables.get_at(declared, name);
-                service
-                    .diagnostics
-                    .input(name, value, Some(&declared.location));
-                value.map(Vec::from).ok_or_else(|| {
-                    let place = if self.files.preview.is_some() {
-                        "the file passed to `--env-file`"
-                    } else {
-                        ".env or in the shell"
-                    };
-                    format!("variable {name} has no value; set it in {place}")
-                })
-            }
+            (_, Some(name), _) => self.variable_value(service, declared, name),
             (_, _, Some(text)) => {
                 if !service.diagnostics.charge(text.len()) {
                     return;
@@ -689,6 +670,38 @@ impl MountTranslator<'_> {
             }
             Err(problem) => service.diagnostics.error(declared, problem),
         }
+    }
+
+    /// The content of a secret or config that is `declared` to come from the variable `name`.
+    fn variable_value(
+        &self,
+        service: &Service<'_>,
+        declared: &Node,
+        name: &str,
+    ) -> Result<Vec<u8>, String> {
+        let value = self.files.variables.get_at(declared, name);
+        service
+            .diagnostics
+            .input(name, value, Some(&declared.location));
+
+        let place = if self.files.preview.is_some() {
+            "the file passed to `--env-file`"
+        } else {
+            ".env or in the shell"
+        };
+        value
+            .map(Vec::from)
+            .ok_or_else(|| format!("variable {name} has no value; set it in {place}"))
+    }
+}
+
+fn warn_about_ownership(service: &Service<'_>, item: &Node, source: &str) {
+    if let Some(at) = ["uid", "gid", "mode"].iter().find_map(|key| item.get(key)) {
+        let text = format!(
+            "`uid`, `gid` and `mode` of {source} are ignored; if the application requires specific \
+             file permissions, copy the file in the entrypoint and set them on the copy"
+        );
+        service.diagnostics.warn(at, text);
     }
 }
 

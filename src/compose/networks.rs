@@ -40,13 +40,7 @@ impl Service<'_> {
             let entry = entry.as_ref().unwrap_or(&node);
             let network = top.get("networks").and_then(|all| all.child(&key));
             if let Some(network) = network {
-                self.check_network(network);
-                if is_external(network) && self.extension("network").is_none() {
-                    let text = format!(
-                        "external network {key} connects only the Maelstrom projects that name it, over TCP; it need not exist, so check its spelling"
-                    );
-                    self.diagnostics.note(network, text);
-                }
+                self.check_network(&key, network);
             } else if key != "default" {
                 self.diagnostics.error(
                     entry,
@@ -57,31 +51,11 @@ impl Service<'_> {
             if self.doc.get("image").is_none() {
                 continue;
             }
-            let explicit_name = network.and_then(|network| {
-                let name = network
-                    .get_text("name")
-                    .or_else(|| network.get_text("external.name"));
-                name.or_else(|| network.is_on("external").then_some(key.as_str()))
-            });
-            let name = explicit_name.map_or_else(|| format!("{project}_{key}"), str::to_owned);
+            let name = network
+                .and_then(|network| explicit_name(&key, network))
+                .map_or_else(|| format!("{project}_{key}"), str::to_owned);
 
-            let mut options = network.map_or_else(Map::new, |it| self.network_options(it));
-            for key in ["ipv4_address", "ipv6_address"] {
-                match entry.get(key) {
-                    Some(at)
-                        if kind == Kind::Job
-                            || self.starts_first()
-                            || network.is_some_and(is_external) =>
-                    {
-                        let text = format!(
-                            "{key} is ignored for a job, with `start-first`, and on an external network; connect to the service by name"
-                        );
-                        self.diagnostics.warn(at, text);
-                    }
-                    Some(at) => _ = options.insert(key.to_owned(), at.json()),
-                    None => {}
-                }
-            }
+            let mut options = self.endpoint_options(entry, network, kind);
             if files.preview.is_some() {
                 // The subnet and its addresses belong to the project that the preview copies.
                 options.retain(|key, _| {
@@ -125,11 +99,40 @@ impl Service<'_> {
         }
     }
 
+    /// The options of a top-level `network`, and the static addresses in the service's `entry` for it.
+    fn endpoint_options(
+        &self,
+        entry: &Node,
+        network: Option<&Node>,
+        kind: Kind,
+    ) -> Map<String, Json> {
+        let mut options = network.map_or_else(Map::new, |it| self.network_options(it));
+        for key in ["ipv4_address", "ipv6_address"] {
+            match entry.get(key) {
+                Some(at)
+                    if kind == Kind::Job
+                        || self.starts_first()
+                        || network.is_some_and(is_external) =>
+                {
+                    let text = format!(
+                        "{key} is ignored for a job, with `start-first`, and on an external network; connect to the service by name"
+                    );
+                    self.diagnostics.warn(at, text);
+                }
+                Some(at) => _ = options.insert(key.to_owned(), at.json()),
+                None => {}
+            }
+        }
+        options
+    }
+
     /// The keys of `network_options` that a top-level network sets.
     fn network_options(&self, network: &Node) -> Map<String, Json> {
         let mut options = Map::new();
         for key in ["internal", "enable_ipv6"] {
-            options.extend(network.is_on(key).then(|| (key.to_owned(), true.into())));
+            if network.is_on(key) {
+                options.insert(key.to_owned(), true.into());
+            }
         }
         if let Some(mut given) = network.get("driver_opts").cloned() {
             if let Some(at) = given.take(BRIDGE_NAME_OPTION) {
@@ -188,7 +191,7 @@ impl Service<'_> {
         }
     }
 
-    fn check_network(&self, network: &Node) {
+    fn check_network(&self, key: &str, network: &Node) {
         if let Some(driver) = network.get("driver")
             && let Some(name @ ("macvlan" | "ipvlan")) = driver.text()
             && self.extension("network").is_none()
@@ -199,6 +202,13 @@ impl Service<'_> {
                  network"
             );
             self.diagnostics.error(driver, text);
+        }
+
+        if is_external(network) && self.extension("network").is_none() {
+            let text = format!(
+                "external network {key} connects only the Maelstrom projects that name it, over TCP; it need not exist, so check its spelling"
+            );
+            self.diagnostics.note(network, text);
         }
     }
 
@@ -221,4 +231,12 @@ impl Service<'_> {
             }
         }
     }
+}
+
+/// The name of a top-level network that does not get the project's prefix.
+fn explicit_name<'a>(key: &'a str, network: &'a Node) -> Option<&'a str> {
+    network
+        .get_text("name")
+        .or_else(|| network.get_text("external.name"))
+        .or_else(|| network.is_on("external").then_some(key))
 }

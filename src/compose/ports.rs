@@ -124,7 +124,9 @@ pub(super) fn public_database_ports(component: &Component, sources: &[Source]) -
             if is_public(&mapping) {
                 let remote = tcp.allow.iter().filter(|net| !net.network().is_loopback());
                 ports.extend(remote.map(|net| format!("{mapping}@{net}")));
-                ports.extend(tcp.allow.is_empty().then(|| mapping.to_string()));
+                if tcp.allow.is_empty() {
+                    ports.push(mapping.to_string());
+                }
             }
         }
     }

@@ -469,25 +469,13 @@ impl Service<'_> {
     ) -> Option<BuildSpec> {
         let node = self.node.clone();
         let image = node.get("image").filter(|image| image.text() != Some(""));
-        image
-            .iter()
-            .for_each(|image| self.set("image", image, image.json()));
+        if let Some(image) = image {
+            self.set("image", image, image.json());
+        }
 
         let Some(build) = node.get("build") else {
-            if image.is_none()
-                && self
-                    .extension("image")
-                    .or_else(|| self.extension("command"))
-                    .is_none()
-            {
-                let lack = format!("service {} has neither image nor build", self.name);
-                match node.get("command") {
-                    Some(command) => self.diagnostics.note(
-                        command,
-                        format!("{lack}, so its command runs as a host process on nodes with `--runtime process`"),
-                    ),
-                    None => self.diagnostics.error(&node, lack),
-                }
+            if image.is_none() {
+                self.report_missing_image();
             }
             return None;
         };
@@ -556,19 +544,51 @@ impl Service<'_> {
             new.arguments.push(format!("--file={path}"));
         }
 
-        let values = ["target", "network", "shm_size", "isolation"]
-            .iter()
-            .filter_map(|key| {
-                Some(format!(
-                    "--{}={}",
-                    key.replace('_', "-"),
-                    build.get_text(key)?
-                ))
-            });
-        new.arguments.extend(values);
-        let flags = ["pull", "no_cache"].iter().filter(|key| build.is_on(key));
-        new.arguments
-            .extend(flags.map(|key| format!("--{}", key.replace('_', "-"))));
+        self.read_build_arguments(build, files, &mut new)?;
+
+        new.arguments.push(if is_remote {
+            context.to_owned()
+        } else {
+            dir.to_string_lossy().into_owned()
+        });
+        Some(new)
+    }
+
+    /// Without `image` and `build`, a service can only be a host process.
+    fn report_missing_image(&self) {
+        if self.extension("image").is_some() || self.extension("command").is_some() {
+            return;
+        }
+
+        let lack = format!("service {} has neither image nor build", self.name);
+        match self.node.get("command") {
+            Some(command) => self.diagnostics.note(
+                command,
+                format!("{lack}, so its command runs as a host process on nodes with `--runtime process`"),
+            ),
+            None => self.diagnostics.error(&self.node, lack),
+        }
+    }
+
+    /// Adds `args` and the keys that map directly to an option of `docker build`. Returns `None` if
+    /// the project expands beyond its limit.
+    fn read_build_arguments(
+        &self,
+        build: &Node,
+        files: &ComposeFiles,
+        spec: &mut BuildSpec,
+    ) -> Option<()> {
+        for key in ["target", "network", "shm_size", "isolation"] {
+            if let Some(value) = build.get_text(key) {
+                spec.arguments
+                    .push(format!("--{}={value}", key.replace('_', "-")));
+            }
+        }
+        for key in ["pull", "no_cache"] {
+            if build.is_on(key) {
+                spec.arguments.push(format!("--{}", key.replace('_', "-")));
+            }
+        }
 
         for (name, value) in build.pairs_at("args") {
             if value.text().is_none() {
@@ -580,7 +600,7 @@ impl Service<'_> {
             };
             self.diagnostics.charge(value.len()).then_some(())?;
             if is_secret(&name, value) {
-                if new.try_add_secret(&name, value) {
+                if spec.try_add_secret(&name, value) {
                     continue;
                 }
                 let text = format!(
@@ -590,15 +610,9 @@ impl Service<'_> {
                 );
                 self.diagnostics.warn(build, text);
             }
-            new.arguments.push(format!("--build-arg={name}={value}"));
+            spec.arguments.push(format!("--build-arg={name}={value}"));
         }
-
-        new.arguments.push(if is_remote {
-            context.to_owned()
-        } else {
-            dir.to_string_lossy().into_owned()
-        });
-        Some(new)
+        Some(())
     }
 }
 

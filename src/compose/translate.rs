@@ -226,33 +226,8 @@ impl ComposeFiles {
     fn services<'a>(&'a self, diagnostics: &'a Diagnostics) -> Option<Vec<Service<'a>>> {
         let mut services: Vec<Service<'_>> = Vec::new();
         for (name, node) in self.root.entries_at("services") {
-            let interpolated = node
-                .get("profiles")
-                .map(|all| self.variables.interpolated(all, diagnostics));
-            let mut profiles = interpolated
-                .iter()
-                .flat_map(Node::items)
-                .filter_map(Node::text)
-                .peekable();
-            let has_none = profiles.peek().is_none();
             let component = self.component_name(name);
-            if let Some(run) = &self.one_off {
-                if run.component != component && !run.deployed.contains(&component) {
-                    continue;
-                }
-            } else if !(has_none
-                || self.profiles.contains("*")
-                || profiles
-                    .clone()
-                    .any(|profile| self.profiles.contains(profile)))
-            {
-                for profile in profiles.chain(["*"]) {
-                    diagnostics.input(&format!("--profile={profile}"), None, None);
-                }
-                diagnostics.note(
-                    node,
-                    format!("service {name} is skipped because its profile is not active; enable the profile with `--profile`, or use `maelctl run {name}`"),
-                );
+            if !self.is_enabled(name, &component, node, diagnostics) {
                 continue;
             }
 
@@ -313,6 +288,46 @@ impl ComposeFiles {
         Some(services).filter(|all| !all.is_empty() && !diagnostics.is_exhausted())
     }
 
+    /// Whether a service takes part: by its profiles, or in a one-off run by being deployed already.
+    fn is_enabled(
+        &self,
+        name: &str,
+        component: &str,
+        node: &Node,
+        diagnostics: &Diagnostics,
+    ) -> bool {
+        let interpolated = node
+            .get("profiles")
+            .map(|all| self.variables.interpolated(all, diagnostics));
+        if let Some(run) = &self.one_off {
+            return run.component == component || run.deployed.contains(component);
+        }
+
+        let profiles: Vec<_> = interpolated
+            .iter()
+            .flat_map(Node::items)
+            .filter_map(Node::text)
+            .collect();
+        if profiles.is_empty()
+            || self.profiles.contains("*")
+            || profiles
+                .iter()
+                .any(|profile| self.profiles.contains(*profile))
+        {
+            return true;
+        }
+
+        // Lets `check_inputs` notice that an earlier release had one of these profiles.
+        for profile in profiles.into_iter().chain(["*"]) {
+            diagnostics.input(&format!("--profile={profile}"), None, None);
+        }
+        diagnostics.note(
+            node,
+            format!("service {name} is skipped because its profile is not active; enable the profile with `--profile`, or use `maelctl run {name}`"),
+        );
+        false
+    }
+
     /// Maps each component to its dependencies, and reports cycles.
     fn dependency_graph(
         &self,
@@ -359,10 +374,9 @@ impl ComposeFiles {
                 .join(", ");
             let text =
                 format!("dependency cycle between {names}; remove one of the `depends_on` entries");
-            members
-                .iter()
-                .take(1)
-                .for_each(|first| diagnostics.error(&first.node, &text));
+            if let Some(first) = members.first() {
+                diagnostics.error(&first.node, text);
+            }
         }
         after
     }
@@ -598,10 +612,12 @@ impl Service<'_> {
 
             match name.parse().map(|name| Source::parse(&name, &doc)) {
                 Ok(Ok(_)) => {}
-                Ok(Err(ValidationErrors(errors))) => errors.iter().for_each(|error| {
-                    self.diagnostics
-                        .error(node.get(&error.field).unwrap_or(&node), error.to_string())
-                }),
+                Ok(Err(ValidationErrors(errors))) => {
+                    for error in errors {
+                        self.diagnostics
+                            .error(node.get(&error.field).unwrap_or(&node), error.to_string());
+                    }
+                }
                 Err(error) => self
                     .diagnostics
                     .error(&node, format!("event source name {name} {error}")),
@@ -624,9 +640,9 @@ impl Service<'_> {
         let own = self.node.get("x-maelstrom").cloned();
         for (field, node) in own.iter().flat_map(Node::entries) {
             if APPENDED_LIST_KEYS.contains(&&**field) {
-                node.items()
-                    .iter()
-                    .for_each(|item| self.push(field, item, item.json()));
+                for item in node.items() {
+                    self.push(field, item, item.json());
+                }
             } else if !["sources", "secrets", "run", "code", "layers"]
                 .iter()
                 .chain(Trigger::NAMES)
