@@ -146,7 +146,9 @@ impl<'a> Object<'a> {
             } else if let (Value::Object(parts), true) = (value, is_group) {
                 let names = self.names(Some(name));
                 let unknown = parts.keys().filter(|part| !names.contains(&part.as_str()));
-                unknown.for_each(|part| self.reject_name(e, Some(name), part));
+                for part in unknown {
+                    self.reject_name(e, Some(name), part);
+                }
             } else if !(value.is_null() || value.is_object() || is_field || has_short_form) {
                 let allowed = object_of(&self.names(Some(name)));
                 self.at(name).reject(e, "is not an object", allowed);

@@ -253,22 +253,18 @@ impl Merge {
                 continue;
             }
 
-            let may_be_data = || {
-                (undo.is_none() && is_within(path, &base.untracked))
-                    || ancestors(path).any(|dir| {
-                        live.is_directory(dir)
-                            && in_use.contains(dir)
-                            && local.content(dir).is_none()
-                    })
-            };
+            let may_be_data = (undo.is_none() && is_within(path, &base.untracked))
+                || ancestors(path).any(|dir| {
+                    live.is_directory(dir) && in_use.contains(dir) && local.content(dir).is_none()
+                });
             // A container has removed or replaced a parent directory.
             let is_orphan = ancestors(path)
                 .skip(1)
                 .any(|dir| written.contains(dir) && !live.is_directory(dir));
-            if (is_empty && current.is_some()) || (new.is_none() && may_be_data()) {
-                merge
-                    .retained
-                    .extend((!live.is_directory(path)).then(|| path.to_owned()));
+            if (is_empty && current.is_some()) || (new.is_none() && may_be_data) {
+                if !live.is_directory(path) {
+                    merge.retained.insert(path.to_owned());
+                }
             } else if live.is_directory(path) && in_use.contains(path) {
                 return Self::blocked(Obstacle::Directory, vec![path]);
             } else if written.contains(path) || is_orphan {
@@ -278,23 +274,8 @@ impl Merge {
             }
         }
 
-        for (path, new) in &local.entries {
-            let of = |index: &Index| {
-                index
-                    .entries
-                    .get(path)
-                    .map(|entry| (entry.owner, entry.mode))
-            };
-            // The owner of another checkout must not lock a program out of its data.
-            if of(base) == of(live)
-                && of(base).is_some_and(|old| old != (new.owner, new.mode))
-                && !in_use.contains(path.as_os_str())
-            {
-                merge.permissions.insert(path.clone());
-            }
-        }
-        if is_empty && !live.is_empty() {
-            merge.permissions.clear();
+        if !is_empty || live.is_empty() {
+            merge.update_permissions([base, local, live], &in_use);
         }
 
         written.retain(|path| !is_within(path, &skipped));
@@ -311,6 +292,25 @@ impl Merge {
             .conflicts
             .extend(merge.updates.extract_if(.., needs_answer));
         merge
+    }
+
+    /// Notes the paths whose owner or mode has changed only locally.
+    fn update_permissions(&mut self, [base, local, live]: [&Index; 3], in_use: &BTreeSet<&OsStr>) {
+        for (path, new) in &local.entries {
+            let of = |index: &Index| {
+                index
+                    .entries
+                    .get(path)
+                    .map(|entry| (entry.owner, entry.mode))
+            };
+            // The owner of another checkout must not lock a program out of its data.
+            if of(base) == of(live)
+                && of(base).is_some_and(|old| old != (new.owner, new.mode))
+                && !in_use.contains(path.as_os_str())
+            {
+                self.permissions.insert(path.clone());
+            }
+        }
     }
 
     /// The binary files among `written` that may belong together with a local binary change.

@@ -247,8 +247,10 @@ pub(super) fn words(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
 }
 
 fn one_of(text: &str, modes: &[&str]) -> Result<String, ValueError> {
-    let mode = modes.contains(&text).then(|| text.to_owned());
-    mode.ok_or_else(|| ValueError::new("is not a supported mode", modes.join(", ")))
+    if !modes.contains(&text) {
+        return Err(ValueError::new("is not a supported mode", modes.join(", ")));
+    }
+    Ok(text.to_owned())
 }
 
 fn ip_address(text: &str) -> Result<String, ValueError> {
@@ -291,13 +293,13 @@ fn capability(text: &str) -> Result<String, ValueError> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
     let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_');
-    let error = || {
-        ValueError::new(
+    if !is_name {
+        return Err(ValueError::new(
             "is not a valid Linux capability",
             "a name such as NET_ADMIN, or ALL",
-        )
-    };
-    is_name.then(|| name.to_owned()).ok_or_else(error)
+        ));
+    }
+    Ok(name.to_owned())
 }
 
 fn resource(text: &str) -> Result<String, ValueError> {

@@ -535,14 +535,10 @@ pub(super) fn named_port(
     port: Option<NonZeroU16>,
     env: &BTreeMap<String, String>,
 ) -> Option<NonZeroU16> {
-    let variable = || env.get(PORT_VARIABLE)?.parse().ok();
-    port.or_else(|| {
-        if kind == Kind::Service {
-            variable()
-        } else {
-            None
-        }
-    })
+    if port.is_some() || kind != Kind::Service {
+        return port;
+    }
+    env.get(PORT_VARIABLE)?.parse().ok()
 }
 
 /// Returns a fixed host port that instances listen on or publish, if any.

@@ -31,7 +31,14 @@ impl Component {
         self.check_global(top, e);
         self.check_published_ports(top, e);
         self.check_sleep(top, e);
+        self.check_references(top, e);
+        self.check_exclusivity(top, e);
+        self.check_network(top, e);
+        self.check_dependent_fields(top, e);
+    }
 
+    /// Checks the fields that name another component or a project.
+    fn check_references(&self, top: &Object<'_>, e: &mut Errors) {
         if self.before.as_ref() == Some(&self.name) {
             let problem = "must not refer to the component itself";
             top.get("before").reject(e, problem, "the name of a job");
@@ -52,7 +59,10 @@ impl Component {
             top.get("project")
                 .reject(e, "does not match the component's name", allowed);
         }
+    }
 
+    /// Rejects instances that would overlap although a host port or a strict singleton allows only one.
+    fn check_exclusivity(&self, top: &Object<'_>, e: &mut Errors) {
         let port = fixed_port(&self.workload, self.named_port(), &self.network);
         let order = top.get("update_order");
         if self.update_order == UpdateOrder::StartFirst {
@@ -67,6 +77,7 @@ impl Component {
                 order.reject(e, problem, "stop-first");
             }
         }
+
         let per_node = top.get("instances.per_node");
         if let (Some(port), 2..) = (port, self.max_per_node.get()) {
             let problem = format!(
@@ -74,7 +85,9 @@ impl Component {
             );
             per_node.reject(e, problem, "1, unless you remove the fixed host port");
         }
+    }
 
+    fn check_network(&self, top: &Object<'_>, e: &mut Errors) {
         if self.network.as_deref() == Some("none") && self.kind != Kind::Worker {
             let problem = "is supported only for workers, because services and jobs are invoked over the network";
             top.get("network")
@@ -91,7 +104,10 @@ impl Component {
                 "`false`, or remove the `network` and `publish` fields",
             );
         }
+    }
 
+    /// Rejects fields that have no effect without `health.path`, or without an image.
+    fn check_dependent_fields(&self, top: &Object<'_>, e: &mut Errors) {
         let health = &self.health;
         for (field, is_given) in [
             ("health.host", health.host.is_some()),

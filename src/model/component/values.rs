@@ -159,11 +159,12 @@ pub(super) fn label(text: &str) -> Result<String, ValueError> {
 pub(super) fn key(key: &str, what: &str) -> Result<String, ValueError> {
     let fits =
         (1..=255).contains(&key.len()) && key.bytes().all(|b| b.is_ascii_graphic() && b != b'=');
-    let form = || format!("{what} (1 to 255 visible ASCII characters, excluding `=`)");
-    fits.then(|| key.to_owned()).ok_or_else(|| {
-        ValueError::new(
+    if !fits {
+        let form = format!("{what} (1 to 255 visible ASCII characters, excluding `=`)");
+        return Err(ValueError::new(
             "is empty, too long or contains an invalid character",
-            form(),
-        )
-    })
+            form,
+        ));
+    }
+    Ok(key.to_owned())
 }

@@ -173,8 +173,13 @@ fn check_options(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
         VolumeKind::Volume | VolumeKind::Files => false,
     };
     let allowed = "tmpfs: mount options such as `size=64m,exec`; bind: `create`, `unpinned`, `z`, `Z` or a propagation mode; volume: `nocopy` or `file`";
-    let error = || ValueError::new("is not a valid option for this mount type", allowed);
-    fits.then(|| text.to_owned()).ok_or_else(error)
+    if !fits {
+        return Err(ValueError::new(
+            "is not a valid option for this mount type",
+            allowed,
+        ));
+    }
+    Ok(text.to_owned())
 }
 
 fn check_target(text: &str) -> Result<String, ValueError> {

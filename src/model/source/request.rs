@@ -79,8 +79,9 @@ pub(crate) fn header_value(text: &str) -> Result<(), ValueError> {
         && text
             .bytes()
             .all(|b| b == b'\t' || (0x20..0x7f).contains(&b));
-    let form = || format!("visible ASCII and spaces, at most {} bytes", HEADER_MAX);
-    is_valid
-        .then_some(())
-        .ok_or_else(|| ValueError::new("is not a valid header value", form()))
+    if !is_valid {
+        let form = format!("visible ASCII and spaces, at most {HEADER_MAX} bytes");
+        return Err(ValueError::new("is not a valid header value", form));
+    }
+    Ok(())
 }
