@@ -41,14 +41,16 @@ impl Rows for ComponentRows {
     }
 
     fn set(definitions: &mut Definitions, name: ComponentName, lazy: Option<LazyComponent>) {
-        let after = lazy.as_ref().map(|lazy| (&*lazy.uses, &*lazy.mounts));
+        let after = lazy
+            .as_ref()
+            .map(|lazy| (&*lazy.uses, &*lazy.mounts))
+            .unwrap_or_default();
         let before = definitions
             .components
             .0
             .get(&name)
             .map(|lazy| (&*lazy.uses, &*lazy.mounts))
             .unwrap_or_default();
-        let after = after.unwrap_or_default();
         definitions.settings.set_uses(&name, before.0, after.0);
         definitions
             .node_bindings

@@ -448,24 +448,7 @@ impl BeginRelease {
         }
 
         let project = Project::begin(previous.as_deref(), release, members);
-        let rows = |id: u64| {
-            [ReleaseSide::Target, ReleaseSide::Before].map(|side| side.row_name(&name, id))
-        };
-        let unknown = definitions.unknown.entries::<ProjectRows>(&name);
-        let kept: BTreeSet<_> = project
-            .succeeded()
-            .chain(project.in_place())
-            .map(|release| release.id)
-            .chain(unknown.filter_map(|release| release["id"].as_u64()))
-            .flat_map(rows)
-            .collect();
-        let old = definitions
-            .releases
-            .of(&name)
-            .filter(|row| !kept.contains(*row));
-        let mut writes = old
-            .map(|row| ReleaseRows::write(row, None))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut writes = remove_obsolete_contents(definitions, &name, &project)?;
 
         if let Some(preview) = &target.preview {
             writes.push(preview.write(definitions)?);
@@ -487,33 +470,67 @@ impl BeginRelease {
             }
         }
 
-        let mut contents: Vec<_> = rows(project.release.id)
-            .into_iter()
-            .zip([&target, &before])
-            .collect();
+        let id = project.release.id;
+        writes.push(write_content(&name, id, ReleaseSide::Target, &target)?);
+        writes.push(write_content(&name, id, ReleaseSide::Before, &before)?);
+        // The first release of a component is only implied by its creation, and so has no row yet.
         if let Some(implied) = previous
             && definitions.projects.of(&name).is_none()
         {
-            contents.push((
-                ReleaseSide::Target.row_name(&name, implied.release.id),
+            writes.push(write_content(
+                &name,
+                implied.release.id,
+                ReleaseSide::Target,
                 &before,
-            ));
+            )?);
         }
 
-        for (row_name, content) in contents {
-            let row = json_row(content);
-            if row.bytes.len() > ROW_MAX {
-                return Err(EditError::Rejected(format!(
-                    "project {name} is too large: definitions and secrets total {} bytes, and \
-                     the limit is {ROW_MAX} bytes; split the project",
-                    row.bytes.len()
-                )));
-            }
-            writes.push(ReleaseRows::write(&row_name, Some(row))?);
-        }
         writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
         Ok(writes)
     }
+}
+
+/// Deletes the contents of all releases except those that succeeded, the one in place, and those that
+/// this version cannot read.
+fn remove_obsolete_contents(
+    definitions: &Definitions,
+    name: &ReleaseOwner,
+    project: &Project,
+) -> Result<Vec<Write>, EditError> {
+    let unknown = definitions.unknown.entries::<ProjectRows>(name);
+    let kept: BTreeSet<_> = project
+        .succeeded()
+        .chain(project.in_place())
+        .map(|release| release.id)
+        .chain(unknown.filter_map(|release| release["id"].as_u64()))
+        .flat_map(|id| {
+            [ReleaseSide::Target, ReleaseSide::Before].map(|side| side.row_name(name, id))
+        })
+        .collect();
+
+    definitions
+        .releases
+        .of(name)
+        .filter(|row| !kept.contains(*row))
+        .map(|row| ReleaseRows::write(row, None))
+        .collect()
+}
+
+fn write_content(
+    name: &ReleaseOwner,
+    release: u64,
+    side: ReleaseSide,
+    content: &ProjectState,
+) -> Result<Write, EditError> {
+    let row = json_row(content);
+    if row.bytes.len() > ROW_MAX {
+        return Err(EditError::Rejected(format!(
+            "project {name} is too large: definitions and secrets total {} bytes, and \
+             the limit is {ROW_MAX} bytes; split the project",
+            row.bytes.len()
+        )));
+    }
+    ReleaseRows::write(&side.row_name(name, release), Some(row))
 }
 
 /// The write that marks a component's own releases after `since` as failed, when its rollout is rolled

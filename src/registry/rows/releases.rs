@@ -344,8 +344,7 @@ impl Definitions {
         let component = |name: &ComponentName| {
             let known = known
                 .iter()
-                .filter_map(|content| content.components.get(name))
-                .next()
+                .find_map(|content| content.components.get(name))
                 .cloned()
                 .unwrap_or_default();
             let component = &self.component(name)?.value;
@@ -362,26 +361,22 @@ impl Definitions {
                 },
             ))
         };
-
         let source =
             |name: &SourceName| Some((name.clone(), self.sources.get(name)?.value.to_doc()));
+
+        let empty = ProjectState::default();
+        let first = known.first().copied().unwrap_or(&empty);
         ProjectState {
             components: members.components.iter().filter_map(component).collect(),
             sources: members.sources.iter().filter_map(source).collect(),
-            host: known.first().and_then(|content| content.host.clone()),
-            hosts: known.first().map(|it| it.hosts.clone()).unwrap_or_default(),
-            idle: known.first().and_then(|content| content.idle.clone()),
-            failover: known.first().and_then(|content| content.failover.clone()),
-            failover_lease: known.first().and_then(|content| content.failover_lease),
-            architecture: known.first().and_then(|it| it.architecture.clone()),
-            inputs: known
-                .first()
-                .map(|content| content.inputs.clone())
-                .unwrap_or_default(),
-            notes: known
-                .first()
-                .map(|content| content.notes.clone())
-                .unwrap_or_default(),
+            host: first.host.clone(),
+            hosts: first.hosts.clone(),
+            idle: first.idle.clone(),
+            failover: first.failover.clone(),
+            failover_lease: first.failover_lease,
+            architecture: first.architecture.clone(),
+            inputs: first.inputs.clone(),
+            notes: first.notes.clone(),
             prune: true,
             ..ProjectState::default()
         }

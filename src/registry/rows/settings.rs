@@ -225,8 +225,7 @@ fn audit(kind: EventKind, key: &CfgKey, text: String) -> AuditEntry {
 impl SettingRows {
     fn insert(&mut self, key: CfgKey, setting: Option<Setting>) {
         match (key.component, setting) {
-            (None, Some(setting)) => drop(self.global.insert(key.name, setting)),
-            (None, None) => drop(self.global.remove(&key.name)),
+            (None, setting) => drop(super::set(&mut self.global, key.name, setting)),
             (Some(component), Some(setting)) => {
                 self.own
                     .entry(component)
