@@ -13,7 +13,7 @@ use maelstrom_deploy::{
 use maelstrom_io::clock::Clock;
 use maelstrom_model::bake::BakeReport;
 use maelstrom_node::ClusterView;
-use maelstrom_node::status::ComponentCounters;
+use maelstrom_node::status::{ComponentCounters, StatusView};
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::{Definitions, revisions};
 
@@ -30,19 +30,11 @@ pub fn status(
     let revision = revisions::current_revision(&definitions, name)?;
     let component = Arc::clone(&definitions.component(name)?.value);
     let age = Clock::wall().since(revision.at());
-    let restore_commands = match revision.why {
-        ChangeReason::Rollback { .. } => {
-            let owner = ReleaseOwner::Component(name.clone());
-            let history = definitions.history(&owner)?;
-            definitions.restore_commands(&owner, &history)
-        }
-        ChangeReason::Put | ChangeReason::Undo { .. } => Vec::new(),
-    };
+    let restore_commands = restore_commands(&definitions, name, &revision)?;
     drop(definitions);
 
     let view = cluster.status();
-    let is_asleep = view.is_asleep(&component);
-    let min = if is_asleep {
+    let min = if view.is_asleep(&component) {
         0
     } else {
         component.remaining_min()
@@ -58,23 +50,7 @@ pub fn status(
     );
     let mut shown: Vec<RolloutNode> = nodes
         .into_iter()
-        .map(
-            |(
-                node,
-                NodeProgress {
-                    ready,
-                    starting,
-                    old,
-                    problem,
-                },
-            )| RolloutNode {
-                node: view.node_name(node),
-                ready,
-                coming: starting,
-                old,
-                problem,
-            },
-        )
+        .map(|(node, counts)| node_view(&view, node, counts))
         .collect();
 
     let failures = view.start_failures(name);
@@ -121,6 +97,30 @@ pub fn status(
         restore_commands,
         problem,
     })
+}
+
+/// The commands that bring back the data from before a rolled-back release.
+fn restore_commands(
+    definitions: &Definitions,
+    name: &ComponentName,
+    revision: &Revision,
+) -> Option<Vec<String>> {
+    let ChangeReason::Rollback { .. } = revision.why else {
+        return Some(Vec::new());
+    };
+    let owner = ReleaseOwner::Component(name.clone());
+    let history = definitions.history(&owner)?;
+    Some(definitions.restore_commands(&owner, &history))
+}
+
+fn node_view(view: &StatusView, node: NodeId, counts: NodeProgress) -> RolloutNode {
+    RolloutNode {
+        node: view.node_name(node),
+        ready: counts.ready,
+        coming: counts.starting,
+        old: counts.old,
+        problem: counts.problem,
+    }
 }
 
 fn problem(revision: &Revision, nodes: &[RolloutNode]) -> Option<String> {
