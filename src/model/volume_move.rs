@@ -144,6 +144,8 @@ impl VolumeMove {
         if let Some(last) = last {
             next.fence(last);
         }
+        // Whatever earlier epochs say, the restored copy is current.
+        debug_assert!(!next.stale.contains(&to));
         next
     }
 

@@ -381,11 +381,14 @@ impl Failover {
         // A stricter offer binds this node before it is published.
         self.handle_wake(facts, now.mono);
         let (terms, expires) = self.terms(facts, now.mono);
+        debug_assert_eq!(expires.is_some(), matches!(terms, Terms::Timed { .. }));
         let stricter = self.stricter_lease(&terms, expires, facts);
         if stricter != self.lease {
             return Some(Action::Enforce(stricter));
         }
 
+        // Rule 2: no point is on offer while the home is free.
+        debug_assert!(terms.offered().is_none() || self.lease.is_some());
         let offer = self.offer(terms, facts, now.wall);
         let is_published = self.published.as_ref().is_some_and(|last| {
             facts.state.offer.as_ref() == Some(&last.offer)
