@@ -271,7 +271,9 @@ impl Drop for Upload {
             telemetry::spawn("upload drain", async move {
                 let read = async {
                     while let Some(Ok(frame)) = rest.frame().await {
-                        unread.iter().for_each(|unread| unread.consume(&frame));
+                        if let Some(unread) = &unread {
+                            unread.consume(&frame);
+                        }
                     }
                 };
                 // Anything left after the timeout is dropped.

@@ -327,9 +327,10 @@ impl<'a> Delivery<'a> {
     }
 
     fn better_peer(&self) -> Option<NodeId> {
-        let local = self
-            .is_balanced
-            .then(|| self.endpoints.balancing_candidate())??;
+        if !self.is_balanced {
+            return None;
+        }
+        let local = self.endpoints.balancing_candidate()?;
         self.admission.balance(self.component, &local)
     }
 

@@ -154,8 +154,11 @@ impl Pool {
             instances.retain(|key, _| !which(key));
             instances
         });
-        let removed = before.iter().filter(|(key, _)| which(key));
-        removed.for_each(|(_, pool)| pool.shards.iter().for_each(Shard::close));
+        for (key, pool) in before.iter() {
+            if which(key) {
+                pool.shards.iter().for_each(Shard::close);
+            }
+        }
     }
 
     /// Closes an instance's idle connections and disables pooling until the guard is dropped. On

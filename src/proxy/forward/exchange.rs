@@ -15,7 +15,7 @@ use maelstrom_sys::error::with_causes;
 
 use super::Invocation;
 use super::orphan::OrphanGuard;
-use super::sender::HttpSender;
+use super::sender::{ExchangeResult, HttpSender};
 use crate::admission::{Admission, Permit};
 use crate::body::{Payload, UploadProgress};
 use crate::headers;
@@ -42,7 +42,7 @@ impl HttpSender<'_> {
         component: &Component,
         permit: &Permit,
         mut request: Request<Payload>,
-    ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
+    ) -> ExchangeResult {
         if self.is_grpc {
             return Box::pin(self.over_http2(permit, request)).await;
         }
@@ -90,14 +90,7 @@ impl HttpSender<'_> {
                 upstream: &mut upstream,
                 permit,
                 start,
-                invocation: if is_to_supervisor {
-                    self.invocation_deadline.map(|deadline| Invocation {
-                        deadline,
-                        _running: self.forwarder.invocations.token(),
-                    })
-                } else {
-                    None
-                },
+                invocation: self.begin_invocation(is_to_supervisor),
             };
             let response = {
                 let response = pin!(guard.upstream.exchange(request));
@@ -119,21 +112,8 @@ impl HttpSender<'_> {
                     if !reused {
                         pool.detect_parallelism();
                     }
-                    if let Some(timeout) = headers::keep_alive(response.headers()) {
-                        pool.record_keep_alive(timeout);
-                    }
-                    let early = self
-                        .progress
-                        .as_deref()
-                        .is_some_and(UploadProgress::is_running);
-                    upstream.invocation = if let Some(invocation) = invocation
-                        && response.headers().contains_key(BUSY_HEADER)
-                    {
-                        Some(invocation)
-                    } else {
-                        None
-                    };
-                    return Ok((response, upstream.into_handle(pool, early)));
+                    let connection = self.response_handle(upstream, pool, &response, invocation);
+                    return Ok((response, connection));
                 }
                 Err(error) => error,
             };
@@ -160,6 +140,38 @@ impl HttpSender<'_> {
         }
     }
 
+    /// Starts to track the request as an invocation, if it goes to the supervisor of a function.
+    fn begin_invocation(&self, is_to_supervisor: bool) -> Option<Invocation> {
+        if !is_to_supervisor {
+            return None;
+        }
+        Some(Invocation {
+            deadline: self.invocation_deadline?,
+            _running: self.forwarder.invocations.token(),
+        })
+    }
+
+    /// Returns the handle through which the body of `response` is read. Its head says how long the
+    /// connection may be idle afterwards, and whether the invocation outlasts the response.
+    fn response_handle(
+        &self,
+        mut upstream: Box<Upstream>,
+        pool: Arc<InstancePool>,
+        response: &Response<Incoming>,
+        invocation: Option<Invocation>,
+    ) -> UpstreamHandle {
+        if let Some(timeout) = headers::keep_alive(response.headers()) {
+            pool.record_keep_alive(timeout);
+        }
+
+        let early = self
+            .progress
+            .as_deref()
+            .is_some_and(UploadProgress::is_running);
+        upstream.invocation = invocation.filter(|_| response.headers().contains_key(BUSY_HEADER));
+        upstream.into_handle(pool, early)
+    }
+
     fn connect_timeout(&self, component: &Component, permit: &Permit) -> Duration {
         if permit.endpoint().in_flight() > component.nominal_concurrency().get() {
             OVERLOAD_CONNECT_TIMEOUT
@@ -176,11 +188,7 @@ impl HttpSender<'_> {
         UpstreamAddress::new(permit.endpoint().address, self.port)
     }
 
-    async fn over_http2(
-        &mut self,
-        permit: &Permit,
-        request: Request<Payload>,
-    ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
+    async fn over_http2(&mut self, permit: &Permit, request: Request<Payload>) -> ExchangeResult {
         let admission = &*self.forwarder.admission;
         let to = self.destination(permit);
         let pool = self.forwarder.pool.instance(

@@ -6,7 +6,8 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderValue, Method, Request, StatusCode, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
+use hyper::body::Incoming;
 use maelstrom_activation::endpoints::{Endpoint, EndpointSet};
 use maelstrom_base::id::{InstanceId, NodeId};
 use maelstrom_base::time::Mono;
@@ -31,11 +32,15 @@ use crate::hop::serve::BodyOwner;
 use crate::origin::CALLER;
 use crate::response_timer::ResponseTimer;
 use crate::retry::{AttemptError, RetryBudget};
+use crate::upstream::UpstreamHandle;
 use crate::upstream_tls;
 
 /// Bytes of memory that a request uses while it waits for a permit: hyper's first read buffer (8
 /// KiB) and the parsed head.
 const REQUEST_MEMORY: u64 = 12 * 1024;
+
+/// The head of an instance's response, and the connection that delivers its body.
+pub(super) type ExchangeResult = Result<(Response<Incoming>, UpstreamHandle), AttemptError>;
 
 /// Per-request HTTP state shared across attempts, including the retry budget.
 pub(super) struct HttpSender<'a> {
@@ -165,11 +170,64 @@ fn is_navigation(request: &Request<Payload>) -> bool {
 }
 
 impl HttpSender<'_> {
+    /// Turns the result of an exchange with an instance into a response, a retry or a failure.
+    fn finish_attempt(
+        &mut self,
+        delivery: &Delivery<'_>,
+        mut permit: Permit,
+        origin: Origin,
+        result: Result<ExchangeResult, Elapsed>,
+    ) -> Result<AttemptOutcome<Self>, Failure> {
+        let component = delivery.component;
+        if is_cut_off(component.kind, origin, &result) && permit.endpoint().is_ended() {
+            return Err(Failure::Ended(component.name.clone()));
+        }
+
+        if let Ok(Ok((response, _))) = &result {
+            let class = StatusClass::of(response.status().as_u16());
+            permit.endpoint().meter.count(class, self.took(delivery));
+        }
+        let (response, connection) = match result {
+            // The job responded only because it was terminated at its deadline.
+            Ok(Ok(_))
+                if component.kind == Kind::Job
+                    && self.forwarder.admission.now() > delivery.deadline =>
+            {
+                return Err(delivery.deadline_passed(Phase::Handler));
+            }
+            Ok(Ok(result)) => result,
+            Ok(Err(error)) => {
+                if let AttemptError::Unsent(..) | AttemptError::BacklogFull(_) = error {
+                    permit.endpoint().release_claim();
+                }
+                let request = self.retries.next(&component.name, error)?;
+                return Ok(if self.retries.is_sent() {
+                    AttemptOutcome::Failed(request)
+                } else {
+                    AttemptOutcome::Rejected(request)
+                });
+            }
+            Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),
+        };
+
+        let timing = self.timing(delivery, &permit);
+        let is_events = self.may_stream_events && headers::is_event_stream(response.headers());
+        if is_events || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            _ = permit.become_connection(component.connections.get());
+        }
+        Ok(AttemptOutcome::Responded(UpstreamResponse::Local(
+            LocalResponse {
+                is_events,
+                response,
+                connection,
+                permit,
+                timing,
+            },
+        )))
+    }
+
     /// Classifies a local attempt. `None` if the result says nothing about the instance's responses.
-    fn outcome<B, L>(
-        &self,
-        result: &Result<Result<(http::Response<B>, L), AttemptError>, Elapsed>,
-    ) -> Option<Outcome> {
+    fn outcome(&self, result: &Result<ExchangeResult, Elapsed>) -> Option<Outcome> {
         match result {
             Ok(Ok((response, _))) => Some(Outcome::of(response.status().as_u16())),
             // Any client can send gRPC to a server that speaks only HTTP/1.
@@ -218,7 +276,7 @@ impl ProtocolSender for HttpSender<'_> {
     async fn try_instance(
         &mut self,
         delivery: &Delivery<'_>,
-        mut permit: Permit,
+        permit: Permit,
         mut request: Request<Payload>,
     ) -> Result<AttemptOutcome<Self>, Failure> {
         if let Some(peer) = self.body_owner.take() {
@@ -233,8 +291,7 @@ impl ProtocolSender for HttpSender<'_> {
         if delivery.limit > component.request_timeout {
             permit.endpoint().hold_until(delivery.deadline);
         }
-        let is_job = component.kind == Kind::Job;
-        if is_job {
+        if component.kind == Kind::Job {
             permit.endpoint().take();
         }
 
@@ -259,59 +316,7 @@ impl ProtocolSender for HttpSender<'_> {
             await_response(permit.endpoint(), exchange, timer, is_replayable).await
         };
         attempt.end(self.outcome(&result));
-        let is_good = matches!(&result, Ok(Ok((answer, _))) if answer.status().is_success());
-
-        // Decide whether to fail without a retry if an operator terminated the instance. Client
-        // requests to a service are exempt: the service keeps running briefly, and they may be
-        // retried on another instance.
-        let is_cut_off = match component.kind {
-            Kind::Service => {
-                origin != Origin::Client && matches!(result, Ok(Err(AttemptError::Lost(_))))
-            }
-            Kind::Job | Kind::Function | Kind::Worker => !is_good,
-        };
-        if is_cut_off && permit.endpoint().is_ended() {
-            return Err(Failure::Ended(component.name.clone()));
-        }
-
-        if let Ok(Ok((response, _))) = &result {
-            let class = StatusClass::of(response.status().as_u16());
-            permit.endpoint().meter.count(class, self.took(delivery));
-        }
-        let (response, connection) = match result {
-            // The job responded only because it was terminated at its deadline.
-            Ok(Ok(_)) if is_job && self.forwarder.admission.now() > delivery.deadline => {
-                return Err(delivery.deadline_passed(Phase::Handler));
-            }
-            Ok(Ok(result)) => result,
-            Ok(Err(error)) => {
-                if let AttemptError::Unsent(..) | AttemptError::BacklogFull(_) = error {
-                    permit.endpoint().release_claim();
-                }
-                let request = self.retries.next(&component.name, error)?;
-                return Ok(if self.retries.is_sent() {
-                    AttemptOutcome::Failed(request)
-                } else {
-                    AttemptOutcome::Rejected(request)
-                });
-            }
-            Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),
-        };
-
-        let timing = self.timing(delivery, &permit);
-        let is_events = self.may_stream_events && headers::is_event_stream(response.headers());
-        if is_events || response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            _ = permit.become_connection(component.connections.get());
-        }
-        Ok(AttemptOutcome::Responded(UpstreamResponse::Local(
-            LocalResponse {
-                is_events,
-                response,
-                connection,
-                permit,
-                timing,
-            },
-        )))
+        self.finish_attempt(delivery, permit, origin, result)
     }
 
     async fn try_peer(
@@ -385,6 +390,20 @@ impl ProtocolSender for HttpSender<'_> {
                 AttemptOutcome::Failed(self.retries.next_node(component, &reason)?)
             }
         })
+    }
+}
+
+/// Whether the request fails without a retry if an operator terminated the instance. Client requests
+/// to a service are exempt: the service keeps running briefly, and they may be retried on another
+/// instance.
+fn is_cut_off(kind: Kind, origin: Origin, result: &Result<ExchangeResult, Elapsed>) -> bool {
+    match kind {
+        Kind::Service => {
+            origin != Origin::Client && matches!(result, Ok(Err(AttemptError::Lost(_))))
+        }
+        Kind::Job | Kind::Function | Kind::Worker => {
+            !matches!(result, Ok(Ok((response, _))) if response.status().is_success())
+        }
     }
 }
 

@@ -119,12 +119,7 @@ impl HopRequest<'_> {
         let is_last = !head.has_body && !head.is_upgrade;
         if let Err(error) = write(&mut send, &mut buf, is_last).await {
             let reason = format!("the stream to the peer failed: {error}");
-            // Without a body the head is the whole request, and it may have arrived.
-            return if head.has_body {
-                not_accepted(head, payload, reason, PeerRejection::Unreachable)
-            } else {
-                HopOutcome::Lost(reason)
-            };
+            return interrupted(head, Some(payload), reason);
         }
 
         let mut frames = FramedRead::with_capacity(receive, FrameDecoder, HEAD_BUFFER_CAPACITY);
@@ -154,32 +149,10 @@ impl HopRequest<'_> {
                 },
                 Some(Ok(Frame::Head(bytes))) => match ResponseHead::get(bytes) {
                     Ok(Ok(response)) => return response_outcome(response, frames, hold),
-                    Ok(Err(failure)) => match payload {
-                        Some(payload) if is_retryable_elsewhere(&failure) => {
-                            return not_accepted(
-                                head,
-                                payload,
-                                failure.to_string(),
-                                PeerRejection::of(&failure),
-                            );
-                        }
-                        Some(_) | None => return HopOutcome::Failed(failure),
-                    },
+                    Ok(Err(failure)) => return failure_outcome(head, payload, failure),
                     Err(error) => error.to_string(),
                 },
-                Some(Ok(Frame::Redirect)) => {
-                    let reason = "its instances are on other nodes now".to_owned();
-                    return match payload {
-                        Some(payload) => {
-                            not_accepted(head, payload, reason, PeerRejection::Redirected)
-                        }
-                        None => HopOutcome::Failed(Failure::Upstream {
-                            component: head.component,
-                            sent: false,
-                            reason,
-                        }),
-                    };
-                }
+                Some(Ok(Frame::Redirect)) => return redirect_outcome(head, payload),
                 Some(Ok(_)) => {
                     "protocol error: the peer sent the response body before the headers".to_owned()
                 }
@@ -187,14 +160,7 @@ impl HopRequest<'_> {
                 None => "the peer closed the stream".to_owned(),
             };
 
-            return match payload {
-                // A request with a body reaches no instance until this node echoes `Continue`, so
-                // it is safe to retry.
-                Some(payload) if head.has_body => {
-                    not_accepted(head, payload, reason, PeerRejection::Unreachable)
-                }
-                Some(_) | None => HopOutcome::Lost(reason),
-            };
+            return interrupted(head, payload, reason);
         }
     }
 
@@ -247,6 +213,43 @@ fn not_accepted(
         request: Box::new(head.into_request(payload)),
         reason,
         rejection,
+    }
+}
+
+/// The outcome of a hop that ended without a valid reply. `payload` is `None` once the body is on
+/// its way.
+fn interrupted(head: RequestHead, payload: Option<Payload>, reason: String) -> HopOutcome {
+    match payload {
+        // A request with a body reaches no instance until this node echoes `Continue`, so it is safe
+        // to retry. Without a body the head is the whole request, and it may have arrived.
+        Some(payload) if head.has_body => {
+            not_accepted(head, payload, reason, PeerRejection::Unreachable)
+        }
+        Some(_) | None => HopOutcome::Lost(reason),
+    }
+}
+
+fn failure_outcome(head: RequestHead, payload: Option<Payload>, failure: Failure) -> HopOutcome {
+    match payload {
+        Some(payload) if is_retryable_elsewhere(&failure) => not_accepted(
+            head,
+            payload,
+            failure.to_string(),
+            PeerRejection::of(&failure),
+        ),
+        Some(_) | None => HopOutcome::Failed(failure),
+    }
+}
+
+fn redirect_outcome(head: RequestHead, payload: Option<Payload>) -> HopOutcome {
+    let reason = "its instances are on other nodes now".to_owned();
+    match payload {
+        Some(payload) => not_accepted(head, payload, reason, PeerRejection::Redirected),
+        None => HopOutcome::Failed(Failure::Upstream {
+            component: head.component,
+            sent: false,
+            reason,
+        }),
     }
 }
 

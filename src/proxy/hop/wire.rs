@@ -252,7 +252,9 @@ impl RequestHead {
                     | u8::from(self.is_tcp) << 3
                     | u8::from(self.port.is_some()) << 4,
             );
-            self.port.into_iter().for_each(|port| buf.put_u16(port));
+            if let Some(port) = self.port {
+                buf.put_u16(port);
+            }
 
             buf.put_u64(u64::try_from(self.remaining.as_micros()).unwrap_or(u64::MAX));
             put_bytes(buf, self.component.as_str().as_bytes());

@@ -163,13 +163,12 @@ impl BodyBuffers {
         }
 
         let is_small = is_complete && read <= BODY_MEMORY_LIMITS.0 as u64;
-        *request.body_mut() = match is_small.then(|| spool.whole()).flatten() {
-            Some(bytes) => bytes.into(),
-            None => {
-                let (sender, chunks) = mpsc::channel(1);
-                telemetry::spawn("buffered request", spool.pump(rest, sender, Duration::MAX));
-                Payload::pieces(chunks, length)
-            }
+        *request.body_mut() = if is_small && let Some(bytes) = spool.whole() {
+            bytes.into()
+        } else {
+            let (sender, chunks) = mpsc::channel(1);
+            telemetry::spawn("buffered request", spool.pump(rest, sender, Duration::MAX));
+            Payload::pieces(chunks, length)
         };
         Ok(())
     }

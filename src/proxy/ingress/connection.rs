@@ -17,7 +17,9 @@ use maelstrom_io::connections::{ConnectionActivity, SLOT_BYTES};
 use maelstrom_io::telemetry;
 use maelstrom_io::wake::poll_on_wake;
 use tokio::io::AsyncReadExt as _;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
+use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
@@ -41,6 +43,8 @@ const FLOW_CONTROL_WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
 /// The bytes that a header map needs for a field, which HTTP/2 can encode in a single byte.
 const FIELD_OVERHEAD: usize = 128;
 
+type MaybeTlsStream<S> = Either<S, Box<TlsStream<S>>>;
+
 /// Per-connection state shared by its requests.
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -59,6 +63,29 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    fn new(
+        server: &Arc<Server>,
+        info: ConnectionInfo,
+        port: ListenerRole,
+        is_trusted: bool,
+        head: Option<Arc<ClientStreamState>>,
+        meter: &Arc<Meter>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            server: Arc::clone(server),
+            origin: match &server.routes {
+                Routes::Table(_) => Origin::connection(info, is_trusted),
+                Routes::Mesh(call) => Origin::call(info, &call.caller),
+            },
+            info,
+            is_trusted,
+            redirects: port == ListenerRole::Redirect,
+            head,
+            meter: Arc::clone(meter),
+            closing: server.connections.closing().child_token(),
+        })
+    }
+
     /// Marks the last response of an HTTP/1 connection.
     fn announce_close(&self, response: &mut Response<Body>) {
         if let Some(head) = &self.head
@@ -102,6 +129,7 @@ pub(super) async fn serve<S: Stream>(
         .await;
     let Some(Some(mut read)) = first else { return };
 
+    // A PROXY protocol header has named the real client, whose limits apply from here on.
     if info.client != peer {
         drop(admitted);
         admitted = server.admit(info.client.ip(), &usage);
@@ -109,36 +137,9 @@ pub(super) async fn serve<S: Stream>(
 
     let options = &server.options;
     let is_trusted = server.is_proxy(info.client.ip());
-    let begin = async {
-        let mut stream = match options.tls.as_ref() {
-            Some(tls) if port == ListenerRole::Https => {
-                let handshake_lock = (!is_trusted).then_some(&*admitted.slot.turn);
-                // Box the large handshake future and TLS stream to keep plaintext connections
-                // small.
-                let handshake =
-                    Box::pin(tls.accept(stream, std::mem::take(&mut read), handshake_lock));
-                Either::Right(Box::new(timeout(options.head_timeout, handshake).await??))
-            }
-            _ => Either::Left(stream),
-        };
-
-        if read.is_empty() && port == ListenerRole::Https {
-            // Wait for the first request bytes, since a browser that preconnects may go idle after
-            // the TLS handshake.
-            first_read(server, &mut stream, &mut read)
-                .await
-                .ok_or(io::ErrorKind::UnexpectedEof)?;
-        }
-
-        let is_http2 = timeout(
-            options.head_timeout,
-            stream::is_http2(&mut stream, &mut read),
-        )
-        .await??;
-        Ok::<_, io::Error>((is_http2, stream))
-    };
-
-    let established = usage.unless_closed(pin!(begin)).await;
+    let handshake_lock = (!is_trusted).then_some(&*admitted.slot.turn);
+    let establishing = establish(server, stream, &mut read, port, handshake_lock);
+    let established = usage.unless_closed(pin!(establishing)).await;
     let (is_http2, stream) = match established {
         Some(Ok(established)) => established,
         Some(Err(error)) => {
@@ -151,19 +152,7 @@ pub(super) async fn serve<S: Stream>(
     let head = (!is_http2).then(|| Arc::clone(&activity));
     let meter = Meter::new(admitted, !is_trusted, options.head_max);
     let io = TokioIo::new(ClientStream::new(stream, read, head.clone(), &meter));
-    let connection = Arc::new(Connection {
-        server: Arc::clone(server),
-        origin: match &server.routes {
-            Routes::Table(_) => Origin::connection(info, is_trusted),
-            Routes::Mesh(call) => Origin::call(info, &call.caller),
-        },
-        info,
-        is_trusted,
-        redirects: port == ListenerRole::Redirect,
-        head,
-        meter: Arc::clone(&meter),
-        closing: server.connections.closing().child_token(),
-    });
+    let connection = Connection::new(server, info, port, is_trusted, head, &meter);
 
     let service = service_fn(|request| {
         let active = usage.begin();
@@ -189,6 +178,37 @@ pub(super) async fn serve<S: Stream>(
     if let Some(Err(error)) = result {
         tracing::debug!(%peer, %error, "client connection closed");
     }
+}
+
+/// Completes the TLS handshake on an HTTPS port. Returns whether the client speaks HTTP/2, and its
+/// stream. `read` holds the bytes that were taken from the stream and not yet processed.
+async fn establish<S: Stream>(
+    server: &Server,
+    stream: S,
+    read: &mut Vec<u8>,
+    port: ListenerRole,
+    handshake_lock: Option<&Mutex<()>>,
+) -> io::Result<(bool, MaybeTlsStream<S>)> {
+    let options = &server.options;
+    let mut stream = match options.tls.as_ref() {
+        Some(tls) if port == ListenerRole::Https => {
+            // Box the large handshake future and TLS stream to keep plaintext connections small.
+            let handshake = Box::pin(tls.accept(stream, std::mem::take(read), handshake_lock));
+            Either::Right(Box::new(timeout(options.head_timeout, handshake).await??))
+        }
+        _ => Either::Left(stream),
+    };
+
+    if read.is_empty() && port == ListenerRole::Https {
+        // Wait for the first request bytes, since a browser that preconnects may go idle after
+        // the TLS handshake.
+        first_read(server, &mut stream, read)
+            .await
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+    }
+
+    let is_http2 = timeout(options.head_timeout, stream::is_http2(&mut stream, read)).await??;
+    Ok((is_http2, stream))
 }
 
 /// Reads just enough for protocol detection, to avoid splitting a body. Waits up to the idle

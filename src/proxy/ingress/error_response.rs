@@ -158,9 +158,38 @@ pub(crate) fn failed(
     format: &ErrorFormat,
     show: impl FnOnce(&ComponentName, String) -> ErrorDisclosure,
 ) -> Response<Body> {
+    let Some((status, code, phase, component)) = classify(failure) else {
+        return starting();
+    };
+
+    let (error, id) = client_message(failure, component, show);
+    let problem = ErrorResponseBody {
+        error,
+        code,
+        phase,
+        component: component.map(|name| name.as_str()),
+        id,
+    };
+    let mut response = build(status, &problem, format);
+    if let Some(after) = retry_after(failure) {
+        set_retry_after(&mut response, after);
+    }
+    response
+}
+
+/// Returns the status, error code, phase and component of a failure. `None` if the client gets the
+/// [`starting`] page instead of an error.
+fn classify(
+    failure: &Failure,
+) -> Option<(
+    StatusCode,
+    &'static str,
+    Option<Phase>,
+    Option<&ComponentName>,
+)> {
     use Failure as F;
-    let (status, code, phase, component) = match failure {
-        F::Waking => return starting(),
+    Some(match failure {
+        F::Waking => return None,
         F::NoRoute => (StatusCode::NOT_FOUND, "no_route", None, None),
         F::NoComponent(name) => (StatusCode::NOT_FOUND, "no_component", None, Some(name)),
         F::QueueFull { component, .. } => (
@@ -223,9 +252,12 @@ pub(crate) fn failed(
             None,
             Some(component),
         ),
-    };
+    })
+}
 
-    let retry_after = match failure {
+fn retry_after(failure: &Failure) -> Option<Duration> {
+    use Failure as F;
+    match failure {
         F::QueueFull { retry_after, .. } | F::NotStarted { retry_after, .. } => Some(*retry_after),
         // Another node can serve the retry immediately, so use the minimum `Retry-After` of one
         // second.
@@ -242,21 +274,7 @@ pub(crate) fn failed(
         | F::BrokenBody(_)
         | F::Stopped(_)
         | F::Ended(_) => None,
-    };
-
-    let (error, id) = client_message(failure, component, show);
-    let problem = ErrorResponseBody {
-        error,
-        code,
-        phase,
-        component: component.map(|name| name.as_str()),
-        id,
-    };
-    let mut response = build(status, &problem, format);
-    if let Some(after) = retry_after {
-        set_retry_after(&mut response, after);
     }
-    response
 }
 
 /// The page that a browser shows until a project is awake.

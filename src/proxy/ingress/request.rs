@@ -362,8 +362,10 @@ fn health(server: &Server, query: Option<&str>) -> Response<Body> {
         Some("draining\n")
     } else if admission.is_joining() {
         Some("joining\n")
+    } else if checks_cluster && admission.is_isolated() {
+        Some("isolated\n")
     } else {
-        (checks_cluster && admission.is_isolated()).then_some("isolated\n")
+        None
     };
     error_response::health(problem)
 }
