@@ -17,8 +17,8 @@ const CALL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration:
 pub(crate) fn backoff(first: Duration, receives: u32, rng: &mut Rng) -> Duration {
     // Cap the exponent: 2^16 seconds already far exceeds `REDELIVERY_DELAY_MAX`.
     let doubled = first.saturating_mul(1 << receives.saturating_sub(1).min(16));
-    (doubled.min(REDELIVERY_DELAY_MAX) * 3 / 4 + jitter(doubled.min(REDELIVERY_DELAY_MAX) / 2, rng))
-        .min(REDELIVERY_DELAY_MAX)
+    let capped = doubled.min(REDELIVERY_DELAY_MAX);
+    (capped * 3 / 4 + jitter(capped / 2, rng)).min(REDELIVERY_DELAY_MAX)
 }
 
 /// Returns the backoff for a call already retried `tries` times.

@@ -28,15 +28,11 @@ pub(super) struct QueueUsage {
 /// remaining capacity, and lower-priority queues get no additional capacity. The sum never exceeds
 /// `total`, unless more is already in use.
 pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
-    let used: usize = queues
-        .iter()
-        .map(|queue| queue.held + queue.requested)
-        .sum();
-    let mut free = total.saturating_sub(used);
     let mut limits: Vec<usize> = queues
         .iter()
         .map(|queue| queue.held + queue.requested)
         .collect();
+    let mut free = total.saturating_sub(limits.iter().sum());
 
     let busy = queues
         .iter()

@@ -329,24 +329,18 @@ impl Consumer {
 
             let id = held.message.id.as_str();
             let receives = held.message.receives;
-            let failed = |me: &mut Self| {
-                me.counters.failed += 1;
-                me.counters.exhausted +=
-                    u64::from(me.options.max_receives.is_some_and(|max| receives >= max));
-                if mutants::is(Mutant::DeletedAfterFailure) {
-                    return MessageState::Handled;
-                }
-                MessageState::Releasing(backoff(me.options.backoff, receives, &mut me.rng))
-            };
-
             let state = match outcome {
                 // In a FIFO group, whatever follows a failed message counts as not handled.
-                Outcome::Done(report) if stop || !report.is_good(id) => failed(self),
+                Outcome::Done(report) if stop || !report.is_good(id) => {
+                    self.record_failure(receives)
+                }
                 Outcome::Done(_) => MessageState::Handled,
                 Outcome::Rejected if may_dead_letter => MessageState::DeadLetter,
-                Outcome::Rejected | Outcome::Failed | Outcome::TimedOut => failed(self),
+                Outcome::Rejected | Outcome::Failed | Outcome::TimedOut => {
+                    self.record_failure(receives)
+                }
                 Outcome::Busy(Some(after)) => MessageState::Releasing(*after),
-                Outcome::Busy(None) => failed(self),
+                Outcome::Busy(None) => self.record_failure(receives),
                 // Otherwise the consumer might never stop.
                 Outcome::Unserved if self.is_stopping => MessageState::Releasing(Duration::ZERO),
                 Outcome::Unserved => MessageState::Waiting,
@@ -366,6 +360,17 @@ impl Consumer {
         }
 
         self.advance(now);
+    }
+
+    /// Counts a message whose delivery has failed, and returns its next state.
+    fn record_failure(&mut self, receives: u32) -> MessageState {
+        self.counters.failed += 1;
+        self.counters.exhausted +=
+            u64::from(self.options.max_receives.is_some_and(|max| receives >= max));
+        if mutants::is(Mutant::DeletedAfterFailure) {
+            return MessageState::Handled;
+        }
+        MessageState::Releasing(backoff(self.options.backoff, receives, &mut self.rng))
     }
 
     /// Handles the per-entry results of an SQS call, in request order. Missing results count as

@@ -48,12 +48,13 @@ impl Outbox {
         let (since, _) = self.pending.front()?;
         let is_time =
             flush || self.pending.len() >= BATCH_ENTRIES_MAX || since.after(self.linger) <= now;
-        is_time.then(|| {
-            self.pending
-                .drain(..self.pending.len().min(BATCH_ENTRIES_MAX))
-                .map(|(_, key)| key)
-                .collect()
-        })
+        if !is_time {
+            return None;
+        }
+        let batch = self
+            .pending
+            .drain(..self.pending.len().min(BATCH_ENTRIES_MAX));
+        Some(batch.map(|(_, key)| key).collect())
     }
 
     pub(super) fn timeout(&self) -> Option<Mono> {
