@@ -264,19 +264,12 @@ impl Inner {
             }
 
             // A node closes only connections that it dialed, so neither closes the one that the other uses.
-            let current = table.current(node).cloned();
-            let spare = table
-                .peers
-                .get(&node)
-                .into_iter()
-                .flat_map(|peer| &peer.links)
-                .filter(|link| link.dialled);
-            for spare in spare.filter(|link| {
-                !current
-                    .as_ref()
-                    .is_some_and(|current| Arc::ptr_eq(current, link))
-            }) {
-                telemetry::spawn("peer spare", Arc::clone(self).retire(Arc::clone(spare)));
+            let current = table.current(node);
+            let links = table.peers.get(&node).map(|peer| &peer.links);
+            for other in links.into_iter().flatten() {
+                if other.dialled && !current.is_some_and(|current| Arc::ptr_eq(current, other)) {
+                    telemetry::spawn("peer spare", Arc::clone(self).retire(Arc::clone(other)));
+                }
             }
         }
 

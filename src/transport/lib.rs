@@ -453,10 +453,11 @@ impl Transport {
     pub fn close_others(&self, is_kept: impl Fn(NodeId) -> bool) {
         let mut nodes: BTreeSet<_> = self.0.table.lock().connected().into_iter().collect();
         nodes.extend(self.0.data_links.lock().iter().map(|link| link.node));
-        nodes
-            .into_iter()
-            .filter(|node| !is_kept(*node))
-            .for_each(|node| self.close(node));
+        for node in nodes {
+            if !is_kept(node) {
+                self.close(node);
+            }
+        }
     }
 
     /// Closes all connections to a node. It may connect again.

@@ -45,9 +45,8 @@ impl PortProber {
     /// True only if the port is known to be closed.
     pub(super) async fn is_closed(&self, address: SocketAddr) -> bool {
         let is_rejecting = {
-            let all = &self.0;
             let ip = address.ip().to_canonical();
-            let all = all.lock();
+            let all = self.0.lock();
             all.range((ip, 0)..=(ip, u16::MAX)).next().is_some()
         };
         !is_rejecting && is_closed(address).await

@@ -77,9 +77,11 @@ impl SocketReader {
         loop {
             let is_leased = *leases.borrow_and_update();
             // The timer also covers a failed registration.
-            let readiness = (!is_leased)
-                .then(|| self.socket.register(Interest::READABLE))
-                .and_then(Result::ok);
+            let readiness = if is_leased {
+                None
+            } else {
+                self.socket.register(Interest::READABLE).ok()
+            };
             tokio::select! {
                 biased;
                 _ = leases.changed() => {}

@@ -204,27 +204,22 @@ impl PeerTable {
         let peer = self.peer(node);
         peer.dial = None;
 
-        let delay = if peer.links.is_empty() {
-            failed.map(|error| {
-                peer.waiting.clear();
-                peer.backing_off = true;
-                peer.is_port_closed = matches!(error, DialError::PortClosed);
-                peer.failures = peer.failures.saturating_add(1);
-                let backoff = if error.is_rejection() {
-                    REJECTED_BACKOFF
-                } else {
-                    UNREACHABLE_BACKOFF
-                };
-                backoff.pause(peer.failures, random)
-            })
-        } else {
-            None
+        let Some(error) = failed.filter(|_| peer.links.is_empty()) else {
+            self.remove_idle(node);
+            return None;
         };
 
-        if delay.is_none() {
-            self.remove_idle(node);
-        }
-        delay
+        peer.waiting.clear();
+        peer.backing_off = true;
+        peer.is_port_closed = matches!(error, DialError::PortClosed);
+        peer.failures = peer.failures.saturating_add(1);
+
+        let backoff = if error.is_rejection() {
+            REJECTED_BACKOFF
+        } else {
+            UNREACHABLE_BACKOFF
+        };
+        Some(backoff.pause(peer.failures, random))
     }
 
     /// Allows dialing again after a backoff.
