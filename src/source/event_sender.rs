@@ -338,10 +338,10 @@ impl EventSender {
         } else {
             self.send(event, 0).await
         };
-        response?
-            .problem()
-            .map(JobError::Failed)
-            .map_or(Ok(()), Err)
+        match response?.problem() {
+            Some(problem) => Err(JobError::Failed(problem)),
+            None => Ok(()),
+        }
     }
 
     /// Redelivers an event, or awaits the result if a job is already handling it.
