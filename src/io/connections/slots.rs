@@ -164,7 +164,11 @@ impl ConnectionSlots {
         activity: &Arc<ConnectionActivity>,
     ) -> ConnectionSlot {
         let mut state = self.state.lock();
-        let displaced = (state.taken >= self.limit).then(|| state.close_one(self.protected));
+        let displaced = if state.taken >= self.limit {
+            state.close_one(self.protected)
+        } else {
+            None
+        };
         // An overloaded thread can accept work faster than it drops what was evicted.
         let is_greediest = || state.by_count.last().is_some_and(|(_, key)| *key == client);
         if state.held > self.limit + (self.limit / 4).max(BACKLOG_MIN) && is_greediest() {
@@ -188,7 +192,7 @@ impl ConnectionSlots {
             client,
             arrival,
             turn,
-            displaced: displaced.flatten(),
+            displaced,
         }
     }
 }
