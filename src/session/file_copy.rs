@@ -234,9 +234,11 @@ fn create_dir(path: &Path) -> io::Result<bool> {
 }
 
 fn ensure(condition: bool, problem: &'static str) -> io::Result<()> {
-    condition
-        .then_some(())
-        .ok_or_else(|| io::Error::other(problem))
+    if condition {
+        Ok(())
+    } else {
+        Err(io::Error::other(problem))
+    }
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
