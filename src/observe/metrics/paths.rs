@@ -128,7 +128,9 @@ impl PathMeter {
         let history = self.history.lock();
         let current = self.current.lock().clone();
         let mut summary = current.summary();
-        history.slots.iter().for_each(|(_, slot)| summary.add(slot));
+        for (_, slot) in &history.slots {
+            summary.add(slot);
+        }
         summary
     }
 }

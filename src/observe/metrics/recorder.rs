@@ -103,15 +103,18 @@ impl Recorder {
     /// Returns metrics of the components with requests in `span` or in progress. Gauges are current
     /// values.
     pub fn recent(&self, span: MetricsWindow) -> Vec<(ComponentName, MetricCounters)> {
-        let of = |(name, series): (&ComponentName, &Series)| {
+        let mut recent = Vec::new();
+        for (name, series) in &self.components {
             let mut sums = MetricCounters::default();
-            let slots = series.slots[span as usize].iter();
-            slots.for_each(|(_, slot)| sums.append(slot));
+            for (_, slot) in &series.slots[span as usize] {
+                sums.append(slot);
+            }
             sums.peak = series.gauges;
-            let is_used = sums.requests() + sums.peak.in_flight + sums.peak.waiting > 0;
-            is_used.then(|| (name.clone(), sums))
-        };
-        self.components.iter().filter_map(of).collect()
+            if sums.requests() + sums.peak.in_flight + sums.peak.waiting > 0 {
+                recent.push((name.clone(), sums));
+            }
+        }
+        recent
     }
 
     /// Returns each component's counters since startup and its current gauges.
