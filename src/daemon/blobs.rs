@@ -111,7 +111,7 @@ impl ClusterBlobs {
     }
 
     /// Returns the subset of `digests` stored locally and refreshes their last-use time.
-    async fn here(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
+    async fn touch_local(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
         let found = self.on_disk(move |store| {
             digests.retain(|digest| store.touch(*digest, Clock::wall()));
             Ok(digests)
@@ -218,7 +218,7 @@ impl ClusterBlobs {
         };
         let _fetching = lock.lock().await;
 
-        if !self.here(vec![digest]).await.is_empty() {
+        if !self.touch_local(vec![digest]).await.is_empty() {
             return Ok(());
         }
 
@@ -280,6 +280,6 @@ impl Rpc for FindBlobs {
     type State = ClusterBlobs;
 
     async fn handle(self, blobs: Arc<ClusterBlobs>) -> RpcResult<Self> {
-        Ok(blobs.here(self.0).await.into_iter().collect())
+        Ok(blobs.touch_local(self.0).await.into_iter().collect())
     }
 }

@@ -51,10 +51,10 @@ const MAX_LINE_LENGTH: usize = 500;
 /// no events in flight.
 const SHORT_GRACE: Duration = Duration::from_secs(2);
 
-/// Retry delay for stopping an instance that is still being created. `CLEAR_TRIES` attempts at this
+/// Retry delay for stopping an instance that is still being created. `ABORT_TRIES` attempts at this
 /// interval outlast the create call, which takes at most a minute.
-const CLEAR_RETRY: Duration = Duration::from_millis(250);
-const CLEAR_TRIES: u32 = 300;
+const ABORT_RETRY: Duration = Duration::from_millis(250);
+const ABORT_TRIES: u32 = 300;
 
 /// Backoff after failed stops. A restarting container engine is back within seconds.
 const STOP_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
@@ -346,7 +346,7 @@ impl InstanceTask {
             abandoned => {
                 let has_started = matches!(abandoned, Some(Ok(Ok(_))));
                 self.is_end_reported.store(has_started, Ordering::Relaxed);
-                return self.clear(SHORT_GRACE, false).await;
+                return self.abort_start(SHORT_GRACE, false).await;
             }
         };
 
@@ -420,15 +420,15 @@ impl InstanceTask {
 
     /// Stops the instance, even if it is still being created. A later stop command finds nothing,
     /// which is fine.
-    async fn clear(&self, grace: Duration, may_work: bool) {
-        for _ in 0..CLEAR_TRIES {
+    async fn abort_start(&self, grace: Duration, may_work: bool) {
+        for _ in 0..ABORT_TRIES {
             match self.stop("SIGTERM", grace, may_work).await {
                 Ok(()) => return,
                 Err(error) => {
                     tracing::debug!(instance = %self.id, %error, "cannot remove an instance; will retry")
                 }
             }
-            tokio::time::sleep(CLEAR_RETRY).await;
+            tokio::time::sleep(ABORT_RETRY).await;
         }
         tracing::warn!(instance = %self.id, "cannot remove an instance");
     }

@@ -54,7 +54,7 @@ mod tests {
         let own = dir.path().join("own");
         let write = |path: &str, text: &str| {
             let path = root.join(path);
-            std::fs::create_dir_all(path.parent().expect("one")).expect("created");
+            std::fs::create_dir_all(path.parent().expect("a parent directory")).expect("created");
             std::fs::write(path, text).expect("written");
         };
         write("system.slice/maelstrom.service/memory.max", "max\n");

@@ -78,7 +78,7 @@ impl ParkingController {
     }
 
     /// The components that should have a parked container, most recently used first.
-    fn wanted(&mut self) -> Vec<ComponentName> {
+    fn desired(&mut self) -> Vec<ComponentName> {
         let recent = self.agent.recently_used.list();
         self.suspended.retain(|name, until| {
             recent
@@ -142,13 +142,13 @@ impl ParkingController {
     /// Forgets the containers that are no longer parked, and discards unwanted and outdated ones.
     async fn prune(&mut self) {
         let has_changed = self.changes.borrow_and_update().has_changed();
-        let wanted = self.wanted();
+        let desired = self.desired();
         for (name, (id, since)) in self.parked.clone() {
             let is_current = || self.spec(&id).is_some_and(|spec| self.pool.matches(&spec));
             if !self.pool.contains(&id) {
                 // Do not fight an operator who removes the container, for example to remove its image.
                 self.suspended.insert(name.clone(), since);
-            } else if wanted.contains(&name) && (!has_changed || is_current()) {
+            } else if desired.contains(&name) && (!has_changed || is_current()) {
                 continue;
             }
 
@@ -192,7 +192,7 @@ impl LocalController for ParkingController {
             }
 
             let missing = self
-                .wanted()
+                .desired()
                 .into_iter()
                 .find(|name| !self.parked.contains_key(name));
             let Some(name) = missing else {

@@ -65,7 +65,7 @@ impl SourceWorkers {
         background: TaskTracker,
     ) -> (Self, SourceDrainHandle) {
         let (idle, is_idle) = watch::channel(true);
-        let leaving = SourceDrainHandle {
+        let drain = SourceDrainHandle {
             is_idle,
             background: background.clone(),
         };
@@ -80,7 +80,7 @@ impl SourceWorkers {
             reports: mpsc::channel(REPORT_CHANNEL_CAPACITY),
             idle,
         };
-        (workers, leaving)
+        (workers, drain)
     }
 
     /// The next report of a source worker.
@@ -99,9 +99,9 @@ impl SourceWorkers {
                 .iter()
                 .position(|worker| worker.takes(source))?;
             let component = definitions.component(&source.component);
-            let is_wanted =
+            let is_enabled =
                 source.enabled && component.is_some_and(|found| !found.value.overrides.is_stopped);
-            is_wanted.then(|| (source.name.clone(), (kind, Arc::clone(source))))
+            is_enabled.then(|| (source.name.clone(), (kind, Arc::clone(source))))
         });
         self.sources = sources.collect();
         drop(definitions);
@@ -109,7 +109,7 @@ impl SourceWorkers {
         self.partition_counts
             .retain(|name, count| *count > 0 || self.sources.contains_key(name));
 
-        let mut wanted: BTreeSet<SourceName> = self.sources.keys().cloned().collect();
+        let mut runnable: BTreeSet<SourceName> = self.sources.keys().cloned().collect();
         for ((name, _), running) in &self.running {
             match self.sources.get(name) {
                 Some((kind, source)) if *kind == running.kind => {
@@ -123,11 +123,11 @@ impl SourceWorkers {
                 // exited.
                 _ => {
                     running.disabled.cancel();
-                    wanted.remove(name);
+                    runnable.remove(name);
                 }
             }
         }
-        wanted
+        runnable
     }
 
     /// Publishes whether this node owns no partitions.
@@ -180,7 +180,7 @@ impl SourceWorkers {
         let (source, source_seen) = watch::channel(Arc::clone(source));
         let (partitions, partitions_seen) =
             watch::channel(self.partition_counts.get(&name).copied().unwrap_or(1));
-        let (wanted, wanted_seen) = watch::channel(1);
+        let (desired_count, desired_count_seen) = watch::channel(1);
 
         let event_log = Arc::clone(&self.context.event_log);
         let seen = source_seen.clone();
@@ -194,7 +194,7 @@ impl SourceWorkers {
             source: source_seen,
             index: partition,
             partitions: partitions_seen,
-            wanted_partitions: wanted,
+            wanted_partitions: desired_count,
             stop: stop.clone(),
             disabled: disabled.clone(),
             reporter,
@@ -206,7 +206,7 @@ impl SourceWorkers {
         let of = name.clone();
         let until = stop.clone();
         telemetry::spawn_supervised("source worker", async move {
-            supervise(work, &of, partition, wanted_seen, until, &reports).await;
+            supervise(work, &of, partition, desired_count_seen, until, &reports).await;
             let _ = reports.send(WorkerReport::Ended(of, partition)).await;
         });
 
@@ -230,15 +230,15 @@ async fn supervise(
     mut work: JoinHandle<()>,
     name: &SourceName,
     partition: u32,
-    mut wanted: watch::Receiver<u32>,
+    mut desired_count: watch::Receiver<u32>,
     stop: CancellationToken,
     reports: &mpsc::Sender<WorkerReport>,
 ) {
-    let waited = async {
+    let overdue = async {
         stop.cancelled().await;
         tokio::time::sleep(HANDOVER_TIMEOUT).await;
     };
-    let mut waited = pin!(waited);
+    let mut overdue = pin!(overdue);
 
     loop {
         tokio::select! {
@@ -249,7 +249,7 @@ async fn supervise(
                 }
                 break;
             }
-            () = &mut waited => {
+            () = &mut overdue => {
                 tracing::warn!(
                     source = %name, partition, after = ?HANDOVER_TIMEOUT,
                     "timed out waiting for an event source worker to stop; another node will take \
@@ -257,8 +257,8 @@ async fn supervise(
                 );
                 break;
             }
-            Ok(()) = wanted.changed(), if partition == 0 => {
-                let partitions = *wanted.borrow_and_update();
+            Ok(()) = desired_count.changed(), if partition == 0 => {
+                let partitions = *desired_count.borrow_and_update();
                 let _ = reports.send(WorkerReport::PartitionCount(name.clone(), partitions)).await;
             }
         }

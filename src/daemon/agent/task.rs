@@ -350,7 +350,7 @@ impl NodeTask {
             }
         }
 
-        for (key, row) in self.context.event_log.take_rows() {
+        for (key, row) in self.context.event_log.drain_pending_rows() {
             self.node.publish_row(key, row);
         }
 

@@ -116,7 +116,7 @@ impl ClusterBlobs {
         };
 
         // Restart their retention period. One that cannot be opened right now must still be kept.
-        self.here(retained.iter().copied().collect()).await;
+        self.touch_local(retained.iter().copied().collect()).await;
         let swept = self.on_disk(move |store| Ok(store.sweep(&retained, after, Clock::wall())));
         if let Ok(count @ 1..) = swept.await {
             tracing::info!(count, "removed unreferenced blobs");

@@ -139,13 +139,13 @@ impl Discovery {
             .given
             .iter_mut()
             .map(|(text, seed)| (text.parse().ok(), Some(&*text), seed));
-        let places = (is_alone || is_missing)
+        let known = (is_alone || is_missing)
             .then_some(&mut self.addresses)
             .into_iter()
             .flatten()
             .map(|(at, seed)| (Some(*at), None, seed));
         let due = given
-            .chain(places)
+            .chain(known)
             .filter(|(at, _, seed)| seed.next <= now && !is_alive(*at, seed));
 
         for (at, given, seed) in due.take(SEEDS_PER_ROUND) {

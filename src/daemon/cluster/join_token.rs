@@ -129,7 +129,7 @@ mod tests {
         let mut new = new_token(vec!["a:1".to_owned()]).expect("randomness");
         let mut write = |seed: &str| {
             new.seeds = vec![seed.to_owned()];
-            write_token(dir.path(), &new).expect("room");
+            write_token(dir.path(), &new).expect("the token is written");
             let read = read(dir.path(), TOKEN_FILE).expect("a token");
             assert_eq!(read.seeds, [seed]);
             std::fs::metadata(dir.path().join(TOKEN_FILE))

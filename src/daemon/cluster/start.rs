@@ -159,8 +159,8 @@ async fn find_rejection(
     peers: &[SocketAddr],
 ) -> Option<(SocketAddr, DialError)> {
     let peers = &peers[..peers.len().min(QUERIED_PEERS_MAX)];
-    let places = peers.iter().map(|peer| (*peer, true));
-    let mut requests: FuturesUnordered<_> = places
+    let addresses = peers.iter().map(|peer| (*peer, true));
+    let mut requests: FuturesUnordered<_> = addresses
         .chain(last_own.map(|addr| (addr, false)))
         .map(async |(addr, is_peer)| {
             let response = transport.introduce(addr, RESPONSE_TIMEOUT).await;

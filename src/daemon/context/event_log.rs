@@ -180,13 +180,13 @@ impl EventLog {
     }
 
     /// Takes the rows pending publication.
-    pub(crate) fn take_rows(&self) -> BTreeMap<Key, Row> {
+    pub(crate) fn drain_pending_rows(&self) -> BTreeMap<Key, Row> {
         std::mem::take(&mut *self.rows.lock())
     }
 
     /// Merges blocks published by a peer. Skips undecodable blocks, which come from a newer
     /// version.
-    pub(crate) fn take(&self, owner: NodeId, rows: &[Row]) {
+    pub(crate) fn merge_peer_rows(&self, owner: NodeId, rows: &[Row]) {
         let rows = rows.iter().filter(|row| row.format == FORMAT);
         let mut blocks: Vec<EventBlock> = rows
             .filter_map(|row| EventBlock::parse(&row.bytes))
@@ -202,7 +202,12 @@ impl EventLog {
     }
 
     /// Records a node's departure and its instance count per component.
-    pub(crate) fn part(&self, node: NodeId, name: &str, instances: BTreeMap<ComponentName, u32>) {
+    pub(crate) fn record_departure(
+        &self,
+        node: NodeId,
+        name: &str,
+        instances: BTreeMap<ComponentName, u32>,
+    ) {
         let now = Clock::wall();
         let mut contents = self.contents.lock();
         contents.timeline.mark_gone(node);
@@ -225,7 +230,7 @@ impl EventLog {
     }
 
     /// Returns the departed node whose instance a new instance replaces, if any.
-    fn takes_over(&self, component: &ComponentName, now: Wall) -> Option<String> {
+    fn claim_lost_instance(&self, component: &ComponentName, now: Wall) -> Option<String> {
         let mut contents = self.contents.lock();
         let lost = contents.lost.get_mut(component)?;
         let is_open = !lost.is_late(now) && lost.instances > 0;
@@ -265,7 +270,7 @@ impl EventLog {
         let component = instance.component();
         let now = Clock::wall();
         let lost = (what == EventKind::Starting)
-            .then(|| self.takes_over(&component, now))
+            .then(|| self.claim_lost_instance(&component, now))
             .flatten();
 
         let subject = Subject::Instance(instance.to_string());

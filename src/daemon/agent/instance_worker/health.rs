@@ -53,7 +53,7 @@ impl Agent {
         telemetry::spawn("health check", async move {
             let ports = agent.ports(&id, &component);
             let probed = ports.substitute(address).await.unwrap_or(address);
-            let target = agent.subject(&component, probed);
+            let target = agent.probe_target(&component, probed);
             let _no_idle_connections = agent.forwarder.pool().pause(&id);
 
             let result = agent
@@ -143,7 +143,7 @@ impl Agent {
 
     /// Builds the health probe target from current state, since health settings and routes may have
     /// changed after the instance started.
-    pub(super) fn subject(&self, component: &Component, address: SocketAddr) -> ProbeTarget {
+    pub(super) fn probe_target(&self, component: &Component, address: SocketAddr) -> ProbeTarget {
         let definitions = self.context.catalog.read();
         let current = definitions
             .component(&component.name)

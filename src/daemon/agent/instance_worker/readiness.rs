@@ -140,7 +140,8 @@ impl InstanceTask {
                 // period.
                 let may_work = component.kind == Kind::Worker || component.as_worker().is_some();
                 let grace = may_work.then(|| component.stop_grace());
-                self.clear(grace.unwrap_or(SHORT_GRACE), may_work).await;
+                self.abort_start(grace.unwrap_or(SHORT_GRACE), may_work)
+                    .await;
             }
         }
     }
@@ -209,7 +210,7 @@ impl InstanceTask {
         if health.command.is_empty() && has_image_check {
             return Ok(self.runtime().check(&self.id).await.unwrap_or(Ok(()))?);
         }
-        let target = self.agent.subject(component, address);
+        let target = self.agent.probe_target(component, address);
         self.agent.run_check(&self.id, component, &target).await
     }
 
@@ -291,7 +292,7 @@ impl InstanceTask {
             .unwrap_or_default();
 
         let readiness = loop {
-            let target = || self.agent.subject(component, address);
+            let target = || self.agent.probe_target(component, address);
             let report_not_ready = |error: &probe::ProbeError| {
                 // Report the probe error only for HTTP health checks; `detect_listen_address` gives
                 // a better diagnosis for a closed port.
@@ -380,7 +381,7 @@ impl InstanceTask {
             .sources
             .is_routed(&component.name)
         {
-            let target = agent.subject(component, address);
+            let target = agent.probe_target(component, address);
             let answers = async {
                 let is_up = probe::wait_for_upstream(&target, left().min(UPSTREAM_TIMEOUT)).await;
                 // A lasting 503 may be a maintenance page, but a 502 is not.

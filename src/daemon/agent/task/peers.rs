@@ -192,12 +192,15 @@ impl NodeTask {
                     .send_modify(|peer_metadata| peer_metadata.known = known);
                 return true;
             }
-            Output::EventRows(node, rows) => self.context.event_log.take(node, &rows),
+            Output::EventRows(node, rows) => self.context.event_log.merge_peer_rows(node, &rows),
             Output::Gone {
                 node,
                 name,
                 instances,
-            } => self.context.event_log.part(node, &name, instances),
+            } => self
+                .context
+                .event_log
+                .record_departure(node, &name, instances),
             Output::Component(name, effect) => self.execute_effect(&name, effect),
             Output::Project(name, kind, text) => {
                 tracing::info!(project = %name, "{kind}: {text}");

@@ -134,7 +134,7 @@ async fn run(
     let stored = found.iter().flat_map(|local| local.snapshots.clone());
     let garbage = garbage(&stored.collect(), &expected, Clock::wall());
 
-    let is_short = spare <= manager.snapshots.store.wanted.load(Ordering::Relaxed);
+    let is_short = spare <= manager.snapshots.store.needed_space.load(Ordering::Relaxed);
     let batch = if is_small(&manager.context, volume) && !is_short {
         PRUNE_BATCH
     } else {
@@ -282,12 +282,12 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
     let context = &manager.context;
     let store = &manager.snapshots.store;
     let here = Location::Node(context.me.node);
-    let wanted = store.wanted.load(Ordering::Relaxed);
-    while wanted > 0
+    let needed = store.needed_space.load(Ordering::Relaxed);
+    while needed > 0
         && let Some((volume, id)) = oldest_expendable(context).await?
     {
         let root = store.root.clone();
-        if try_on_disk(move || disk_space(&root)).await?.spare > wanted {
+        if try_on_disk(move || disk_space(&root)).await?.spare > needed {
             break;
         }
 
@@ -315,8 +315,8 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
 
     // A backup may have asked for more in the meantime.
     let _ = store
-        .wanted
-        .compare_exchange(wanted, 0, Ordering::Relaxed, Ordering::Relaxed);
+        .needed_space
+        .compare_exchange(needed, 0, Ordering::Relaxed, Ordering::Relaxed);
     Ok(())
 }
 

@@ -44,7 +44,7 @@ pub(crate) struct RepositoryStore {
     pub(super) root: PathBuf,
     catalog: Arc<Catalog>,
     /// The spare bytes that the next backups are expected to need. Reset once they are freed.
-    pub(super) wanted: AtomicU64,
+    pub(super) needed_space: AtomicU64,
     requested: Mutex<BTreeMap<String, Requested>>,
     /// Interrupts a prune in favor of a restore.
     pub(super) preempt: Notify,
@@ -55,7 +55,7 @@ impl RepositoryStore {
         Arc::new(Self {
             root: data_dir.join("snapshots"),
             catalog: Arc::clone(catalog),
-            wanted: AtomicU64::new(0),
+            needed_space: AtomicU64::new(0),
             requested: Mutex::default(),
             preempt: Notify::new(),
         })
@@ -120,10 +120,10 @@ impl RepositoryStore {
                     let result = try_on_disk(move || write(&dir, &file, &payload)).await;
                     if result == Err(StoreError::DiskFull) {
                         // The size of the rest is unknown, so double the room with each attempt.
-                        self.wanted.fetch_max(2 * written, Ordering::Relaxed);
+                        self.needed_space.fetch_max(2 * written, Ordering::Relaxed);
                     } else if !needed.prune && !is_first {
                         // The next increment is probably as large as this one.
-                        self.wanted.fetch_max(written, Ordering::Relaxed);
+                        self.needed_space.fetch_max(written, Ordering::Relaxed);
                     }
                     result.map(|()| (0, Vec::new()))
                 }
