@@ -653,6 +653,7 @@ impl Consumer {
             let mut messages = Vec::with_capacity(keys.len());
             for key in &keys {
                 if let Some(held) = self.held.get_mut(key) {
+                    debug_assert_eq!(held.state, MessageState::Waiting);
                     held.state = MessageState::Running(delivery);
                     messages.push(Arc::clone(&held.message));
                 }

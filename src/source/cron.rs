@@ -296,6 +296,7 @@ impl ScheduleTask {
         let start_deadline = Duration::from_secs(cron.start_deadline.as_secs());
         let start_by = event_sender.now().after(start_deadline);
 
+        tracing::debug!(run = identity(&source, &run), attempt = run.attempt, cause = %run.cause, "starting a scheduled run");
         let request = self.tasks.spawn(async move {
             let result = event_sender.send(event, RESPONSE_MAX).await;
             let outcome = match &result {
@@ -323,6 +324,7 @@ impl ScheduleTask {
                 && is_abandoned
             {
                 let id = identity(&source, &run);
+                tracing::info!(run = id, %to, "dead-lettering a failed run that will not be retried");
                 let dead_letter = DeadLetter {
                     id: &id,
                     component: &source.component,
@@ -371,6 +373,7 @@ impl ScheduleTask {
 
         request.abort();
         let id = delivery(&self.source, key);
+        tracing::info!(id, "canceling a scheduled run, because it was superseded");
         let event_sender = self.event_sender.clone();
         let component = self.source.component.clone();
         self.tasks.spawn(async move {

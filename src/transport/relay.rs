@@ -172,6 +172,7 @@ async fn search(
         .ok()
         .flatten();
 
+    tracing::debug!(%node, ?relay, "searched for a relay to a peer without a direct route");
     if relay_policy.handle_search(relay, inner.started_at.elapsed()) {
         tracing::warn!(
             %node, %address,

@@ -81,6 +81,7 @@ pub(super) async fn monitor(
                 () = usage.opened.notified() => {}
                 () = tokio::time::sleep(DATA_IDLE) => {
                     if Arc::strong_count(&usage) <= BASE_REFERENCES {
+                        tracing::debug!(node = %connection.node(), "closing an idle data connection");
                         return connection.close(CloseCode::Unused.number(), b"");
                     }
                 }
