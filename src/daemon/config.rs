@@ -267,7 +267,7 @@ impl Config {
 
     /// Derives the configuration for an isolated node that uses `data_dir`.
     #[must_use]
-    pub(crate) fn cut_off(self, data_dir: PathBuf) -> Self {
+    pub(crate) fn into_isolated(self, data_dir: PathBuf) -> Self {
         Self {
             socket: Some(self.socket()),
             data_dir,

@@ -142,7 +142,10 @@ mod tests {
         let name = "api".parse().expect("a name");
         let now = Mono(0).after(Duration::from_secs(second));
         let observed = tracker.observe(&name, "a", [instance].into_iter(), std::iter::empty(), now);
-        observed.expect("it is tried").tried.as_secs()
+        observed
+            .expect("the revision has been tried")
+            .tried
+            .as_secs()
     }
 
     #[test]

@@ -76,7 +76,7 @@ fn place_session(
     name: &str,
     exec: Exec,
 ) -> Result<(NodeId, ExecRequest), ApiError> {
-    let (component, wanted) = component_or_instance(&context.catalog, name)?;
+    let (component, requested) = component_or_instance(&context.catalog, name)?;
     let name = &component.name;
     context.may_run(name)?;
     check_upload_lasts(&component, &exec)?;
@@ -86,18 +86,18 @@ fn place_session(
     let found = if is_asleep {
         None
     } else {
-        best_instance(&context.view, name, wanted.as_ref())
+        best_instance(&context.view, name, requested.as_ref())
     };
-    let (node, instance) = match (found, wanted) {
+    let (node, instance) = match (found, requested) {
         // Use the instance's node, which has the image and that instance's volumes.
         (Some((node, instance)), _) => {
             context.may_enter(&component, &instance)?;
             (node, Some(instance))
         }
-        (None, Some(wanted)) => {
+        (None, Some(requested)) => {
             let status = context.view.status();
             let known = status.instance_reports(name).map(|report| report.id);
-            return Err(ApiError::not_found("instance", wanted.as_str(), known));
+            return Err(ApiError::not_found("instance", requested.as_str(), known));
         }
         (None, None) => {
             let wakes = match component.kind {
@@ -166,12 +166,12 @@ fn component_or_instance(
 fn best_instance(
     view: &ClusterView,
     component: &ComponentName,
-    wanted: Option<&InstanceId>,
+    requested: Option<&InstanceId>,
 ) -> Option<(NodeId, InstanceId)> {
     let status = view.status();
     let reports = status
         .instance_reports(component)
-        .filter(|report| wanted.is_none_or(|id| id.as_str() == report.id));
+        .filter(|report| requested.is_none_or(|id| id.as_str() == report.id));
     let ranked = reports.filter_map(|report| {
         let rank = match report.state {
             InstanceState::Ready => 0,

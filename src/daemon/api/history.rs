@@ -87,10 +87,10 @@ fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
 
     // Minutes are kept only for the recent hours, so an older range needs steps of whole hours.
     let has_minutes = now.0.saturating_sub(since) <= (MINUTE_RESOLUTION_HOURS as u64 - 1) * HOUR_MS;
-    let wanted = u64::from(query.step.unwrap_or_default())
+    let min_step_ms = u64::from(query.step.unwrap_or_default())
         .max((until - since) / STEPS_MAX)
         .max(1);
-    let step_ms = wanted.next_multiple_of(if has_minutes && wanted < HOUR_MS {
+    let step_ms = min_step_ms.next_multiple_of(if has_minutes && min_step_ms < HOUR_MS {
         MINUTE_MS
     } else {
         HOUR_MS

@@ -128,11 +128,11 @@ async fn send(context: &ApiContext, caller: &Caller, client: mpsc::Sender<Value>
 
     let send_loop = async {
         let mut known = Value::Null;
-        while let Ok(place) = client.reserve().await {
+        while let Ok(permit) = client.reserve().await {
             let latest = Arc::clone(&samples.borrow());
             let overview = overview(context, caller, &latest.responses);
             let now = serde_json::to_value(overview).unwrap_or_default();
-            place.send(patch(&known, &now).unwrap_or_else(|| Map::new().into()));
+            permit.send(patch(&known, &now).unwrap_or_else(|| Map::new().into()));
             known = now;
             tokio::time::sleep(UPDATE_INTERVAL).await;
         }

@@ -190,7 +190,7 @@ fn prepare_standalone(config: Config) -> Result<Config, DaemonError> {
     // this host.
     let node = |original: NodeId| NodeId(hash64(&original.0.to_be_bytes()));
     backup::restore_as(node, true, &Store::database(data_dir), None, &dir)?;
-    Ok(config.cut_off(dir))
+    Ok(config.into_isolated(dir))
 }
 
 /// Applies the name and labels that operators have set with `maelctl node set`.

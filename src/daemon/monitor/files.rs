@@ -38,7 +38,7 @@ enum Resolution {
 }
 
 impl Resolution {
-    fn ending(self) -> String {
+    fn suffix(self) -> String {
         match self {
             Self::Minutes => format!(".minutes{FORMAT}"),
             Self::Hour => format!(".hour{FORMAT}"),
@@ -62,18 +62,18 @@ impl MetricsStore {
 
     /// The path of a metrics file. `hour` is in hours since the Unix epoch.
     fn path(&self, hour: u64, kind: Resolution) -> PathBuf {
-        self.dir.join(format!("{hour}{}", kind.ending()))
+        self.dir.join(format!("{hour}{}", kind.suffix()))
     }
 
     /// The sizes of the files of this kind, keyed by hour.
     fn list(&self, kind: Resolution) -> BTreeMap<u64, u64> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let ending = kind.ending();
+        let suffix = kind.suffix();
         let file = |entry: fs::DirEntry| {
             let hour = entry
                 .file_name()
                 .to_str()?
-                .strip_suffix(&ending)?
+                .strip_suffix(&suffix)?
                 .parse()
                 .ok()?;
             Some((hour, entry.metadata().ok()?.len()))

@@ -136,10 +136,10 @@ impl LocalProblems {
         let mut found = Vec::new();
         let mut known = std::mem::take(&mut self.queues);
         for (key, queue) in queues {
-            let mut watch = known.remove(&key).unwrap_or_default();
-            let problems = watch.observe(&key.1, &queue, now.mono).into_iter();
+            let mut tracker = known.remove(&key).unwrap_or_default();
+            let problems = tracker.observe(&key.1, &queue, now.mono).into_iter();
             found.extend(problems.map(|(kind, text)| problem(kind, &key.0, now.wall, text)));
-            self.queues.insert(key, watch);
+            self.queues.insert(key, tracker);
         }
 
         if let Some(text) = disks.warning() {
@@ -454,9 +454,9 @@ pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) 
         .is_some()
     {
         delay = CLOCK_INTERVAL;
-        let middle = monitor.clock_skew().await;
+        let skew = monitor.clock_skew().await;
         monitor.local.lock().clock_ms =
-            middle.filter(|offset| offset.saturating_abs() > CLOCK_TOLERANCE_MS);
+            skew.filter(|offset| offset.saturating_abs() > CLOCK_TOLERANCE_MS);
     }
 }
 

@@ -131,7 +131,10 @@ impl MeshServer {
 
         let running = Arc::clone(&shared);
         let run = async move {
-            running.stop.run_until_cancelled(running.find()).await;
+            running
+                .stop
+                .run_until_cancelled(running.serve_callers())
+                .await;
             running.requests.drain(async {}).await;
         };
         let requests = Server::spawn(requests, run);
@@ -162,7 +165,7 @@ impl MeshServer {
 
 impl MeshState {
     /// Spawns a thread for each instance that uses service names, including adopted instances.
-    async fn find(self: &Arc<Self>) {
+    async fn serve_callers(self: &Arc<Self>) {
         let Some(files) = self.agent.context.runtime.files() else {
             return;
         };

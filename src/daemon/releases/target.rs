@@ -220,8 +220,8 @@ fn secret_row(
     let value = BASE64_STANDARD
         .decode(value)
         .map_err(|_| ApiError::invalid(format!("secrets: {key} is not valid base64")))?;
-    let place = SettingRows::key(&key.row_name())?;
-    let is_same = |row: &_| catalog.cluster_key.decrypt(&place, row).as_ref() == Ok(&value);
+    let row_key = SettingRows::key(&key.row_name())?;
+    let is_same = |row: &_| catalog.cluster_key.decrypt(&row_key, row).as_ref() == Ok(&value);
     match current.filter(is_same) {
         Some(row) => Ok((&row).into()),
         None => Ok((&catalog.setting_row(key, &value, true)?.0).into()),

@@ -24,13 +24,13 @@ use ResourceScope::{
 impl Endpoint {
     /// Whether a request is for this endpoint. `HEAD` does not match a `GET` endpoint.
     pub(super) fn matches(&self, method: &Method, path: &str) -> bool {
-        let wanted = self.path.split('/');
+        let pattern = self.path.split('/');
         let parts = path.split('/');
         MethodFilter::try_from(method.clone()).is_ok_and(|method| method == self.method)
-            && wanted.clone().count() == parts.clone().count()
-            && wanted
+            && pattern.clone().count() == parts.clone().count()
+            && pattern
                 .zip(parts)
-                .all(|(wanted, part)| wanted == part || wanted.starts_with('{'))
+                .all(|(expected, part)| expected == part || expected.starts_with('{'))
     }
 
     /// The path pattern below `/v1/`.

@@ -34,10 +34,10 @@ impl ResolvesServerCert for CertResolver {
         let keyring = self.catalog.cluster_key.keyring.borrow().clone();
         let mut cache = self.cache.lock();
         for generation in keyring.all() {
-            if let Entry::Vacant(place) = cache.entry(generation.secret) {
+            if let Entry::Vacant(entry) = cache.entry(generation.secret) {
                 let (authority, pair) =
                     api_certificate(&Secret::from_bytes(generation.secret)).ok()?;
-                place.insert((authority.api_name(), Arc::new(pair)));
+                entry.insert((authority.api_name(), Arc::new(pair)));
             }
         }
 

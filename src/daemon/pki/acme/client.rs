@@ -143,7 +143,7 @@ pub(super) async fn complete(
     let mut polls = 0;
     let chain = loop {
         match order.state().status {
-            OrderStatus::Pending if polls == 0 => begin_check(&mut order).await?,
+            OrderStatus::Pending if polls == 0 => start_challenge(&mut order).await?,
             OrderStatus::Pending | OrderStatus::Processing => {}
             OrderStatus::Ready => {
                 let csr = request(name, &placed.key).map_err(AcmeError::transient)?;
@@ -170,7 +170,7 @@ pub(super) async fn complete(
 }
 
 /// Marks the HTTP-01 challenge as ready, unless a previous controller already did.
-async fn begin_check(order: &mut Order) -> Result<(), AcmeError> {
+async fn start_challenge(order: &mut Order) -> Result<(), AcmeError> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization?;

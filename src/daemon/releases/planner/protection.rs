@@ -113,7 +113,7 @@ impl ReleasePlanner<'_> {
             let new = update
                 .and_then(|update| old.updated(update).ok())
                 .unwrap_or_else(|| old.clone());
-            volume.unprotected = self.impossible(&new, node);
+            volume.unprotected = self.snapshot_obstacle(&new, node);
             // A failure under other settings may not happen again.
             let failure = if new == old && volume.unprotected.is_none() {
                 snapshots::failure(&self.catalog.read(), &volume.name)
@@ -161,7 +161,7 @@ impl ReleasePlanner<'_> {
     }
 
     /// The reason why no snapshot can be attempted, if there is one.
-    fn impossible(&self, policy: &SnapshotPolicy, node: NodeId) -> Option<String> {
+    fn snapshot_obstacle(&self, policy: &SnapshotPolicy, node: NodeId) -> Option<String> {
         if policy.every.is_none() {
             return Some("snapshots are disabled".to_owned());
         }

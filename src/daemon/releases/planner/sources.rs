@@ -55,8 +55,8 @@ impl ReleasePlanner<'_> {
                     component: Some(source.component.clone()),
                     name: name.clone(),
                 };
-                let place = SettingRows::key(&key.row_name())?;
-                self.catalog.cluster_key.decrypt(&place, &row.row()).ok()
+                let row_key = SettingRows::key(&key.row_name())?;
+                self.catalog.cluster_key.decrypt(&row_key, &row.row()).ok()
             }
             None => self.catalog.setting(&source.component, name),
         };
