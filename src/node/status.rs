@@ -618,7 +618,7 @@ impl StatusView {
             running: running
                 .map(|(node, load)| (*node, load.running(&current, self.events(component, *node))))
                 .collect(),
-            wanted: desired
+            published_counts: desired
                 .filter(|(node, _)| **node != me)
                 .map(|(node, desired)| (*node, *desired))
                 .collect(),

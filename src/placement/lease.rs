@@ -321,7 +321,7 @@ impl SingletonLeases {
         response: &LeaseResponse,
         now: Mono,
     ) {
-        self.meet(from, response, now);
+        self.handle_join_ack(from, response, now);
 
         let back = usize::try_from(self.last_number.saturating_sub(number)).unwrap_or(usize::MAX);
         let requested_at = self
@@ -360,7 +360,7 @@ impl SingletonLeases {
     }
 
     /// While joining, records whether a peer counts this node, and inherits its votes.
-    fn meet(&mut self, from: NodeId, response: &LeaseResponse, now: Mono) {
+    fn handle_join_ack(&mut self, from: NodeId, response: &LeaseResponse, now: Mono) {
         let Some(join_acks) = &mut self.join_acks else {
             return;
         };
@@ -534,7 +534,7 @@ mod tests {
             let now = self.clock(NodeId(node));
             self.nodes
                 .get_mut(&NodeId(node))
-                .expect("there")
+                .expect("the node exists")
                 .handle_claim(&name(), is_claimed, now);
         }
 
@@ -560,7 +560,7 @@ mod tests {
                             let response = voter.handle_request(id, &request, now);
                             let number = request.number.1;
                             let now = self.clock(id);
-                            let requester = self.nodes.get_mut(&id).expect("there");
+                            let requester = self.nodes.get_mut(&id).expect("the node exists");
                             requester.handle_response(other, number, &response, now);
                         }
                     }
@@ -643,7 +643,7 @@ mod tests {
         cluster
             .nodes
             .get_mut(&NodeId(1))
-            .expect("there")
+            .expect("the node exists")
             .handle_known([NodeId(1), NodeId(2)].into());
         cluster.pass(VOTE_DURATION * 2, &[1, 2]);
         assert_eq!(cluster.holders(), Vec::<u64>::new());
@@ -656,7 +656,7 @@ mod tests {
         cluster
             .nodes
             .get_mut(&NodeId(1))
-            .expect("there")
+            .expect("the node exists")
             .handle_known((1..=4).map(NodeId).collect());
         cluster.pass(VOTE_DURATION, &[1, 2, 3]);
         assert_eq!(cluster.holders(), [1]);
@@ -734,7 +734,7 @@ mod tests {
             cluster.nodes.insert(id, node);
         }
         for id in old.into_iter().filter(|id| counted(*id)) {
-            let node = cluster.nodes.get_mut(&id).expect("there");
+            let node = cluster.nodes.get_mut(&id).expect("the node exists");
             node.handle_known(all.clone());
         }
     }
@@ -868,7 +868,10 @@ mod tests {
                 // Connected nodes learn the full membership.
                 let known: BTreeSet<NodeId> = ids.iter().map(|id| NodeId(*id)).collect();
                 for id in &together {
-                    let node = cluster.nodes.get_mut(&NodeId(*id)).expect("there");
+                    let node = cluster
+                        .nodes
+                        .get_mut(&NodeId(*id))
+                        .expect("the node exists");
                     node.handle_known(known.clone());
                 }
                 held.extend(cluster.holders());

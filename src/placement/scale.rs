@@ -240,7 +240,7 @@ impl Autoscaler {
     }
 
     /// The desired count and the reason for it.
-    pub(crate) fn wanted(&self) -> (u32, ScaleReason) {
+    pub(crate) fn desired(&self) -> (u32, ScaleReason) {
         (self.count, self.because)
     }
 

@@ -234,7 +234,7 @@ pub struct ObservedComponent {
     /// Instances and load on each live node, including this one.
     pub running: BTreeMap<NodeId, InstanceCounts>,
     /// The counts that other nodes have published.
-    pub wanted: BTreeMap<NodeId, DesiredCount>,
+    pub published_counts: BTreeMap<NodeId, DesiredCount>,
 }
 
 impl ObservedComponent {
@@ -269,9 +269,9 @@ struct ScheduledComponent {
     owner: Option<NodeId>,
     /// Autoscaler state, present only while this node is the owner.
     scale: Option<(Autoscaler, ColdStart)>,
-    /// The effective desired instance count. `wanted_from` is the node that published it.
-    wanted: DesiredCount,
-    wanted_from: Option<NodeId>,
+    /// The effective desired instance count. `desired_from` is the node that published it.
+    desired: DesiredCount,
+    desired_from: Option<NodeId>,
     /// A new owner that has not published a desired count yet, and the time until which the
     /// previous owner's count is still used.
     kept: Option<(NodeId, Mono)>,
@@ -422,12 +422,12 @@ impl Scheduler {
 
         let mut touched = std::mem::take(&mut self.touched);
         for name in &touched {
-            self.count(name, now);
+            self.update_desired_count(name, now);
         }
 
         touched.extend(self.planner.settle().into_keys());
         for name in touched {
-            self.target(&name);
+            self.update_target(&name);
         }
     }
 
@@ -512,7 +512,7 @@ impl Scheduler {
 
     /// Updates the desired count: calculated if this node is the owner, otherwise the published
     /// one.
-    fn count(&mut self, name: &ComponentName, now: Mono) {
+    fn update_desired_count(&mut self, name: &ComponentName, now: Mono) {
         let Some(entry) = self.entries.get_mut(name) else {
             return;
         };
@@ -529,29 +529,29 @@ impl Scheduler {
             return;
         };
 
-        let published_counts = &entry.observed.wanted;
+        let published_counts = &entry.observed.published_counts;
         let rule = definition.rule(&self.nodes, &entry.observed.running);
         if entry.owner == Some(self.me) {
             let max_count = published_counts
                 .values()
-                .map(|wanted| wanted.count)
+                .map(|published| published.count)
                 .max()
                 .unwrap_or(0)
-                .max(entry.wanted.count);
+                .max(entry.desired.count);
             let (scale, cold_start) = entry.scale.get_or_insert_with(|| {
                 (
                     Autoscaler::resume(&rule, max_count, now),
                     ColdStart::default(),
                 )
             });
-            (entry.wanted, entry.due) = autoscale(scale, cold_start, &rule, &entry.observed, now);
+            (entry.desired, entry.due) = autoscale(scale, cold_start, &rule, &entry.observed, now);
         } else {
             entry.scale = None;
             let by = entry.owner.and_then(|owner| published_counts.get(&owner));
-            entry.wanted = match by {
-                Some(wanted) => *wanted,
+            entry.desired = match by {
+                Some(published) => *published,
                 // The owner has withdrawn its count.
-                None if entry.wanted_from == entry.owner && entry.owner.is_some() => {
+                None if entry.desired_from == entry.owner && entry.owner.is_some() => {
                     DesiredCount::default()
                 }
                 // The new owner has not published a desired count yet, so keep the last known
@@ -561,9 +561,9 @@ impl Scheduler {
                     let kept = entry.kept.filter(|(owner, _)| Some(*owner) == entry.owner);
                     entry.kept = kept.or_else(|| Some((entry.owner?, now.after(WINDOW))));
                     let until = entry.kept.map(|(_, until)| until).unwrap_or_default();
-                    let is_kept = entry.wanted.count > 0 && now < until;
+                    let is_kept = entry.desired.count > 0 && now < until;
                     entry.due = is_kept.then_some(until);
-                    let last = is_kept.then_some(entry.wanted);
+                    let last = is_kept.then_some(entry.desired);
                     let known = published_counts.values().copied().chain(last);
                     known.max_by_key(|w| w.count).unwrap_or_default()
                 }
@@ -571,13 +571,13 @@ impl Scheduler {
             if by.is_some() {
                 entry.kept = None;
             }
-            if entry.wanted.count < rule.min {
-                entry.wanted = DesiredCount {
+            if entry.desired.count < rule.min {
+                entry.desired = DesiredCount {
                     count: rule.min,
                     because: ScaleReason::Minimum,
                 };
             }
-            entry.wanted.count = entry.wanted.count.min(rule.max);
+            entry.desired.count = entry.desired.count.min(rule.max);
         }
 
         let has_published = entry.owner == Some(self.me)
@@ -585,15 +585,15 @@ impl Scheduler {
                 .owner
                 .is_some_and(|owner| published_counts.contains_key(&owner));
         if has_published {
-            entry.wanted_from = entry.owner;
+            entry.desired_from = entry.owner;
         }
-        let is_idle = entry.wanted.count == 0 && entry.observed.running.is_empty();
+        let is_idle = entry.desired.count == 0 && entry.observed.running.is_empty();
         let publishes = if entry.owner == Some(self.me) {
             !is_idle
         } else {
             !has_published && entry.published.is_some() && !is_idle
         };
-        let publication = publishes.then_some(entry.wanted);
+        let publication = publishes.then_some(entry.desired);
         if publication.map(|publication| publication.count)
             != entry.published.map(|published| published.count)
         {
@@ -618,8 +618,8 @@ impl Scheduler {
         } else {
             cordoned.fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready))
         };
-        let planned = entry.wanted.count.saturating_sub(covered);
-        let mut want = definition.want(planned, entry.wanted.because);
+        let planned = entry.desired.count.saturating_sub(covered);
+        let mut want = definition.want(planned, entry.desired.because);
 
         // The only instance of a woken component has found its memory already, wherever it is.
         // Reserving that again in the plan would displace the instances of other components.
@@ -700,7 +700,7 @@ impl Scheduler {
             .get(&self.me)
             .map(|node| node.mode)
             .unwrap_or_default();
-        let is_cordoned = mode == NodeMode::Cordoned && entry.wanted.count > 0;
+        let is_cordoned = mode == NodeMode::Cordoned && entry.desired.count > 0;
 
         // A cordoned node keeps its ready instances as if they were placed there. Together,
         // cordoned nodes keep at most the desired count.
@@ -715,7 +715,7 @@ impl Scheduler {
             let before = others()
                 .filter(|(id, _)| is_before(id))
                 .fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready));
-            here.ready.min(entry.wanted.count.saturating_sub(before))
+            here.ready.min(entry.desired.count.saturating_sub(before))
         } else {
             0
         };
@@ -823,7 +823,7 @@ impl Scheduler {
     }
 
     /// Updates the target of this node.
-    fn target(&mut self, name: &ComponentName) {
+    fn update_target(&mut self, name: &ComponentName) {
         let Some(entry) = self.entries.get(name) else {
             return;
         };
@@ -855,9 +855,9 @@ impl Scheduler {
         // Keep the entry while `lacks_majority` is set, or the node would not be notified when it
         // clears.
         let is_unused = !entry.target.lacks_majority
-            && entry.wanted.count == 0
+            && entry.desired.count == 0
             && entry.observed.running.is_empty()
-            && entry.observed.wanted.is_empty();
+            && entry.observed.published_counts.is_empty();
         if gone || (is_unused && entry.published.is_none() && entry.due.is_none()) {
             self.planner.handle_want(name, None);
             self.entries.remove(name);
@@ -871,10 +871,10 @@ impl Scheduler {
     fn last_resort_node(&self, name: &ComponentName) -> Option<(NodeId, u32)> {
         let entry = self.entries.get(name)?;
         let definition = entry.observed.definition.as_ref()?;
-        let wanted = self.planner.want(name)?.count();
+        let count = self.planner.want(name)?.count();
         let lacks_majority =
             definition.singleton == Singleton::Strict && !self.planner.sees_majority();
-        if wanted == 0 || lacks_majority || !self.planner.targets(name).is_empty() {
+        if count == 0 || lacks_majority || !self.planner.targets(name).is_empty() {
             return None;
         }
 
@@ -889,7 +889,7 @@ impl Scheduler {
                 && needs.unmet_requirement(node).is_none()
         });
         let (_, first) = candidates.map(|(id, _)| (!has_some(id), *id)).min()?;
-        Some((first, wanted.min(definition.max_per_node.get())))
+        Some((first, count.min(definition.max_per_node.get())))
     }
 
     /// Whether this node must keep its outdated instances for now, because another node replaces
@@ -971,7 +971,7 @@ fn autoscale(
     {
         events
     } else {
-        let count = scale.wanted().0.max(total(|node| node.starting));
+        let count = scale.desired().0.max(total(|node| node.starting));
         cold_start.limit(rule, events, count, total(|node| node.ready) > 0, now)
     };
     if cold_start.is_catching_up() {
@@ -982,7 +982,7 @@ fn autoscale(
     let because = if demand < events && count < rule.max {
         ScaleReason::ColdStart
     } else {
-        scale.wanted().1
+        scale.desired().1
     };
 
     let deadlines = [scale.poll_timeout(rule), cold_start.poll_timeout(now)];

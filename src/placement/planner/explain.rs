@@ -296,7 +296,7 @@ impl Planner {
         let instances = u32::try_from(placements().count()).unwrap_or(u32::MAX);
         let rejection = self
             .unschedulable_reason(entry, host)
-            .or_else(|| self.full(entry, host, instances));
+            .or_else(|| self.rejection_reason(entry, host, instances));
         let name = |node: NodeId| self.node(node).map(|node| &node.name);
 
         NodeVerdict {
@@ -336,7 +336,7 @@ impl Planner {
     }
 
     /// Returns the reason a node rejected a further instance, or `None` if none was needed from it.
-    fn full(
+    fn rejection_reason(
         &self,
         entry: &ComponentPlan,
         host: &NodePlan,

@@ -89,12 +89,12 @@ impl Planner {
             .placements
             .get(held)
             .map(|placement| (placement.at, placement.host));
-        let wanted = if held < count {
+        let candidate = if held < count {
             self.next_edge(entry, at)
         } else {
             None
         };
-        match own.into_iter().chain(wanted).min() {
+        match own.into_iter().chain(candidate).min() {
             Some((at, host)) => self.trigger(entry, at, host),
             None => self.finish(entry),
         }

@@ -36,7 +36,7 @@ impl AutoscalerHarness {
     }
 
     fn demand(&mut self, demand: u32) -> u32 {
-        let before = self.scale.wanted().0;
+        let before = self.scale.desired().0;
         let count = self.scale.handle(&self.rule, demand, self.now);
         self.changes += u32::from(count != before);
         count
@@ -70,7 +70,7 @@ fn first_event_scales_up_immediately_and_a_burst_shortly_after() {
     assert_eq!(owner.demand(140), 1);
     assert_eq!(owner.hold(140, BURST_WINDOW), 20);
     assert_eq!(
-        owner.scale.wanted().1,
+        owner.scale.desired().1,
         ScaleReason::Demand {
             events: 140,
             target: 7
@@ -109,7 +109,7 @@ fn the_count_falls_after_the_window_and_to_zero_after_a_window_without_an_event(
     owner.hold(140, SECOND * 20);
     assert_eq!(owner.hold(14, WINDOW - SECOND), 20);
     assert_eq!(
-        owner.scale.wanted().1,
+        owner.scale.desired().1,
         ScaleReason::Recent {
             events: 140,
             target: 7
@@ -118,7 +118,7 @@ fn the_count_falls_after_the_window_and_to_zero_after_a_window_without_an_event(
     assert_eq!(owner.hold(14, SECOND * 12), 3, "2 and the margin");
     assert_eq!(owner.hold(0, WINDOW - SECOND), 3);
     assert_eq!(owner.hold(0, SECOND * 20), 0);
-    assert_eq!(owner.scale.wanted().1, ScaleReason::Unused);
+    assert_eq!(owner.scale.desired().1, ScaleReason::Unused);
     assert_eq!(
         owner.scale.poll_timeout(&owner.rule),
         None,
@@ -142,9 +142,9 @@ fn minimum_and_maximum_are_enforced_and_reported() {
     });
     assert_eq!(owner.demand(0), 2);
     assert_eq!(owner.hold(140, BURST_WINDOW), 5);
-    assert_eq!(owner.scale.wanted().1, ScaleReason::Maximum { need: 20 });
+    assert_eq!(owner.scale.desired().1, ScaleReason::Maximum { need: 20 });
     assert_eq!(owner.hold(0, SECOND * 100), 2);
-    assert_eq!(owner.scale.wanted().1, ScaleReason::Minimum);
+    assert_eq!(owner.scale.desired().1, ScaleReason::Minimum);
 }
 
 #[test]

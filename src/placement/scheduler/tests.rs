@@ -14,7 +14,7 @@ struct Cluster {
     nodes: BTreeMap<NodeId, Node>,
     schedulers: BTreeMap<NodeId, Scheduler>,
     definition: SchedulingSpec,
-    wanted: BTreeMap<NodeId, DesiredCount>,
+    published_counts: BTreeMap<NodeId, DesiredCount>,
     targets: BTreeMap<NodeId, NodeTarget>,
     events: BTreeMap<NodeId, u32>,
     now: Mono,
@@ -52,12 +52,12 @@ impl Cluster {
             fingerprint: "one".into(),
             order: RolloutOrder::Parallel,
         };
-        let (wanted, targets, events) = Default::default();
+        let (published_counts, targets, events) = Default::default();
         let mut cluster = Self {
             nodes,
             schedulers,
             definition,
-            wanted,
+            published_counts,
             targets,
             events,
             now: Mono(0),
@@ -111,8 +111,8 @@ impl Cluster {
             }
             let mut quiet = true;
             for (id, scheduler) in &mut self.schedulers {
-                let wanted = self
-                    .wanted
+                let published_counts = self
+                    .published_counts
                     .iter()
                     .filter(|(by, _)| *by != id)
                     .map(|(by, w)| (*by, *w))
@@ -120,17 +120,17 @@ impl Cluster {
                 let observed = ObservedComponent {
                     definition: Some(self.definition.clone()),
                     running: running.clone(),
-                    wanted,
+                    published_counts,
                 };
                 scheduler.handle_component(&api(), observed);
                 scheduler.settle(self.now);
                 while let Some(output) = scheduler.poll_output() {
                     quiet = false;
                     match output {
-                        Output::AnnounceDesired(_, Some(wanted)) => {
-                            self.wanted.insert(*id, wanted);
+                        Output::AnnounceDesired(_, Some(desired)) => {
+                            self.published_counts.insert(*id, desired);
                         }
-                        Output::AnnounceDesired(_, None) => drop(self.wanted.remove(id)),
+                        Output::AnnounceDesired(_, None) => drop(self.published_counts.remove(id)),
                         Output::SetTarget(_, target) => drop(self.targets.insert(*id, target)),
                         Output::SpreadJob(..) => {}
                     }
@@ -141,8 +141,8 @@ impl Cluster {
             }
         }
         panic!(
-            "they never come to rest: {:?} {:?}",
-            self.wanted, self.targets
+            "the schedulers do not converge: {:?} {:?}",
+            self.published_counts, self.targets
         );
     }
 
@@ -187,7 +187,7 @@ impl Cluster {
     fn kill(&mut self, node: NodeId) {
         self.schedulers.remove(&node);
         self.targets.remove(&node);
-        self.wanted.remove(&node);
+        self.published_counts.remove(&node);
         self.events.remove(&node);
         self.nodes.get_mut(&node).expect("a node").presence = NodeLiveness::Down;
         self.update_nodes();
@@ -201,9 +201,9 @@ fn owner_aggregates_demand_and_instances_are_spread() {
     cluster.demand(2, 70);
     assert_eq!(cluster.total(), 20);
     assert_eq!(
-        cluster.wanted.keys().collect::<Vec<_>>(),
+        cluster.published_counts.keys().collect::<Vec<_>>(),
         [&cluster.owner()],
-        "one node speaks"
+        "only the owner publishes a count"
     );
     assert!(
         cluster.targets.values().all(|target| target.count == 4),
@@ -214,9 +214,9 @@ fn owner_aggregates_demand_and_instances_are_spread() {
     cluster.demand(2, 0);
     cluster.pass(SECOND * 20);
     assert_eq!(
-        (cluster.total(), cluster.wanted.len()),
+        (cluster.total(), cluster.published_counts.len()),
         (0, 0),
-        "nothing is wanted, and nobody says so for ever"
+        "an idle component has no instances and no published count"
     );
     assert!(
         cluster
@@ -263,7 +263,7 @@ fn the_count_survives_its_owner_and_everything_is_placed_elsewhere() {
         "the others have what it had: {:?}",
         cluster.targets
     );
-    assert_eq!(cluster.wanted.len(), 1);
+    assert_eq!(cluster.published_counts.len(), 1);
 }
 
 #[test]
@@ -279,15 +279,15 @@ fn a_count_that_no_new_owner_confirms_is_forgotten_after_a_while() {
         count: 5,
         because: ScaleReason::Unused,
     };
-    for wanted in [before.map(|node| (node, count)), None] {
+    for published in [before.map(|node| (node, count)), None] {
         let observed = ObservedComponent {
             definition: Some(cluster.definition.clone()),
             running: BTreeMap::new(),
-            wanted: wanted.into_iter().collect(),
+            published_counts: published.into_iter().collect(),
         };
         scheduler.handle_component(&api(), observed);
         scheduler.settle(Mono(1));
-        assert_eq!(scheduler.entries[&api()].wanted, count);
+        assert_eq!(scheduler.entries[&api()].desired, count);
     }
     let due = scheduler.poll_timeout().expect("it is checked again");
     scheduler.settle(due);
@@ -305,7 +305,7 @@ fn count_is_handed_over_to_a_higher_ranked_joining_node() {
         cluster.update_nodes();
         assert_eq!(cluster.total(), 10);
         assert_eq!(
-            cluster.wanted.keys().collect::<Vec<_>>(),
+            cluster.published_counts.keys().collect::<Vec<_>>(),
             [&cluster.owner()]
         );
         cluster.pass(SECOND * 60);
@@ -434,7 +434,7 @@ fn only_a_pinned_component_starts_on_a_cordoned_node() {
 }
 
 #[test]
-fn a_component_that_is_removed_is_wanted_nowhere() {
+fn a_removed_component_has_no_target_on_any_node() {
     let mut cluster = Cluster::new(3);
     cluster.demand(1, 21);
     for (id, scheduler) in &mut cluster.schedulers {
@@ -477,7 +477,7 @@ fn held(order: RolloutOrder, running: [(u32, u32); 4]) -> Vec<u64> {
             ObservedComponent {
                 definition,
                 running: running.clone(),
-                wanted: BTreeMap::new(),
+                published_counts: BTreeMap::new(),
             },
         );
         scheduler.settle(cluster.now);
@@ -536,7 +536,7 @@ fn an_instance_with_open_connections_keeps_its_place_until_they_end() {
         let observed = ObservedComponent {
             definition: Some(cluster.definition.clone()),
             running: [(NodeId(holder), running)].into(),
-            wanted: BTreeMap::new(),
+            published_counts: BTreeMap::new(),
         };
         for (id, scheduler) in &mut cluster.schedulers {
             scheduler.handle_component(&api(), observed.clone());
@@ -619,7 +619,7 @@ fn waking_components_moves_nothing_while_the_cluster_has_memory() {
             count: 1,
             ..DesiredCount::default()
         };
-        observed.wanted = [(NodeId(2), one), (NodeId(3), one)].into();
+        observed.published_counts = [(NodeId(2), one), (NodeId(3), one)].into();
         scheduler.handle_component(&name, observed);
         scheduler.settle(cluster.now);
         summary = scheduler.take_summary().expect("a change");
@@ -666,11 +666,11 @@ fn scale_from_zero(is_job: bool, duration: u64, arrivals: impl Fn(u64) -> u32) -
         let observed = ObservedComponent {
             definition: Some(definition.clone()),
             running: [(id, running)].into(),
-            wanted: BTreeMap::new(),
+            published_counts: BTreeMap::new(),
         };
         scheduler.handle_component(&api(), observed);
         scheduler.settle(Mono(now * 1_000_000));
-        let count = scheduler.entries[&api()].wanted.count as usize;
+        let count = scheduler.entries[&api()].desired.count as usize;
         starts.resize(count.max(starts.len()), now);
     }
     starts
@@ -704,7 +704,7 @@ fn unbound_component_with_a_volume_starts_on_only_one_node() {
             count: 1,
             ..DesiredCount::default()
         };
-        let wanted = BTreeMap::from([(cluster.owner(), desired)]);
+        let published_counts = BTreeMap::from([(cluster.owner(), desired)]);
         let starting = InstanceCounts {
             events: 1,
             starting: 1,
@@ -724,7 +724,7 @@ fn unbound_component_with_a_volume_starts_on_only_one_node() {
                 let observed = ObservedComponent {
                     definition: Some(cluster.definition.clone()),
                     running: running.clone(),
-                    wanted: wanted.clone(),
+                    published_counts: published_counts.clone(),
                 };
                 scheduler.handle_component(&api(), observed);
                 scheduler.settle(cluster.now);
