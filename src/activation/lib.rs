@@ -455,7 +455,7 @@ impl Activation {
             ActivationInput::Started(id, address, handle) => {
                 self.started(&id, address, handle, now)
             }
-            ActivationInput::AddressChanged(id, address) => self.moved(id, address),
+            ActivationInput::AddressChanged(id, address) => self.address_changed(id, address),
             ActivationInput::Ready(id) => self.ready(&id, now, out),
             ActivationInput::StartFailed {
                 id,
@@ -496,7 +496,9 @@ impl Activation {
                 out.push(Effect::Log(Some(id), None, text));
             }
             ActivationInput::Checked(id, result) => self.checked(id, result, now, rng, out),
-            ActivationInput::UsageSampled(id, usage) => self.used(&id, usage, now.mono, out),
+            ActivationInput::UsageSampled(id, usage) => {
+                self.record_usage(&id, usage, now.mono, out)
+            }
             ActivationInput::Suspect(id) => {
                 if let Some(instance) = self.instances.get_mut(&id) {
                     instance.next_check = now.mono;

@@ -75,7 +75,7 @@ impl Activation {
         }
     }
 
-    pub(super) fn moved(&mut self, id: InstanceId, address: SocketAddr) {
+    pub(super) fn address_changed(&mut self, id: InstanceId, address: SocketAddr) {
         if let Some(instance) = self.instances.get_mut(&id) {
             let before = instance.address.replace(address);
             if before.is_some_and(|before| before.port() != address.port()) {
@@ -442,7 +442,7 @@ impl Activation {
 
     /// Records a resource usage sample. A CPU-busy instance is not idle even without requests: a
     /// notebook may keep training a model after its tab is closed.
-    pub(super) fn used(
+    pub(super) fn record_usage(
         &mut self,
         id: &InstanceId,
         usage: ResourceUsage,

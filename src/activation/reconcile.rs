@@ -68,7 +68,7 @@ impl Activation {
             let in_use = self.scale_down(now.mono, out);
             self.retire(in_use);
             self.reap_idle(now.mono, out);
-            self.check(now.mono, out);
+            self.request_health_checks(now.mono, out);
         }
 
         self.bake.advance(now.mono);
@@ -82,7 +82,7 @@ impl Activation {
     /// None is stopped, because it could not be replaced.
     fn hold_instances(&mut self, now: Mono, out: &mut Vec<Effect>) {
         self.thaw(out);
-        self.check(now, out);
+        self.request_health_checks(now, out);
         if self.is_fenced() {
             let failure = Failure::Nowhere {
                 component: self.component.name.clone(),
@@ -248,7 +248,7 @@ impl Activation {
         }
     }
 
-    fn check(&mut self, now: Mono, out: &mut Vec<Effect>) {
+    fn request_health_checks(&mut self, now: Mono, out: &mut Vec<Effect>) {
         for instance in self.instances.values_mut() {
             let Some(address) = instance.address else {
                 continue;

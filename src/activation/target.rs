@@ -24,7 +24,7 @@ impl Activation {
             return self.target.count.min(1);
         }
         if self.component.kind == Kind::Job {
-            return self.wanted_for_jobs();
+            return self.job_target_count();
         }
 
         let replaces = self.target.placed_total == 0
@@ -59,7 +59,7 @@ impl Activation {
 
     /// Target count for a job, which needs exactly one instance per event. One instance beyond the
     /// busy ones starts immediately; the plan limits further parallelism on this node.
-    fn wanted_for_jobs(&self) -> u32 {
+    fn job_target_count(&self) -> u32 {
         let busy = self.count(|instance| !instance.is_terminating() && instance.is_running_job());
         if self.queue.is_empty() {
             return busy;

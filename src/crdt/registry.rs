@@ -506,7 +506,7 @@ impl Registry {
 
     /// Advances the clock to a timestamp that a peer has already seen from this node, so that no
     /// timestamp is reused after a restore from backup.
-    pub(crate) fn recall(&mut self, timestamp: Hlc) {
+    pub(crate) fn restore_clock(&mut self, timestamp: Hlc) {
         self.clock.restore(timestamp);
     }
 

@@ -128,7 +128,7 @@ impl SchedulePolicy {
     ) -> TickResult {
         self.undo_clock_error(history, now);
         let lost = self.end_lost_runs(history, now, is_lost);
-        self.decide(history, now);
+        self.open_due_runs(history, now);
         let fire = self.start_runs(history, now, me);
         TickResult {
             fire,
@@ -234,7 +234,7 @@ impl SchedulePolicy {
     }
 
     /// Opens or skips a run for each due scheduled time.
-    fn decide(&self, history: &mut RunHistory, now: Wall) {
+    fn open_due_runs(&self, history: &mut RunHistory, now: Wall) {
         let floor = history.floor();
         let last = earlier(now, self.shift);
         let due = |from: Wall| {

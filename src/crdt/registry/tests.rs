@@ -53,7 +53,7 @@ fn put_is_readable_and_returns_changes_to_persist() {
     };
     assert_eq!(
         Register::decode(&change.encoded).as_ref(),
-        Ok(registry.register(&change.key).expect("there"))
+        Ok(registry.register(&change.key).expect("the register exists"))
     );
     assert_eq!(
         receipt.version,
@@ -77,7 +77,7 @@ fn stale_version_is_rejected_with_both_versions() {
     let first = put(&mut registry, "api", "v1", WritePrecondition::Any)
         .expect("a put")
         .version
-        .expect("there");
+        .expect("a put has a version");
     let second = put(
         &mut registry,
         "api",
@@ -86,7 +86,7 @@ fn stale_version_is_rejected_with_both_versions() {
     )
     .expect("a put")
     .version
-    .expect("there");
+    .expect("a put has a version");
     let error = put(
         &mut registry,
         "api",
@@ -109,7 +109,7 @@ fn a_row_that_must_be_absent_or_present_is_checked() {
     let version = put(&mut registry, "api", "v1", WritePrecondition::Any)
         .expect("a put")
         .version
-        .expect("there");
+        .expect("a put has a version");
     assert!(matches!(
         put(&mut registry, "api", "v2", WritePrecondition::Absent),
         Err(PutError::Exists { .. })

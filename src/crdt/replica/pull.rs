@@ -225,7 +225,7 @@ impl PullSession {
 
     /// Handles key hashes that the peer lacks: local values that its version vector covers are
     /// recorded as overwritten.
-    pub(super) fn miss(&mut self, registry: &Registry, hashes: impl Iterator<Item = u64>) {
+    pub(super) fn record_absent(&mut self, registry: &Registry, hashes: impl Iterator<Item = u64>) {
         for hash in hashes {
             for (_, key, register, _) in registry.range(hash, hash) {
                 self.record_overwritten(key, Some(register), None);

@@ -168,7 +168,7 @@ impl Replica {
         pull.deadline = deadline;
 
         if own > self.registry.context().seen(self.node) {
-            self.registry.recall(own);
+            self.registry.restore_clock(own);
         }
         self.continue_pull();
     }
@@ -202,7 +202,7 @@ impl Replica {
         }
 
         pull.deadline = deadline;
-        pull.miss(&self.registry, unpack(absent));
+        pull.record_absent(&self.registry, unpack(absent));
 
         let mut is_clean = true;
         let mut failed = None;

@@ -281,7 +281,10 @@ fn rows_are_committed_before_they_are_sent() {
     };
     assert_eq!(
         Register::decode(&changes[0].encoded).as_ref(),
-        Ok(node.registry.register(&key("api")).expect("there"))
+        Ok(node
+            .registry
+            .register(&key("api"))
+            .expect("the register exists"))
     );
     assert!(matches!(node.poll_output(), Some(Output::Send { .. })));
 }
