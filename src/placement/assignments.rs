@@ -384,11 +384,15 @@ impl Assignments {
         };
         let held: BTreeSet<u32> = of(LocalPartitionState::Held).collect();
         let leaving = of(LocalPartitionState::Leaving).collect();
-        let partition_count = held.contains(&0).then_some(source.measured).flatten();
+        let partitions = if held.contains(&0) {
+            source.measured
+        } else {
+            None
+        };
         let claim = Some(PartitionClaim {
             held,
             leaving,
-            partitions: partition_count,
+            partitions,
         })
         .filter(|claim| !claim.is_empty());
 

@@ -408,7 +408,10 @@ impl DispatchState {
             && (matches!(failure, Failure::NoRoom { .. }) || self.rounds_left == 0);
         let is_bound = self.scope == DispatchScope::Node || self.instance.is_some();
         if !may_fit_elsewhere || has_waited_unsuccessfully || is_bound {
-            return self.retry_mesh_call(&failure).then_some(()).ok_or(failure);
+            if self.retry_mesh_call(&failure) {
+                return Ok(());
+            }
+            return Err(failure);
         }
 
         let were_peers_tried = self.peers_left < PEERS_MAX;

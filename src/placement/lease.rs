@@ -219,7 +219,9 @@ impl SingletonLeases {
 
     /// The request to send to all other nodes now, if one is due.
     pub fn poll_request(&mut self, now: Mono) -> Option<LeaseRequest> {
-        self.next_request.filter(|next| *next <= now)?;
+        if self.next_request? > now {
+            return None;
+        }
 
         self.last_number += 1;
         self.request_times.push_back(now);

@@ -165,12 +165,12 @@ impl Planner {
     pub fn of(view: &PlannerInput) -> Self {
         let mut planner = Self::default();
         planner.handle_majority(view.majority);
-        view.nodes
-            .iter()
-            .for_each(|(id, node)| planner.handle_node(*id, Some(node.clone())));
-        view.wants
-            .iter()
-            .for_each(|(name, want)| planner.handle_want(name, Some(want.clone())));
+        for (id, node) in &view.nodes {
+            planner.handle_node(*id, Some(node.clone()));
+        }
+        for (name, want) in &view.wants {
+            planner.handle_want(name, Some(want.clone()));
+        }
         planner.settle();
         planner
     }
@@ -329,9 +329,9 @@ impl Planner {
         self.run();
 
         self.host_of.remove(&self.hosts[host as usize].id);
-        self.entries
-            .iter_mut()
-            .for_each(|entry| entry.rank.purge(host));
+        for entry in &mut self.entries {
+            entry.rank.purge(host);
+        }
         self.free_hosts.push(host);
     }
 
@@ -372,8 +372,9 @@ impl Planner {
                 )
             })
             .collect();
-        held.into_iter()
-            .for_each(|(entry, at)| self.trigger(entry, at, host));
+        for (entry, at) in held {
+            self.trigger(entry, at, host);
+        }
 
         if is_open {
             self.offer(host, false);

@@ -282,6 +282,80 @@ struct ScheduledComponent {
     due: Option<Mono>,
 }
 
+impl ScheduledComponent {
+    /// Computes the desired count from the cluster-wide demand. A new owner resumes from the highest
+    /// count that it knows.
+    fn autoscale(&mut self, rule: &ScalingPolicy, now: Mono) {
+        let published = self.observed.published_counts.values();
+        let max_count = published
+            .map(|it| it.count)
+            .fold(self.desired.count, u32::max);
+        let (scale, cold_start) = self.scale.get_or_insert_with(|| {
+            (
+                Autoscaler::resume(rule, max_count, now),
+                ColdStart::default(),
+            )
+        });
+        (self.desired, self.due) = autoscale(scale, cold_start, rule, &self.observed, now);
+    }
+
+    /// Adopts the count that the owner has published, within the limits of `rule`.
+    fn follow_owner(&mut self, rule: &ScalingPolicy, now: Mono) {
+        self.scale = None;
+
+        let published_counts = &self.observed.published_counts;
+        if let Some(published) = self.owner.and_then(|owner| published_counts.get(&owner)) {
+            self.desired = *published;
+            self.kept = None;
+        } else if self.desired_from == self.owner && self.owner.is_some() {
+            // The owner has withdrawn its count.
+            self.desired = DesiredCount::default();
+        } else {
+            // The new owner has not published a desired count yet, so keep the last known count. Do so
+            // only for a limited time, because the owner may never have received that count.
+            let kept = self.kept.filter(|(owner, _)| Some(*owner) == self.owner);
+            self.kept = kept.or_else(|| Some((self.owner?, now.after(WINDOW))));
+            let until = self.kept.map(|(_, until)| until).unwrap_or_default();
+            let is_kept = self.desired.count > 0 && now < until;
+            self.due = is_kept.then_some(until);
+
+            let last = is_kept.then_some(self.desired);
+            let known = published_counts.values().copied().chain(last);
+            self.desired = known.max_by_key(|it| it.count).unwrap_or_default();
+        }
+
+        if self.desired.count < rule.min {
+            self.desired = DesiredCount {
+                count: rule.min,
+                because: ScaleReason::Minimum,
+            };
+        }
+        self.desired.count = self.desired.count.min(rule.max);
+    }
+
+    /// Updates the count that this node publishes, and returns whether it changed.
+    fn update_published(&mut self, is_owner: bool) -> bool {
+        let published_counts = &self.observed.published_counts;
+        let owner_has_published = is_owner
+            || self
+                .owner
+                .is_some_and(|owner| published_counts.contains_key(&owner));
+        if owner_has_published {
+            self.desired_from = self.owner;
+        }
+
+        // A former owner keeps publishing until its successor does, so that the count is not lost.
+        let is_handing_over = !owner_has_published && self.published.is_some();
+        let is_idle = self.desired.count == 0 && self.observed.running.is_empty();
+        let publication = ((is_owner || is_handing_over) && !is_idle).then_some(self.desired);
+        if publication.map(|it| it.count) == self.published.map(|it| it.count) {
+            return false;
+        }
+        self.published = publication;
+        true
+    }
+}
+
 /// Decides the desired counts and the targets of one node.
 #[derive(Debug)]
 pub struct Scheduler {
@@ -363,15 +437,16 @@ impl Scheduler {
         let elections: Vec<NodeId> = moved.into_iter().filter(|id| !same(id)).collect();
         self.nodes = nodes;
 
-        let is_global = |entry: &ScheduledComponent| {
-            entry
+        for (name, entry) in &self.entries {
+            if entry
                 .observed
                 .definition
-                .iter()
-                .any(|definition| definition.is_global)
-        };
-        let global = self.entries.iter().filter(|(_, entry)| is_global(entry));
-        self.touched.extend(global.map(|(name, _)| name.clone()));
+                .as_ref()
+                .is_some_and(|it| it.is_global)
+            {
+                self.touched.insert(name.clone());
+            }
+        }
 
         if !elections.is_empty() {
             self.elect(&elections);
@@ -510,14 +585,14 @@ impl Scheduler {
         }
     }
 
-    /// Updates the desired count: calculated if this node is the owner, otherwise the published
-    /// one.
+    /// Updates a component's desired count, publishes it, and passes it to the planner.
     fn update_desired_count(&mut self, name: &ComponentName, now: Mono) {
         let Some(entry) = self.entries.get_mut(name) else {
             return;
         };
-        let before = entry.due.take();
-        before.map(|due| self.timers.remove(&(due, name.clone())));
+        if let Some(due) = entry.due.take() {
+            self.timers.remove(&(due, name.clone()));
+        }
 
         let Some(definition) = &entry.observed.definition else {
             if entry.published.take().is_some() {
@@ -529,82 +604,31 @@ impl Scheduler {
             return;
         };
 
-        let published_counts = &entry.observed.published_counts;
+        // Only the owner sees the whole load, so the other nodes follow the count that it publishes.
         let rule = definition.rule(&self.nodes, &entry.observed.running);
-        if entry.owner == Some(self.me) {
-            let max_count = published_counts
-                .values()
-                .map(|published| published.count)
-                .max()
-                .unwrap_or(0)
-                .max(entry.desired.count);
-            let (scale, cold_start) = entry.scale.get_or_insert_with(|| {
-                (
-                    Autoscaler::resume(&rule, max_count, now),
-                    ColdStart::default(),
-                )
-            });
-            (entry.desired, entry.due) = autoscale(scale, cold_start, &rule, &entry.observed, now);
+        let is_owner = entry.owner == Some(self.me);
+        if is_owner {
+            entry.autoscale(&rule, now);
         } else {
-            entry.scale = None;
-            let by = entry.owner.and_then(|owner| published_counts.get(&owner));
-            entry.desired = match by {
-                Some(published) => *published,
-                // The owner has withdrawn its count.
-                None if entry.desired_from == entry.owner && entry.owner.is_some() => {
-                    DesiredCount::default()
-                }
-                // The new owner has not published a desired count yet, so keep the last known
-                // count. Do so only for a limited time, because the owner may never have received
-                // that count.
-                None => {
-                    let kept = entry.kept.filter(|(owner, _)| Some(*owner) == entry.owner);
-                    entry.kept = kept.or_else(|| Some((entry.owner?, now.after(WINDOW))));
-                    let until = entry.kept.map(|(_, until)| until).unwrap_or_default();
-                    let is_kept = entry.desired.count > 0 && now < until;
-                    entry.due = is_kept.then_some(until);
-                    let last = is_kept.then_some(entry.desired);
-                    let known = published_counts.values().copied().chain(last);
-                    known.max_by_key(|w| w.count).unwrap_or_default()
-                }
-            };
-            if by.is_some() {
-                entry.kept = None;
-            }
-            if entry.desired.count < rule.min {
-                entry.desired = DesiredCount {
-                    count: rule.min,
-                    because: ScaleReason::Minimum,
-                };
-            }
-            entry.desired.count = entry.desired.count.min(rule.max);
+            entry.follow_owner(&rule, now);
         }
-
-        let has_published = entry.owner == Some(self.me)
-            || entry
-                .owner
-                .is_some_and(|owner| published_counts.contains_key(&owner));
-        if has_published {
-            entry.desired_from = entry.owner;
-        }
-        let is_idle = entry.desired.count == 0 && entry.observed.running.is_empty();
-        let publishes = if entry.owner == Some(self.me) {
-            !is_idle
-        } else {
-            !has_published && entry.published.is_some() && !is_idle
-        };
-        let publication = publishes.then_some(entry.desired);
-        if publication.map(|publication| publication.count)
-            != entry.published.map(|published| published.count)
-        {
-            entry.published = publication;
-            self.outputs
-                .push_back(Output::AnnounceDesired(name.clone(), publication));
-        }
-
         if let Some(due) = entry.due {
             self.timers.insert((due, name.clone()));
         }
+
+        if entry.update_published(is_owner) {
+            self.outputs
+                .push_back(Output::AnnounceDesired(name.clone(), entry.published));
+        }
+        self.update_plan(name, &rule);
+    }
+
+    /// Asks the planner to place the desired instances of a component.
+    fn update_plan(&mut self, name: &ComponentName, rule: &ScalingPolicy) {
+        let entry = &self.entries[name];
+        let Some(definition) = &entry.observed.definition else {
+            return;
+        };
 
         // Instances that serve on a cordoned node continue to do so, so they need no replacement.
         // Pinned ones have no other node, and stay by `last_resort_node`.
@@ -616,7 +640,7 @@ impl Scheduler {
         let covered = if definition.needs().is_pinned() {
             0
         } else {
-            cordoned.fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready))
+            total(cordoned.map(|(_, there)| there.ready))
         };
         let planned = entry.desired.count.saturating_sub(covered);
         let mut want = definition.want(planned, entry.desired.because);
@@ -677,117 +701,117 @@ impl Scheduler {
         entry: &ScheduledComponent,
         targets: &Targets,
     ) -> NodeTarget {
-        let here = entry
-            .observed
-            .running
-            .get(&self.me)
-            .copied()
-            .unwrap_or_default();
-        let others = || {
-            entry
-                .observed
-                .running
-                .iter()
-                .filter(|(id, _)| **id != self.me)
-        };
-        let elsewhere = others().fold(0_u32, |sum, (_, running)| {
-            sum.saturating_add(running.ready + running.starting)
-        });
-
-        let count = targets.get(&self.me).copied().unwrap_or(0);
-        let mode = self
-            .nodes
-            .get(&self.me)
-            .map(|node| node.mode)
-            .unwrap_or_default();
-        let is_cordoned = mode == NodeMode::Cordoned && entry.desired.count > 0;
-
-        // A cordoned node keeps its ready instances as if they were placed there. Together,
-        // cordoned nodes keep at most the desired count.
-        let is_before = |id: &NodeId| {
-            *id < self.me
-                && self
-                    .nodes
-                    .get(id)
-                    .is_some_and(|node| node.mode == NodeMode::Cordoned)
-        };
-        let kept = if is_cordoned {
-            let before = others()
-                .filter(|(id, _)| is_before(id))
-                .fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready));
-            here.ready.min(entry.desired.count.saturating_sub(before))
-        } else {
-            0
-        };
-
-        let placed = targets
-            .values()
-            .fold(0_u32, |sum, count| sum.saturating_add(*count));
-        let keeps_bound = self.nodes.get(&self.me).is_some_and(|me| me.keeps_bound);
-        let kept_last = (keeps_bound || is_cordoned)
-            .then(|| self.last_resort_node(name))
-            .flatten();
-        let last = kept_last.map_or(0, |(id, count)| if id == self.me { count } else { 0 });
+        let running = &entry.observed.running;
+        let here = running.get(&self.me).copied().unwrap_or_default();
+        let others = running.iter().filter(|(id, _)| **id != self.me);
+        let others = others.map(|(_, there)| there);
 
         let definition = entry.observed.definition.as_ref();
         let (min, max) = definition.map_or((0, 0), |definition| {
-            let rule = definition.rule(&self.nodes, &entry.observed.running);
+            let rule = definition.rule(&self.nodes, running);
             (rule.min, rule.max)
         });
         let is_strict =
             definition.is_some_and(|definition| definition.singleton == Singleton::Strict);
-        let warm = self.planner.first(name, self.me, min);
-        let key = Key::component(name);
-        let rank = |id: &NodeId| {
-            let node = self.nodes.get(id)?;
-            Some((key.cost(*id, InverseWeight::of(node.weight)), *id))
+
+        // Besides its planned instances, a node runs those that it keeps under a cordon, and those that
+        // no other node can run.
+        let me = self.nodes.get(&self.me);
+        let mode = me.map(|node| node.mode).unwrap_or_default();
+        let is_cordoned = mode == NodeMode::Cordoned && entry.desired.count > 0;
+        let count = targets.get(&self.me).copied().unwrap_or(0);
+        let kept = if is_cordoned {
+            here.ready.min(self.cordon_allowance(entry))
+        } else {
+            0
+        };
+        let last_resort = if (is_cordoned || me.is_some_and(|node| node.keeps_bound))
+            && let Some((node, count)) = self.last_resort_node(name)
+            && node == self.me
+        {
+            count
+        } else {
+            0
         };
 
-        // Surplus instances stop in the same order on all nodes, or each would rely on the other.
-        let stop_order = |id: &NodeId| {
-            let stays = |node: &Node| node.mode != NodeMode::Draining;
-            (self.nodes.get(id).is_some_and(stays), *id)
-        };
-        let leaving_elsewhere = others()
-            .filter(|(id, _)| here.ready > count && stop_order(id) < stop_order(&self.me))
-            .map(|(id, there)| there.ready.saturating_sub(*targets.get(id).unwrap_or(&0)))
-            .fold(0, u32::saturating_add);
+        let warm = self.planner.first(name, self.me, min);
+        let elsewhere = total(others.clone().map(|it| it.ready + it.starting));
+        let is_awaited = others.clone().any(|there| {
+            if is_strict {
+                there.events > 0
+            } else {
+                there.ready > 0 && there.events > there.permits
+            }
+        });
 
         NodeTarget {
-            leaving_elsewhere,
-            count: count.max(kept).max(last),
-            warm: warm.min(count.max(kept)).max(min.min(last)),
+            count: count.max(kept).max(last_resort),
+            warm: warm.min(count.max(kept)).max(min.min(last_resort)),
             held_elsewhere: warm.saturating_sub(count),
-            is_last_elsewhere: others()
-                .any(|(id, there)| there.ready + there.starting > 0 && rank(id) < rank(&self.me)),
-            placed_total: placed.max(last),
-            serving_elsewhere: others()
-                .fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready)),
-            used_memory: others()
-                .map(|(_, running)| running.used_memory)
-                .max()
-                .unwrap_or(0),
+            is_last_elsewhere: self.runs_on_preferred_node(name, entry),
+            placed_total: total(targets.values().copied()).max(last_resort),
+            serving_elsewhere: total(others.clone().map(|it| it.ready)),
+            used_memory: others.map(|it| it.used_memory).max().unwrap_or(0),
+            leaving_elsewhere: if here.ready > count {
+                self.surplus_that_stops_first(entry, targets)
+            } else {
+                0
+            },
             full_elsewhere: elsewhere >= max && max > 0,
             keep_old: here.has_old()
                 && definition.is_some_and(|definition| self.must_wait(entry, definition, targets)),
             fingerprint_hash: match definition {
-                Some(definition) if count.max(last) > 0 || here != InstanceCounts::default() => {
+                Some(definition)
+                    if count.max(last_resort) > 0 || here != InstanceCounts::default() =>
+                {
                     hash64(definition.fingerprint.as_bytes()).max(1)
                 }
                 _ => 0,
             },
             lacks_majority: is_strict && !self.planner.sees_majority(),
-            is_awaited: count > 0
-                && here.ready == 0
-                && others().any(|(_, load)| {
-                    if is_strict {
-                        load.events > 0
-                    } else {
-                        load.ready > 0 && load.events > load.permits
-                    }
-                }),
-            draining: mode == NodeMode::Draining && last == 0,
+            is_awaited: count > 0 && here.ready == 0 && is_awaited,
+            draining: mode == NodeMode::Draining && last_resort == 0,
         }
+    }
+
+    /// How many ready instances this node may keep while it is cordoned, as if they were placed here.
+    /// Together, cordoned nodes keep at most the desired count, and lower node IDs go first.
+    fn cordon_allowance(&self, entry: &ScheduledComponent) -> u32 {
+        let before = entry.observed.running.range(..self.me).filter(|(id, _)| {
+            self.nodes
+                .get(*id)
+                .is_some_and(|node| node.mode == NodeMode::Cordoned)
+        });
+        let taken = total(before.map(|(_, there)| there.ready));
+        entry.desired.count.saturating_sub(taken)
+    }
+
+    /// The surplus instances of the nodes that stop theirs before this one. All nodes use the same order,
+    /// or each would rely on the other.
+    fn surplus_that_stops_first(&self, entry: &ScheduledComponent, targets: &Targets) -> u32 {
+        let stop_order = |id: &NodeId| {
+            let stays = |node: &Node| node.mode != NodeMode::Draining;
+            (self.nodes.get(id).is_some_and(stays), *id)
+        };
+
+        let running = entry.observed.running.iter();
+        let earlier = running.filter(|(id, _)| stop_order(id) < stop_order(&self.me));
+        total(earlier.map(|(id, there)| there.ready.saturating_sub(*targets.get(id).unwrap_or(&0))))
+    }
+
+    /// Whether a node that precedes this one in the component's rendezvous order has an instance.
+    fn runs_on_preferred_node(&self, name: &ComponentName, entry: &ScheduledComponent) -> bool {
+        let key = Key::component(name);
+        let rank = |id: &NodeId| {
+            let node = self.nodes.get(id)?;
+            Some((key.cost(*id, InverseWeight::of(node.weight)), *id))
+        };
+        let mut others = entry
+            .observed
+            .running
+            .iter()
+            .filter(|(id, _)| **id != self.me);
+        others.any(|(id, there)| there.ready + there.starting > 0 && rank(id) < rank(&self.me))
     }
 
     /// Overrides the `planned` node of a component that is not bound yet with the node that is
@@ -946,6 +970,11 @@ fn substitute(
     }
 }
 
+/// The saturating sum of `counts`.
+fn total(counts: impl Iterator<Item = u32>) -> u32 {
+    counts.fold(0, u32::saturating_add)
+}
+
 /// Feeds the cluster-wide demand to the autoscaler. Returns the desired count and the next deadline.
 fn autoscale(
     scale: &mut Autoscaler,
@@ -954,14 +983,8 @@ fn autoscale(
     observed: &ObservedComponent,
     now: Mono,
 ) -> (DesiredCount, Option<Mono>) {
-    let total = |of: fn(&InstanceCounts) -> u32| {
-        observed
-            .running
-            .values()
-            .map(of)
-            .fold(0, u32::saturating_add)
-    };
-    let events = total(|node| node.events);
+    let running = observed.running.values();
+    let events = total(running.clone().map(|node| node.events));
 
     // A job needs one instance per event, so its whole backlog is demand.
     let demand = if observed
@@ -971,8 +994,17 @@ fn autoscale(
     {
         events
     } else {
-        let count = scale.desired().0.max(total(|node| node.starting));
-        cold_start.limit(rule, events, count, total(|node| node.ready) > 0, now)
+        let count = scale
+            .desired()
+            .0
+            .max(total(running.clone().map(|node| node.starting)));
+        cold_start.limit(
+            rule,
+            events,
+            count,
+            total(running.map(|node| node.ready)) > 0,
+            now,
+        )
     };
     if cold_start.is_catching_up() {
         scale.cap_average(demand);
