@@ -153,6 +153,49 @@ impl Instance {
         out.push(Effect::Stop(self.id.clone(), Arc::clone(&self.component)));
     }
 
+    /// Enters the draining state and logs why. A drain in progress keeps its deadline if that is earlier.
+    pub(super) fn drain(
+        &mut self,
+        reason: StopReason,
+        now: Mono,
+        mut until: Mono,
+        out: &mut Vec<Effect>,
+    ) {
+        let event = if reason.is_move() {
+            Some(EventKind::Moved)
+        } else if reason == StopReason::Asleep || !self.is_in_use() {
+            // A project's own connections are open until it sleeps. An idle instance stops immediately,
+            // and the stop is logged.
+            None
+        } else {
+            Some(EventKind::Draining)
+        };
+        out.push(self.log(event, format!("draining: {reason}")));
+        self.stop_reason = Some(reason);
+
+        if let State::Starting(_) = self.state {
+            out.push(Effect::Abandon(self.id.clone()));
+        }
+
+        let may_be_frozen = match self.state {
+            State::Freezing { .. } | State::Frozen | State::Thawing => true,
+            State::Draining {
+                until: earlier,
+                may_be_frozen,
+                ..
+            } => {
+                until = until.min(earlier);
+                may_be_frozen
+            }
+            State::Starting(_) | State::Ready | State::Stopping => false,
+        };
+        self.state = State::Draining {
+            since: now,
+            until,
+            may_be_frozen,
+        };
+    }
+
     /// Stops an idle instance, whose endpoint is already closed, and logs why.
     pub(super) fn stop_idle(&mut self, reason: StopReason, out: &mut Vec<Effect>) {
         out.push(self.log(None, format!("stopping: {reason}")));

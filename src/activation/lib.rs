@@ -438,6 +438,7 @@ impl Activation {
 
     fn apply(&mut self, input: ActivationInput, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
         match input {
+            // What should run on this node.
             ActivationInput::Define(component, fingerprint) => {
                 self.define(component, fingerprint, now, out)
             }
@@ -445,18 +446,50 @@ impl Activation {
                 self.removed = true;
                 self.reject_all(&Failure::NoComponent(self.component.name.clone()), out);
             }
+            ActivationInput::SetTarget(target) => self.set_target(target),
+            ActivationInput::SetGate(gate) => self.gate = gate,
+            ActivationInput::LeaseExtended(until) => self.singleton_lease = Some(until),
+            ActivationInput::Terminate(id) => {
+                self.drain_where(now.mono, &StopReason::OperatorRequest, out, |it| {
+                    *it.id == id
+                });
+            }
+            ActivationInput::Drain => {
+                self.draining = true;
+                self.reject_all(&Failure::Draining, out);
+            }
+
+            // Events that wait for a permit.
             ActivationInput::Wait(waiter) => self.wait(waiter, now, out),
             ActivationInput::Cancel(ticket) => self.cancel(ticket),
-            ActivationInput::PermitReleased
-            | ActivationInput::StartIdle(_)
-            | ActivationInput::Tick => {}
+            ActivationInput::RejectHeld(failure) => self.reject_held(failure, out),
+            ActivationInput::TooLarge => self.too_large(now.mono, out),
+            ActivationInput::PeerCapacity(free) => self.forward_waiting(free, out),
+            ActivationInput::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),
+
+            // The progress of a start.
+            ActivationInput::ReserveId(next) => self.reserved_id = next,
             ActivationInput::Pulling(id) => self.set_phase(&id, Phase::Pull, now),
             ActivationInput::Creating(id) => self.set_phase(&id, Phase::Start, now),
             ActivationInput::Started(id, address, handle) => {
                 self.started(&id, address, handle, now)
             }
             ActivationInput::AddressChanged(id, address) => self.address_changed(id, address),
+            ActivationInput::NotReady(id, reason) => {
+                self.report_not_ready(id, Phase::Ready, reason, now, out)
+            }
+            ActivationInput::Unhealthy(id, reason) => {
+                self.report_not_ready(id, Phase::Health, reason, now, out)
+            }
+            ActivationInput::Unreachable(id, reason) => self.unreachable(id, reason, now, out),
             ActivationInput::Ready(id) => self.ready(&id, now, out),
+
+            // Failed starts, and their backoff.
+            ActivationInput::DependencyUnready(id, dependency) => {
+                if let Some(instance) = self.instances.get_mut(&id) {
+                    instance.unready_dependency = Some(dependency);
+                }
+            }
             ActivationInput::StartFailed {
                 id,
                 phase,
@@ -473,13 +506,14 @@ impl Activation {
                     self.starts.blame_runtime();
                 }
             }
-            ActivationInput::NotReady(id, reason) => {
-                self.report_not_ready(id, Phase::Ready, reason, now, out)
-            }
-            ActivationInput::Unhealthy(id, reason) => {
-                self.report_not_ready(id, Phase::Health, reason, now, out)
-            }
-            ActivationInput::Unreachable(id, reason) => self.unreachable(id, reason, now, out),
+            ActivationInput::Retry => self.starts.retry(now.mono),
+            ActivationInput::ResetBackoff => self.starts.redefined(),
+
+            // Instances that run or have ended.
+            ActivationInput::Frozen(id, result) => self.frozen(&id, result, out),
+            ActivationInput::Thawed(id, result) => self.thawed(&id, result, now, out),
+            ActivationInput::Suspect(id) => self.check_now(&id, now.mono),
+            ActivationInput::Checked(id, result) => self.checked(id, result, now, rng, out),
             ActivationInput::Exited {
                 id,
                 how: exit_status,
@@ -487,23 +521,14 @@ impl Activation {
                 log,
             } => self.exited(id, exit_status, is_success, log, now, rng, out),
             ActivationInput::Completed(id) => self.completed(id, now.mono, out),
-            ActivationInput::Frozen(id, result) => self.frozen(&id, result, out),
-            ActivationInput::Thawed(id, result) => self.thawed(&id, result, now, out),
             ActivationInput::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
             // Only log the error, because the instance worker retries the stop.
             ActivationInput::Stopped(id, Err(reason)) => {
                 let text = format!("failed to stop: {reason}");
                 out.push(Effect::Log(Some(id), None, text));
             }
-            ActivationInput::Checked(id, result) => self.checked(id, result, now, rng, out),
-            ActivationInput::UsageSampled(id, usage) => {
-                self.record_usage(&id, usage, now.mono, out)
-            }
-            ActivationInput::Suspect(id) => {
-                if let Some(instance) = self.instances.get_mut(&id) {
-                    instance.next_check = now.mono;
-                }
-            }
+
+            // What an earlier daemon has left.
             ActivationInput::Found {
                 id,
                 fingerprint,
@@ -525,38 +550,32 @@ impl Activation {
                     out,
                 );
             }
-            ActivationInput::SetTarget(target) => self.set_target(target),
-            ActivationInput::SetGate(gate) => self.gate = gate,
-            ActivationInput::RejectHeld(failure) => self.reject_held(failure, out),
-            ActivationInput::LeaseExtended(until) => self.singleton_lease = Some(until),
-            ActivationInput::ReserveId(next) => self.reserved_id = next,
             ActivationInput::Retained(id, fingerprint, handle) => {
                 self.offer_container(id, fingerprint, handle)
             }
-            ActivationInput::TooLarge => self.too_large(now.mono, out),
-            ActivationInput::PeerCapacity(free) => self.forward_waiting(free, out),
-            ActivationInput::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),
-            ActivationInput::Terminate(id) => {
-                let is_target = |candidate: &scale_down::DrainCandidate<'_>| *candidate.id == id;
-                self.drain_where(now.mono, &StopReason::OperatorRequest, out, is_target);
+
+            // Memory, which the components of a node share.
+            ActivationInput::UsageSampled(id, usage) => {
+                self.record_usage(&id, usage, now.mono, out)
             }
-            ActivationInput::DependencyUnready(id, dependency) => {
-                if let Some(instance) = self.instances.get_mut(&id) {
-                    instance.unready_dependency = Some(dependency);
-                }
-            }
-            ActivationInput::Retry => self.starts.retry(now.mono),
-            ActivationInput::ResetBackoff => self.starts.redefined(),
+            ActivationInput::SampleUsage => self.sample_usage(now.mono, out),
             ActivationInput::Evict(id, by) => self.evict(&id, &by, now, out),
             ActivationInput::Preempt(id, by) => self.preempt(&id, by, now.mono, out),
-            ActivationInput::SampleUsage => self.sample_usage(now.mono, out),
             ActivationInput::InsufficientMemory { left, capacity } => {
                 self.insufficient_memory(left, capacity, now, out)
             }
-            ActivationInput::Drain => {
-                self.draining = true;
-                self.reject_all(&Failure::Draining, out);
-            }
+
+            // These only need the reconciliation that follows.
+            ActivationInput::PermitReleased
+            | ActivationInput::StartIdle(_)
+            | ActivationInput::Tick => {}
+        }
+    }
+
+    /// Makes an instance's next health check due at once.
+    fn check_now(&mut self, id: &InstanceId, now: Mono) {
+        if let Some(instance) = self.instances.get_mut(id) {
+            instance.next_check = now;
         }
     }
 
@@ -829,7 +848,10 @@ impl Activation {
             None => self.starts.next_try().since(now) > MAX_BACKOFF_WAIT,
             Some(first) => first.is_unreachable && alive.all(|instance| instance.is_unreachable),
         };
-        should_fail_fast.then(|| self.starts.failure(&self.component.name, now))?
+        if !should_fail_fast {
+            return None;
+        }
+        self.starts.failure(&self.component.name, now)
     }
 
     fn reject_all(&mut self, failure: &Failure, out: &mut Vec<Effect>) {

@@ -270,29 +270,9 @@ impl Activation {
         match instance.state {
             State::Starting(phase) => {
                 out.push(Effect::Abandon(id.clone()));
-                let mut reason = format!("the instance {exit_status} before it was ready");
-                // A worker may exit with code 0 when it has no work, so do not treat it as a
-                // one-shot command.
-                let is_success = is_success && instance.component.kind != Kind::Worker;
-                if is_success {
-                    reason.push_str(if instance.component.port_variable {
-                        EARLY_EXIT_HINT
-                    } else {
-                        COMPOSE_EXIT_HINT
-                    });
-                }
-                // Report a clean exit as a readiness failure, so that other nodes do not rerun the
-                // one-shot command.
-                let phase = if is_success { Phase::Ready } else { phase };
-                self.start_backoff(
-                    StartFailureDetails::new(phase, reason, log, now),
-                    now,
-                    rng,
-                    out,
-                );
-                if is_success {
-                    self.starts.pause_after_success(now.mono);
-                }
+                let reason = format!("the instance {exit_status} before it was ready");
+                let problem = StartFailureDetails::new(phase, reason, log, now);
+                self.exited_before_ready(&instance, problem, is_success, now, rng, out);
             }
             State::Ready | State::Freezing { .. } | State::Frozen | State::Thawing => {
                 // Clean up the exited instance's container or directory.
@@ -315,6 +295,36 @@ impl Activation {
         }
 
         out.push(Effect::Forget(id));
+    }
+
+    /// Counts an exit during startup as a failed start.
+    fn exited_before_ready(
+        &mut self,
+        instance: &Instance,
+        mut problem: StartFailureDetails,
+        is_success: bool,
+        now: Now,
+        rng: &mut Rng,
+        out: &mut Vec<Effect>,
+    ) {
+        // A worker may exit with code 0 when it has no work, so do not treat it as a one-shot command.
+        let is_one_shot = is_success && instance.component.kind != Kind::Worker;
+        if !is_one_shot {
+            return self.start_backoff(problem, now, rng, out);
+        }
+
+        // Report a clean exit as a readiness failure, so that other nodes do not rerun the one-shot
+        // command.
+        problem.phase = Phase::Ready;
+        problem
+            .reason
+            .push_str(if instance.component.port_variable {
+                EARLY_EXIT_HINT
+            } else {
+                COMPOSE_EXIT_HINT
+            });
+        self.start_backoff(problem, now, rng, out);
+        self.starts.pause_after_success(now.mono);
     }
 
     pub(super) fn completed(&mut self, id: InstanceId, now: Mono, out: &mut Vec<Effect>) {

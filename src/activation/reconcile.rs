@@ -104,21 +104,27 @@ impl Activation {
         let mut next = self.queue.next_deadline();
         let mut at =
             |deadline: Mono| next = Some(next.map_or(deadline, |earliest| earliest.min(deadline)));
-        self.queue.next_unbound().into_iter().for_each(&mut at);
-        self.held.next_deadline().into_iter().for_each(&mut at);
+        let waits = [
+            self.queue.next_unbound(),
+            self.held.next_deadline(),
+            self.next_start,
+        ];
+        for due in waits.into_iter().flatten() {
+            at(due);
+        }
 
         // Skip deadlines that were due at the last tick but not actionable (instance in use or part
         // of the minimum, or maximum reached), or the caller would busy-loop. They are retried at
         // the next load check or input.
         let last_reconciled = self.last_reconciled;
-        self.lease_ends()
-            .filter(|due| *due > last_reconciled)
-            .into_iter()
-            .for_each(&mut at);
+        if let Some(due) = self.lease_ends()
+            && due > last_reconciled
+        {
+            at(due);
+        }
         if self.memory.is_short() {
             at(last_reconciled.after(MEMORY_WAIT));
         }
-        self.next_start.into_iter().for_each(&mut at);
         if self.start_cooldown_until > last_reconciled && self.is_below_target() {
             at(self.start_cooldown_until);
         }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::time::Mono;
 use maelstrom_model::component::Kind;
-use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::node_target::NodeTarget;
 
 use super::instance::{Instance, State};
@@ -270,6 +269,7 @@ impl Activation {
         }
     }
 
+    /// Begins to drain the `chosen` instances. [`Self::finish_drains`] stops them.
     pub(super) fn drain_where(
         &mut self,
         now: Mono,
@@ -277,29 +277,12 @@ impl Activation {
         out: &mut Vec<Effect>,
         chosen: impl Fn(&DrainCandidate<'_>) -> bool,
     ) {
-        let request_timeout = self.component.request_timeout;
-        let until = match (reason.is_operator_initiated(), self.component.kind) {
-            // Stop immediately: a job may never finish, and a worker has no events to drain.
-            (true, Kind::Job | Kind::Worker) => now,
-            (true, Kind::Service | Kind::Function) => {
-                now.after(request_timeout.min(OPERATOR_DRAIN_TIMEOUT))
-            }
-            (false, _) => now.after(request_timeout.max(MIN_DRAIN_TIMEOUT)),
-        };
+        let until = self.drain_deadline(reason, now);
         if reason.is_operator_initiated() {
             self.start_cooldown_until = now.after(START_COOLDOWN);
         }
 
-        // A single-instance service usually shares state between its clients, so migrate them all
-        // together.
-        let is_single_instance = self.component.max_instances.get() == 1 && reason.is_graceful();
-        let disconnects_now = is_single_instance
-            || matches!(reason, StopReason::Unneeded(_) | StopReason::Asleep)
-            || reason.is_operator_initiated()
-            || matches!(
-                reason,
-                StopReason::Replaced | StopReason::NoMemoryForReplacement
-            ) && self.is_exclusive();
+        let disconnects_now = self.must_disconnect(reason);
         let is_exclusive = self.is_exclusive();
 
         for instance in self.instances.values_mut() {
@@ -310,15 +293,10 @@ impl Activation {
                 frozen: matches!(instance.state, State::Frozen),
                 starting: matches!(instance.state, State::Starting(_)),
             };
-            let drains_until = if let State::Draining { until, .. } = instance.state {
-                Some(until)
-            } else {
-                None
-            };
             // An operator stop also shortens a drain that is already in progress.
             let is_overruled = reason.is_operator_initiated()
                 && !instance.is_stopped_by_operator()
-                && drains_until.is_some();
+                && matches!(instance.state, State::Draining { .. });
             if (instance.is_terminating() && !is_overruled) || !chosen(&candidate) {
                 continue;
             }
@@ -345,39 +323,40 @@ impl Activation {
             } else {
                 reason.clone()
             };
-            let what = match () {
-                // A project's own connections are open until it sleeps.
-                () if reason == StopReason::Asleep => None,
-                () if reason.is_move() => Some(EventKind::Moved),
-                // Emit no draining event for an idle instance: it stops immediately, and the stop
-                // is logged.
-                () if !instance.is_in_use() => None,
-                () => Some(EventKind::Draining),
-            };
-            out.push(instance.log(what, format!("draining: {reason}")));
-            instance.stop_reason = Some(reason);
-
-            if let State::Starting(_) = instance.state {
-                out.push(Effect::Abandon(instance.id.clone()));
-            }
-
             let is_stuck = candidate.unhealthy && is_exclusive && !instance.was_busy(now);
             let until = if is_stuck {
                 until.min(now.after(STUCK_DRAIN_TIMEOUT))
             } else {
                 until
             };
-            let until = drains_until.map_or(until, |before| until.min(before));
-            let may_be_frozen = match instance.state {
-                State::Freezing { .. } | State::Frozen | State::Thawing => true,
-                State::Draining { may_be_frozen, .. } => may_be_frozen,
-                State::Starting(_) | State::Ready | State::Stopping => false,
-            };
-            instance.state = State::Draining {
-                since: now,
-                until,
-                may_be_frozen,
-            };
+            instance.drain(reason, now, until, out);
         }
+    }
+
+    /// The time at which a drain that begins `now` ends, even with events in flight.
+    fn drain_deadline(&self, reason: &StopReason, now: Mono) -> Mono {
+        let request_timeout = self.component.request_timeout;
+        match (reason.is_operator_initiated(), self.component.kind) {
+            // Stop immediately: a job may never finish, and a worker has no events to drain.
+            (true, Kind::Job | Kind::Worker) => now,
+            (true, Kind::Service | Kind::Function) => {
+                now.after(request_timeout.min(OPERATOR_DRAIN_TIMEOUT))
+            }
+            (false, _) => now.after(request_timeout.max(MIN_DRAIN_TIMEOUT)),
+        }
+    }
+
+    /// Whether a drain disconnects all clients together, instead of letting each finish.
+    fn must_disconnect(&self, reason: &StopReason) -> bool {
+        // A single-instance service usually shares state between its clients, so migrate them all
+        // together.
+        let is_single_instance = self.component.max_instances.get() == 1 && reason.is_graceful();
+        is_single_instance
+            || matches!(reason, StopReason::Unneeded(_) | StopReason::Asleep)
+            || reason.is_operator_initiated()
+            || matches!(
+                reason,
+                StopReason::Replaced | StopReason::NoMemoryForReplacement
+            ) && self.is_exclusive()
     }
 }
