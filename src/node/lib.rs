@@ -491,8 +491,9 @@ impl Node {
                 NodeResponse::Delta(ack)
             }
             (Request::RefreshStatus, peer) => {
-                peer.into_iter()
-                    .for_each(|peer| self.status_sync.resume(peer, now.mono));
+                if let Some(peer) = peer {
+                    self.status_sync.resume(peer, now.mono);
+                }
                 NodeResponse::Refresh(peer.is_some())
             }
             (Request::LeaseVotes(request), _) => {

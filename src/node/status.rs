@@ -433,9 +433,9 @@ impl StatusView {
 
     pub(crate) fn set_job_targets(&mut self, component: &ComponentName, targets: Targets) {
         if targets.is_empty() {
-            drop(self.job_targets.remove(component))
+            self.job_targets.remove(component);
         } else {
-            drop(self.job_targets.insert(component.clone(), targets))
+            self.job_targets.insert(component.clone(), targets);
         }
     }
 

@@ -37,6 +37,9 @@ pub struct ProjectPlacement {
     pub direct_node: Option<NodeId>,
 }
 
+/// The pinned components that have been placed so far, by node.
+type Assigned<'a> = BTreeMap<NodeId, Vec<&'a Component>>;
+
 /// Components that share a node, because they share data or are direct services.
 struct Group<'a> {
     components: Vec<&'a Component>,
@@ -64,6 +67,58 @@ impl Group<'_> {
     fn is_pinned(&self) -> bool {
         !self.sources.is_empty() || self.has_colocated_services()
     }
+
+    /// The nodes that the anchors allow, and that can run the group beside what is `assigned` to them.
+    fn eligible_nodes(&self, choice: &NodeChoice<'_>, assigned: &Assigned<'_>) -> BTreeSet<NodeId> {
+        let mut nodes = self.anchors.clone();
+        if nodes.is_empty() {
+            nodes.extend(choice.status.nodes.keys().copied());
+        }
+
+        nodes.retain(|node| {
+            let neighbors = assigned.get(node).map_or(&[][..], Vec::as_slice);
+            let mut needs = combined_needs(&self.components);
+            needs.reserve = needs
+                .reserve
+                .saturating_add(combined_needs(neighbors).reserve);
+            choice.placement.fits(*node, &needs) == Some(true) && choice.misfit(*node).is_none()
+        });
+        nodes
+    }
+
+    /// Chooses among the `eligible` nodes, preferring one that fits all `unplaced` groups. Failing that,
+    /// it considers only this group, then ignores `hosts`, and finally takes an anchor even if it is unfit.
+    fn best_node(
+        &self,
+        choice: NodeChoice<'_>,
+        unplaced: &[Self],
+        hosts: &Hosts,
+        eligible: &BTreeSet<NodeId>,
+    ) -> Option<NodeId> {
+        let best_for = |members: &[&Component], hosts: &Hosts| {
+            let key = self
+                .data_key()
+                .or_else(|| Some(members.first()?.name.clone()))?;
+            let choice = NodeChoice {
+                members,
+                hosts,
+                ..choice
+            };
+            choice
+                .choose(Some(&key), eligible.iter().copied(), |_| ())
+                .ok()
+        };
+        let remaining: Vec<_> = unplaced
+            .iter()
+            .filter(|group| group.is_pinned())
+            .flat_map(|group| group.components.iter().copied())
+            .collect();
+
+        best_for(&remaining, hosts)
+            .or_else(|| best_for(&self.components, hosts))
+            .or_else(|| best_for(&self.components, choice.hosts))
+            .or_else(|| self.anchors.first().copied())
+    }
 }
 
 impl NodeDirectory<'_> {
@@ -82,39 +137,11 @@ impl NodeDirectory<'_> {
         hosts: &Hosts,
         placement: &PlacementSummary,
     ) -> Result<ProjectPlacement, VolumeNodeConflict> {
-        let mut groups = groups(components, data);
-        for group in &mut groups {
-            group.anchors = self.anchors(group, data, placement)?;
-            let mut members = group.components.iter();
-            // A release moves the project's address only for data or a constraint.
-            if group.anchors.is_empty()
-                && members.any(|it| it.locality().is_colocated() && it.uses_node_address())
-            {
-                let needs = combined_needs(&group.components);
-                group.anchors.extend(direct_node.filter(|node| {
-                    !self.removed.contains(node) && !placement.violates_constraints(*node, &needs)
-                }));
-            }
-        }
-
-        // Groups with the least choice go first, so that the others can follow them.
-        groups.sort_by_key(|group| {
-            (
-                !group.is_pinned(),
-                group.anchors.is_empty(),
-                group.anchors.len(),
-            )
-        });
+        let groups = self.anchored_groups(components, data, direct_node, placement)?;
 
         let mut result = ProjectPlacement::default();
-        let mut assigned: BTreeMap<NodeId, Vec<&Component>> = BTreeMap::new();
-        let everywhere: BTreeSet<_> = self.status.nodes.keys().copied().collect();
+        let mut assigned: Assigned<'_> = BTreeMap::new();
         for (index, group) in groups.iter().enumerate() {
-            let allowed = if group.anchors.is_empty() {
-                &everywhere
-            } else {
-                &group.anchors
-            };
             let choice = NodeChoice {
                 members: &group.components,
                 data: 0,
@@ -122,60 +149,16 @@ impl NodeDirectory<'_> {
                 status: self.status,
                 placement,
             };
-            let fits = |node: &NodeId| {
-                let neighbors = assigned.get(node).map_or(&[][..], Vec::as_slice);
-                let mut needs = combined_needs(&group.components);
-                needs.reserve = needs
-                    .reserve
-                    .saturating_add(combined_needs(neighbors).reserve);
-                placement.fits(*node, &needs) == Some(true) && choice.misfit(*node).is_none()
-            };
-            let eligible: BTreeSet<_> = allowed.iter().copied().filter(fits).collect();
+            let eligible = group.eligible_nodes(&choice, &assigned);
 
-            let mut used: Vec<_> = assigned.keys().copied().collect();
-            used.sort_by_key(|node| Reverse(assigned[node].len()));
-            // Clients know the address of a node that publishes ports.
-            let publishers = group
-                .components
-                .iter()
-                .filter(|component| component.workload.publishes_ports());
-            let current = publishers.filter_map(|component| self.running(component));
-            let direct = if group.has_colocated_services() {
-                direct_node
-            } else {
-                None
-            };
-            let mut favorites = direct
+            // Keep the project together where it fits, and rank the nodes only if that fails.
+            let node = self
+                .favorite_nodes(group, &assigned, direct_node)
                 .into_iter()
-                .chain(current)
-                .chain(used)
                 .chain(result.default_node)
-                .chain(preferred);
-
-            let best_for = |members: &[&Component], hosts: &Hosts| {
-                let key = group
-                    .data_key()
-                    .or_else(|| Some(members.first()?.name.clone()))?;
-                let choice = NodeChoice {
-                    members,
-                    hosts,
-                    ..choice
-                };
-                choice
-                    .choose(Some(&key), eligible.iter().copied(), |_| ())
-                    .ok()
-            };
-            let remaining: Vec<_> = groups[index..]
-                .iter()
-                .filter(|group| group.is_pinned())
-                .flat_map(|component| component.components.iter().copied())
-                .collect();
-            let node = favorites
+                .chain(preferred)
                 .find(|node| eligible.contains(node))
-                .or_else(|| best_for(&remaining, hosts))
-                .or_else(|| best_for(&group.components, hosts))
-                .or_else(|| best_for(&group.components, choice.hosts))
-                .or_else(|| group.anchors.first().copied());
+                .or_else(|| group.best_node(choice, &groups[index..], hosts, &eligible));
             let Some(node) = node else { continue };
 
             if group.anchors.len() != 1 {
@@ -203,6 +186,65 @@ impl NodeDirectory<'_> {
             }
         }
         Ok(result)
+    }
+
+    /// Groups the components and finds the anchors of each group, in the order in which to place them.
+    fn anchored_groups<'a>(
+        &self,
+        components: &'a [Component],
+        data: &DataLocations,
+        direct_node: Option<NodeId>,
+        placement: &PlacementSummary,
+    ) -> Result<Vec<Group<'a>>, VolumeNodeConflict> {
+        let mut groups = groups(components, data);
+        for group in &mut groups {
+            group.anchors = self.anchors(group, data, placement)?;
+            let mut members = group.components.iter();
+            // A release moves the project's address only for data or a constraint.
+            if group.anchors.is_empty()
+                && members.any(|it| it.locality().is_colocated() && it.uses_node_address())
+            {
+                let needs = combined_needs(&group.components);
+                group.anchors.extend(direct_node.filter(|node| {
+                    !self.removed.contains(node) && !placement.violates_constraints(*node, &needs)
+                }));
+            }
+        }
+
+        // Groups with the least choice go first, so that the others can follow them.
+        groups.sort_by_key(|group| {
+            (
+                !group.is_pinned(),
+                group.anchors.is_empty(),
+                group.anchors.len(),
+            )
+        });
+        Ok(groups)
+    }
+
+    /// The nodes that a group or its project uses already, in order of preference.
+    fn favorite_nodes(
+        &self,
+        group: &Group<'_>,
+        assigned: &Assigned<'_>,
+        direct_node: Option<NodeId>,
+    ) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        if group.has_colocated_services() {
+            nodes.extend(direct_node);
+        }
+
+        // Clients know the address of a node that publishes ports.
+        for component in &group.components {
+            if component.workload.publishes_ports() {
+                nodes.extend(self.running(component));
+            }
+        }
+
+        let mut used: Vec<_> = assigned.keys().copied().collect();
+        used.sort_by_key(|node| Reverse(assigned[node].len()));
+        nodes.extend(used);
+        nodes
     }
 
     /// Returns the node that an existing binding or a `node=NAME` constraint dictates.
