@@ -237,15 +237,56 @@ impl SchedulePolicy {
     fn open_due_runs(&self, history: &mut RunHistory, now: Wall) {
         let floor = history.floor();
         let last = earlier(now, self.shift);
-        let due = |from: Wall| {
-            self.times
-                .following(from)
-                .take_while(move |planned| *planned <= last)
-        };
-        if due(floor).next().is_none() {
+        let Some(oldest) = self.times_between(floor, last).next() else {
             return;
+        };
+
+        // One entry stands for all the times that are not caught up.
+        let chosen = self.times_to_run(floor, last);
+        let first = chosen.front().copied();
+        if first.is_none_or(|first| oldest < first) {
+            let until = first.map_or(last, |first| Wall(first.0 - 1));
+            let id = RunId {
+                planned: oldest,
+                is_manual: false,
+            };
+            let problem = format!("scheduled runs from {oldest} to {until} were missed");
+            skip(
+                history,
+                &Run::new(id, RunTrigger::CatchUp, oldest),
+                now,
+                problem,
+            );
         }
 
+        let newest = chosen.back().copied();
+        for planned in chosen {
+            let is_on_time =
+                Some(planned) == newest && now <= planned.after(self.shift + ON_TIME_TOLERANCE);
+            let cause = if is_on_time {
+                RunTrigger::Schedule
+            } else {
+                RunTrigger::CatchUp
+            };
+            let id = RunId {
+                planned,
+                is_manual: false,
+            };
+            open_run(history, Run::new(id, cause, planned.after(self.shift)), now);
+        }
+
+        history.decided = history.decided.max(last);
+    }
+
+    /// The scheduled times after `from`, up to and including `last`.
+    fn times_between(&self, from: Wall, last: Wall) -> impl Iterator<Item = Wall> {
+        self.times
+            .following(from)
+            .take_while(move |planned| *planned <= last)
+    }
+
+    /// The times after `floor` and up to `last` that the catch-up policy runs, oldest first.
+    fn times_to_run(&self, floor: Wall, last: Wall) -> VecDeque<Wall> {
         let limit = match self.missed {
             CatchUpPolicy::None | CatchUpPolicy::Latest => 1,
             CatchUpPolicy::All(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -260,171 +301,117 @@ impl SchedulePolicy {
         // are needed, so search backward in growing windows.
         let oldest = earlier(last, late).0.saturating_sub(1).max(floor.0);
         let mut span = SEARCH_STEP;
-        let chosen = loop {
+        loop {
             let from = Wall(last.0.saturating_sub(span).max(oldest));
             let mut found: VecDeque<Wall> = VecDeque::new();
-            for planned in due(from) {
+            for planned in self.times_between(from, last) {
                 found.push_back(planned);
                 if found.len() > limit {
                     found.pop_front();
                 }
             }
             if found.len() >= limit || from.0 <= oldest {
-                break found;
+                return found;
             }
             span = span.saturating_mul(2);
-        };
-
-        let first = chosen.front().copied();
-        let skipped = due(floor)
-            .next()
-            .filter(|planned| first.is_none_or(|first| *planned < first));
-        if let Some(skipped) = skipped {
-            let until = first.map_or(last, |first| Wall(first.0 - 1));
-            let id = RunId {
-                planned: skipped,
-                is_manual: false,
-            };
-            let problem = format!("scheduled runs from {skipped} to {until} were missed");
-            let run = Run::new(id, RunTrigger::CatchUp, skipped);
-            history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
         }
-
-        let newest = chosen.back().copied();
-        for planned in chosen {
-            let is_on_time =
-                Some(planned) == newest && now <= planned.after(self.shift + ON_TIME_TOLERANCE);
-            let cause = if is_on_time {
-                RunTrigger::Schedule
-            } else {
-                RunTrigger::CatchUp
-            };
-            let run = Run::new(
-                RunId {
-                    planned,
-                    is_manual: false,
-                },
-                cause,
-                planned.after(self.shift),
-            );
-
-            let has_started = history.run(run.id()).is_some() || history.is_done(run.id());
-            if has_started {
-                // Skip a run that was already fired early, by a node whose clock was ahead.
-                continue;
-            }
-            if history.open().len() < OPEN_MAX {
-                history.set(run);
-            } else {
-                let problem = format!("too many unfinished runs (the limit is {OPEN_MAX})");
-                history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
-            }
-        }
-
-        history.decided = history.decided.max(last);
     }
 
     /// Starts eligible pending runs.
     fn start_runs(&self, history: &mut RunHistory, now: Wall, me: NodeIncarnation) -> Vec<Run> {
         // Drop runs for which another attempt succeeded across a network partition. A node still
         // executing such a run abandons it without recording an outcome.
-        let done: Vec<RunId> = history
-            .open()
-            .iter()
-            .map(Run::id)
-            .filter(|id| history.is_done(*id))
-            .collect();
-        done.into_iter().for_each(|id| history.drop_run(id));
+        let open = history.open().iter().map(Run::id);
+        let done: Vec<RunId> = open.filter(|id| history.is_done(*id)).collect();
+        for id in done {
+            history.drop_run(id);
+        }
 
         let mut fire = Vec::new();
-        let mut waits = false;
+        let mut has_queued = false;
         let due = history
             .open()
             .iter()
             .filter(|run| run.held.is_none() && run.due <= now);
         for mut run in due.cloned().collect::<Vec<_>>() {
-            let id = run.id();
-            if id.is_manual
-                && run.attempt == 1
-                && now
-                    > self
-                        .free_since(history, now)
-                        .max(id.planned)
-                        .after(MANUAL_WAIT)
-            {
-                history.end(
-                    &run,
-                    now,
-                    Outcome::with_problem(
-                        Status::Skipped,
-                        "timed out waiting for a node to start the run",
-                    ),
-                );
-                continue;
+            if let Some(problem) = self.overdue_reason(history, &run, now) {
+                skip(history, &run, now, problem);
+            } else if self.resolve_overlap(history, &run, now, &mut fire, &mut has_queued) {
+                run.held = Some((me, now));
+                history.set(run.clone());
+                fire.push(run);
             }
-            // Skip a retry that missed its start deadline because the schedule was paused or all
-            // nodes were down.
-            if run.cause == RunTrigger::Retry && now > run.due.after(self.start_deadline) {
-                let problem = "the retry missed the start deadline";
-                history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
-                continue;
-            }
-
-            let others: Vec<Run> = history
-                .open()
-                .iter()
-                .filter(|other| other.held.is_some() && other.id() != id)
-                .cloned()
-                .collect();
-            if let Some(other) = others.first() {
-                match self.overlap {
-                    OverlapPolicy::Allow => {}
-                    OverlapPolicy::Forbid => {
-                        let problem = format!("previous run {} has not finished", other.id());
-                        history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
-                        continue;
-                    }
-                    OverlapPolicy::Replace
-                        if others.iter().any(|other| other.id().planned > id.planned) =>
-                    {
-                        history.end(
-                            &run,
-                            now,
-                            Outcome::with_problem(Status::Replaced, "replaced by a later run"),
-                        );
-                        continue;
-                    }
-                    OverlapPolicy::Replace => {
-                        for other in &others {
-                            fire.retain(|run: &Run| run.id() != other.id());
-                            let problem = format!("replaced by run {id}");
-                            history.end(
-                                other,
-                                now,
-                                Outcome::with_problem(Status::Replaced, problem),
-                            );
-                        }
-                    }
-                    OverlapPolicy::Queue if waits => {
-                        let problem = format!(
-                            "previous run {} has not finished, and another run is already queued",
-                            other.id()
-                        );
-                        history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
-                        continue;
-                    }
-                    OverlapPolicy::Queue => {
-                        waits = true;
-                        continue;
-                    }
-                }
-            }
-
-            run.held = Some((me, now));
-            history.set(run.clone());
-            fire.push(run);
         }
         fire
+    }
+
+    /// Why it is too late to start a pending run, if it is.
+    fn overdue_reason(&self, history: &RunHistory, run: &Run, now: Wall) -> Option<&'static str> {
+        let id = run.id();
+        if id.is_manual && run.attempt == 1 {
+            let waits_since = self.free_since(history, now).max(id.planned);
+            if now > waits_since.after(MANUAL_WAIT) {
+                return Some("timed out waiting for a node to start the run");
+            }
+        }
+
+        // A retry misses its start deadline if the schedule was paused or all nodes were down.
+        if run.cause == RunTrigger::Retry && now > run.due.after(self.start_deadline) {
+            return Some("the retry missed the start deadline");
+        }
+        None
+    }
+
+    /// Applies the overlap policy to a due run, and returns whether it may start. Runs that it replaces
+    /// are removed from `fire`. `has_queued` tracks whether a run already waits for its turn.
+    fn resolve_overlap(
+        &self,
+        history: &mut RunHistory,
+        run: &Run,
+        now: Wall,
+        fire: &mut Vec<Run>,
+        has_queued: &mut bool,
+    ) -> bool {
+        let id = run.id();
+        let others: Vec<Run> = history
+            .open()
+            .iter()
+            .filter(|other| other.held.is_some() && other.id() != id)
+            .cloned()
+            .collect();
+        let Some(previous) = others.first().map(Run::id) else {
+            return true;
+        };
+
+        match self.overlap {
+            OverlapPolicy::Allow => return true,
+            OverlapPolicy::Forbid => {
+                let problem = format!("previous run {previous} has not finished");
+                skip(history, run, now, problem);
+            }
+            OverlapPolicy::Replace
+                if others.iter().any(|other| other.id().planned > id.planned) =>
+            {
+                let outcome = Outcome::with_problem(Status::Replaced, "replaced by a later run");
+                history.end(run, now, outcome);
+            }
+            OverlapPolicy::Replace => {
+                for other in &others {
+                    fire.retain(|run| run.id() != other.id());
+                    let problem = format!("replaced by run {id}");
+                    history.end(other, now, Outcome::with_problem(Status::Replaced, problem));
+                }
+                return true;
+            }
+            OverlapPolicy::Queue if *has_queued => {
+                let problem = format!(
+                    "previous run {previous} has not finished, and another run is already queued"
+                );
+                skip(history, run, now, problem);
+            }
+            OverlapPolicy::Queue => *has_queued = true,
+        }
+        false
     }
 
     /// Returns the time at which queued runs became unblocked.
@@ -478,6 +465,25 @@ pub fn may_request_run(history: &RunHistory, now: Wall) -> bool {
         .filter(|id| id.is_manual && id.planned >= since)
         .count()
         < HISTORY_LIMIT / 2
+}
+
+/// Adds a scheduled run to the history, or skips it if too many are open.
+fn open_run(history: &mut RunHistory, run: Run, now: Wall) {
+    // A node whose clock was ahead may have fired the run early.
+    if history.run(run.id()).is_some() || history.is_done(run.id()) {
+        return;
+    }
+
+    if history.open().len() < OPEN_MAX {
+        history.set(run);
+    } else {
+        let problem = format!("too many unfinished runs (the limit is {OPEN_MAX})");
+        skip(history, &run, now, problem);
+    }
+}
+
+fn skip(history: &mut RunHistory, run: &Run, now: Wall, problem: impl Into<String>) {
+    history.end(run, now, Outcome::with_problem(Status::Skipped, problem));
 }
 
 fn next_attempt(run: &Run, due: Wall) -> Run {

@@ -319,10 +319,9 @@ impl Worker {
 
         self.fetched.clear();
         self.unwritten = None;
-        write
-            .ended
-            .iter()
-            .for_each(|key| drop(self.runs.remove(key)));
+        for key in &write.ended {
+            self.runs.remove(key);
+        }
         self.outputs.extend(write.lost.map(|text| Output::Report {
             text,
             is_repeated: false,
