@@ -283,10 +283,10 @@ impl FromStr for Version {
     type Err = VersionError;
     fn from_str(text: &str) -> Result<Self, VersionError> {
         let hex = text.len() == 12 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = hex.then(|| u64::from_str_radix(text, 16).ok()).flatten();
-        number
-            .map(Self)
-            .ok_or_else(|| VersionError(text.to_owned()))
+        match u64::from_str_radix(text, 16) {
+            Ok(number) if hex => Ok(Self(number)),
+            _ => Err(VersionError(text.to_owned())),
+        }
     }
 }
 

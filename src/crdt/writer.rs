@@ -273,11 +273,11 @@ impl<R> Writer<R> {
             return Some(self.commit(commit));
         }
 
-        let output = self.replica.poll_output().or_else(|| {
-            self.replica.poll_timeout().filter(|at| *at <= now.mono)?;
+        let mut output = self.replica.poll_output();
+        if output.is_none() && self.replica.poll_timeout().is_some_and(|at| at <= now.mono) {
             self.replica.handle_timeout(now);
-            self.replica.poll_output()
-        });
+            output = self.replica.poll_output();
+        }
         match output {
             Some(replica::Output::Send { to, frame }) => Some(Output::Send { to, frame }),
             Some(replica::Output::Commit {

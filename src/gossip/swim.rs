@@ -163,7 +163,9 @@ impl Membership {
                 && !is_congested
                 && self.take_tokens(self.me().node, BURST_COST)
             {
-                (0..BURST_ROUNDS).for_each(|_| self.gossip());
+                for _ in 0..BURST_ROUNDS {
+                    self.gossip();
+                }
             }
         }
 

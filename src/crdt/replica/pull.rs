@@ -85,9 +85,9 @@ impl PullSession {
             // The peer has no rows to fetch. Unless it is new, it may have seen local rows deleted,
             // so check them against its version vector.
             if !is_new {
-                registry
-                    .registers()
-                    .for_each(|(key, register)| self.record_overwritten(key, Some(register), None));
+                for (key, register) in registry.registers() {
+                    self.record_overwritten(key, Some(register), None);
+                }
             }
             return true;
         }
