@@ -198,6 +198,8 @@ impl Instance {
 
     /// Stops an idle instance, whose endpoint is already closed, and logs why.
     pub(super) fn stop_idle(&mut self, reason: StopReason, out: &mut Vec<Effect>) {
+        debug_assert!(self.endpoint.iter().all(|it| it.is_closed()));
+
         out.push(self.log(None, format!("stopping: {reason}")));
         self.stop_reason = Some(reason);
         self.stop(out);

@@ -297,6 +297,8 @@ impl Queue {
     }
 
     fn take(&mut self, arrival: u64) -> Option<Waiter> {
+        debug_assert_eq!(self.order.len(), self.bound.len() + self.unbound.len());
+
         let waiter = self.order.remove(&arrival)?;
         self.arrivals.remove(&waiter.ticket);
         self.deadlines.remove(&(waiter.deadline, arrival));

@@ -312,6 +312,8 @@ impl<R> Writer<R> {
     }
 
     fn commit_edits(&mut self) -> Output<R> {
+        debug_assert!(!self.is_blocked(), "remote rows are uncommitted");
+
         let edits = std::mem::take(&mut self.edits);
         let changes: Vec<Change> = edits
             .iter()

@@ -498,6 +498,8 @@ impl Membership {
 
     /// Copies a member's state from foca into the member list, and emits the resulting events.
     fn update_member(&mut self, peer: Peer, state: State) {
+        debug_assert!(peer.node != self.me().node && !self.is_banned(peer.node));
+
         let was_live = self.members.live(peer.node).is_some();
         let since = self.now;
         self.members.insert(Member { peer, state, since });

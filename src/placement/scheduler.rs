@@ -612,6 +612,8 @@ impl Scheduler {
         } else {
             entry.follow_owner(&rule, now);
         }
+        debug_assert!(entry.desired.count <= rule.max);
+
         if let Some(due) = entry.due {
             self.timers.insert((due, name.clone()));
         }

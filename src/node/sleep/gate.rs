@@ -197,6 +197,8 @@ impl Gate {
 
     /// Begins to stop an awake project. One that is not ready by now has failed to wake.
     pub(super) fn sleep(&mut self, reason: String, seen: &Observation) {
+        debug_assert!(self.is_open(), "only an awake project falls asleep");
+
         self.state = State::Stopping((EventKind::Asleep, reason));
         self.failure = seen
             .unready
