@@ -26,7 +26,9 @@ use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::volume_move::{VolumeAccess, VolumeMove};
 use maelstrom_registry::rows::{image_volumes, observations};
-use maelstrom_runtime::{Progress, ProgressCallback, Runtime, RuntimeError, probe};
+use maelstrom_runtime::{
+    InstanceSpec, Progress, ProgressCallback, RunningInstance, Runtime, RuntimeError, probe,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -284,8 +286,7 @@ impl InstanceTask {
                     // The channel closes once the node task has heard of the exit.
                     let closed = async { while commands.recv().await.is_some() {} };
                     if !is_reported && tokio::time::timeout(EXIT_TIMEOUT, closed).await.is_err() {
-                        self.report(ActivationInput::Stopped(self.id.clone(), Ok(())))
-                            .await;
+                        self.report_stopped().await;
                     }
                 }
             }
@@ -293,8 +294,6 @@ impl InstanceTask {
     }
 
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
-        let is_strict = component.singleton == Singleton::Strict;
-        let watchdogs = &self.agent.watchdogs;
         let turn = self.await_dependencies(&component);
         if self.abandoned.run_until_cancelled(turn).await.is_none() {
             // Nothing was started, so the stop that follows must report the end.
@@ -304,9 +303,7 @@ impl InstanceTask {
         if !self.agent.may_mount(&component) || self.agent.has_left(&component) {
             // Report the instance as stopped without starting it. The node task reconciles once it
             // observes the move.
-            return self
-                .report(ActivationInput::Stopped(self.id.clone(), Ok(())))
-                .await;
+            return self.report_stopped().await;
         }
 
         // The settings may have changed since the fingerprint was computed. That is safe, because
@@ -318,16 +315,35 @@ impl InstanceTask {
             Err(error) => return self.start_failed(Phase::Start, error.to_string()).await,
         };
 
-        if is_strict && let Err(error) = watchdogs.begin(&self.id) {
-            return self
-                .start_failed(
-                    Phase::Start,
-                    format!("cannot start the fencing watchdog of a strict singleton: {error}"),
-                )
-                .await;
+        if component.singleton == Singleton::Strict
+            && let Err(error) = self.agent.watchdogs.begin(&self.id)
+        {
+            let reason =
+                format!("cannot start the fencing watchdog of a strict singleton: {error}");
+            return self.start_failed(Phase::Start, reason).await;
         }
 
         self.agent.host_ports.starts(&self.id);
+        let Some(started) = self.launch(spec).await else {
+            return;
+        };
+        self.report(ActivationInput::Started(
+            self.id.clone(),
+            started.address,
+            started.handle,
+        ))
+        .await;
+
+        // Claim the volumes before reporting readiness, so that the claim is durable before the
+        // first request.
+        let claim = self.agent.volume_guard.claim(component.writable_volumes());
+        self.abandoned.run_until_cancelled(claim).await;
+        self.record_warnings(started.warnings).await;
+        self.watch(&component, started.address).await;
+    }
+
+    /// Has the runtime start the instance. `None` if that was abandoned, or has failed and is reported.
+    async fn launch(&self, spec: InstanceSpec) -> Option<RunningInstance> {
         // Run the start in its own task, so that the node task gets a result even if the runtime
         // panics.
         let agent = Arc::clone(&self.agent);
@@ -346,60 +362,50 @@ impl InstanceTask {
             abandoned => {
                 let has_started = matches!(abandoned, Some(Ok(Ok(_))));
                 self.is_end_reported.store(has_started, Ordering::Relaxed);
-                return self.abort_start(SHORT_GRACE, false).await;
+                self.abort_start(SHORT_GRACE, false).await;
+                return None;
             }
         };
 
-        let parked = self.runtime().parked();
-        let started = match started {
-            Ok(Ok(started)) => started,
-            Ok(Err(_)) if parked.is_some_and(|parked| parked.was_discarded(&self.id)) => {
-                // Not a failure: nothing ran, and the node task starts another instance at once.
-                return self
-                    .report(ActivationInput::Stopped(self.id.clone(), Ok(())))
-                    .await;
-            }
-            Ok(Err(error)) if !error.undeclared.is_empty() => {
-                // Record the volumes in the registry, so placement keeps the component with its data.
-                let edit = image_volumes::declare(component.name.clone(), error.undeclared);
-                let input = match self.agent.context.audited_edit(edit).await {
-                    // Nothing was started. Placement is recomputed with the declared volumes.
-                    Ok(_) => ActivationInput::Stopped(self.id.clone(), Ok(())),
-                    Err(error) => {
-                        ActivationInput::NoRuntime(self.id.clone(), Phase::Start, error.to_string())
-                    }
-                };
-                return self.report(input).await;
-            }
-            Ok(Err(error)) if error.unavailable => {
-                watchdogs.leave(&self.id);
-                let input = ActivationInput::NoRuntime(self.id.clone(), error.phase, error.reason);
-                return self.report(input).await;
-            }
-            Ok(Err(error)) => return self.start_failed(error.phase, error.reason).await,
+        match started {
+            Ok(Ok(started)) => return Some(started),
+            Ok(Err(error)) => self.handle_start_error(error).await,
             Err(_) => {
-                return self
-                    .start_failed(
-                        Phase::Start,
-                        "internal runtime error; see the maelstromd log".into(),
-                    )
-                    .await;
+                let reason = "internal runtime error; see the maelstromd log";
+                self.start_failed(Phase::Start, reason.into()).await;
             }
-        };
+        }
+        None
+    }
 
-        self.report(ActivationInput::Started(
-            self.id.clone(),
-            started.address,
-            started.handle,
-        ))
-        .await;
+    /// Reports a start that the runtime has refused. Not every refusal counts against the component.
+    async fn handle_start_error(&self, error: RuntimeError) {
+        let id = self.id.clone();
+        let parked = self.runtime().parked();
+        if parked.is_some_and(|parked| parked.was_discarded(&id)) {
+            // Not a failure: nothing ran, and the node task starts another instance at once.
+            self.report_stopped().await;
+        } else if !error.undeclared.is_empty() {
+            // Record the volumes in the registry, so placement keeps the component with its data.
+            let edit = image_volumes::declare(id.component(), error.undeclared);
+            let input = match self.agent.context.audited_edit(edit).await {
+                // Nothing was started. Placement is recomputed with the declared volumes.
+                Ok(_) => ActivationInput::Stopped(id, Ok(())),
+                Err(error) => ActivationInput::NoRuntime(id, Phase::Start, error.to_string()),
+            };
+            self.report(input).await;
+        } else if error.unavailable {
+            self.agent.watchdogs.leave(&id);
+            self.report(ActivationInput::NoRuntime(id, error.phase, error.reason))
+                .await;
+        } else {
+            self.start_failed(error.phase, error.reason).await;
+        }
+    }
 
-        // Claim the volumes before reporting readiness, so that the claim is durable before the
-        // first request.
-        let claim = self.agent.volume_guard.claim(component.writable_volumes());
-        self.abandoned.run_until_cancelled(claim).await;
-        self.record_warnings(started.warnings).await;
-        self.watch(&component, started.address).await;
+    async fn report_stopped(&self) {
+        self.report(ActivationInput::Stopped(self.id.clone(), Ok(())))
+            .await;
     }
 
     /// Logs the runtime's warnings about this start, and saves them for its release to show.

@@ -154,9 +154,9 @@ impl SourceWorkers {
 
     /// Signals all workers to stop.
     pub(crate) fn stop_all(&self) {
-        self.running
-            .values()
-            .for_each(|running| running.stop.cancel());
+        for running in self.running.values() {
+            running.stop.cancel();
+        }
     }
 
     /// Removes the entry of a worker that has exited.

@@ -172,9 +172,9 @@ impl Discovery {
         }
 
         if !is_alone {
-            self.addresses
-                .values_mut()
-                .for_each(|seed| seed.backoff = BACKOFF_MIN);
+            for seed in self.addresses.values_mut() {
+                seed.backoff = BACKOFF_MIN;
+            }
         }
     }
 }

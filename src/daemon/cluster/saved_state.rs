@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use maelstrom_base::id::{ClusterId, NodeId};
 use maelstrom_base::rng::Rng;
-use maelstrom_catalog::store::{SYNC_WATERMARK_KEY, Store, StoreError};
+use maelstrom_catalog::store::{LoadedState, SYNC_WATERMARK_KEY, Store, StoreError};
 use maelstrom_crdt::replica::SyncState;
 use maelstrom_crdt::{Kind, Registry};
 use maelstrom_io::clock::Clock;
@@ -100,50 +100,14 @@ impl SavedState {
     /// Loads the data directory. If it is unused, joins the token's cluster, or rejoins the cluster
     /// the node belonged to before losing its registry.
     async fn read(config: &Config, rng: &mut Rng) -> Result<Self, DaemonError> {
-        let data_dir = config.data_dir.clone();
-        let seed = rng.next_u64();
-        let opened = tokio::task::spawn_blocking(move || {
-            BallastFile::new(&data_dir).release_if_full();
-            Store::open(&data_dir, seed, Clock::wall())
-        })
-        .await;
-        let (mut store, mut loaded) = opened
-            .map_err(std::io::Error::other)
-            .map_err(DaemonError::io("open the cluster state store"))??;
-
-        for row in &loaded.quarantined {
-            tracing::warn!(
-                key = row.key,
-                why = row.why,
-                "a cluster state entry is corrupt and was quarantined"
-            );
-        }
-        if !loaded.is_durable {
-            tracing::warn!(
-                data_dir = %config.data_dir.display(),
-                "the disk is full; this node keeps serving traffic, but rejects configuration \
-                 changes until space is freed"
-            );
-        }
-
+        let (mut store, mut loaded) = open_store(config, rng.next_u64()).await?;
         let last_peers: Vec<SocketAddr> = identity::read(&mut store, PEERS_KEY)?;
         let is_unused = identity::is_unused(&mut store, &loaded)?;
         let last_cluster = if is_unused {
-            join_token::last_cluster(&config.data_dir)
+            previous_cluster(config)
         } else {
             None
         };
-        if let Some(last) = &last_cluster
-            && config.token().is_none()
-        {
-            tracing::warn!(
-                cluster = %last.cluster, nodes = last.seeds.join(", "),
-                "no local cluster state found; joining the cluster as a new node. If this host's \
-                 previous node ID is listed as down, remove that node with `maelctl node rm ID`. \
-                 If no peer is reachable, start with --join HOST:PORT, or restore the cluster \
-                 state from a backup"
-            );
-        }
 
         let owned_token =
             token(config, &mut store, loaded.cluster, is_unused, last_cluster).await?;
@@ -185,6 +149,51 @@ impl SavedState {
             registry,
         })
     }
+}
+
+/// Opens and locks the store, and warns of what is wrong with it.
+async fn open_store(config: &Config, seed: u64) -> Result<(Store, LoadedState), DaemonError> {
+    let data_dir = config.data_dir.clone();
+    let opened = tokio::task::spawn_blocking(move || {
+        BallastFile::new(&data_dir).release_if_full();
+        Store::open(&data_dir, seed, Clock::wall())
+    })
+    .await;
+    let (store, loaded) = opened
+        .map_err(std::io::Error::other)
+        .map_err(DaemonError::io("open the cluster state store"))??;
+
+    for row in &loaded.quarantined {
+        tracing::warn!(
+            key = row.key,
+            why = row.why,
+            "a cluster state entry is corrupt and was quarantined"
+        );
+    }
+    if !loaded.is_durable {
+        tracing::warn!(
+            data_dir = %config.data_dir.display(),
+            "the disk is full; this node keeps serving traffic, but rejects configuration \
+             changes until space is freed"
+        );
+    }
+
+    Ok((store, loaded))
+}
+
+/// The cluster that a node with an unused store belonged to before it lost its registry.
+fn previous_cluster(config: &Config) -> Option<Token> {
+    let last = join_token::last_cluster(&config.data_dir)?;
+    if config.token().is_none() {
+        tracing::warn!(
+            cluster = %last.cluster, nodes = last.seeds.join(", "),
+            "no local cluster state found; joining the cluster as a new node. If this host's \
+             previous node ID is listed as down, remove that node with `maelctl node rm ID`. \
+             If no peer is reachable, start with --join HOST:PORT, or restore the cluster \
+             state from a backup"
+        );
+    }
+    Some(last)
 }
 
 /// Resolves the cluster to join and its secret. A join token is redeemed only if the secret is not

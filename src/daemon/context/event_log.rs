@@ -195,10 +195,11 @@ impl EventLog {
         blocks.sort_by_key(|block| (block.incarnation, block.first));
 
         let mut contents = self.contents.lock();
-        let new_records = blocks
-            .into_iter()
-            .flat_map(|block| contents.timeline.take(owner, block));
-        new_records.for_each(|record| self.announce(record));
+        for block in blocks {
+            for record in contents.timeline.take(owner, block) {
+                self.announce(record);
+            }
+        }
     }
 
     /// Records a node's departure and its instance count per component.
@@ -213,20 +214,16 @@ impl EventLog {
         contents.timeline.mark_gone(node);
         contents.lost.retain(|_, lost| !lost.is_late(now));
 
-        let lost = instances
-            .into_iter()
-            .filter(|(_, instances)| *instances > 0)
-            .map(|(component, instances)| {
-                (
-                    component,
-                    LostInstances {
-                        node: name.to_owned(),
-                        instances,
-                        at: now,
-                    },
-                )
-            });
-        contents.lost.extend(lost);
+        for (component, instances) in instances {
+            if instances > 0 {
+                let lost = LostInstances {
+                    node: name.to_owned(),
+                    instances,
+                    at: now,
+                };
+                contents.lost.insert(component, lost);
+            }
+        }
     }
 
     /// Returns the departed node whose instance a new instance replaces, if any.
@@ -268,18 +265,15 @@ impl EventLog {
     /// Records an event of an instance on this node.
     pub(crate) fn record_instance_event(&self, what: EventKind, instance: &InstanceId, text: &str) {
         let component = instance.component();
-        let now = Clock::wall();
-        let lost = (what == EventKind::Starting)
-            .then(|| self.claim_lost_instance(&component, now))
-            .flatten();
-
         let subject = Subject::Instance(instance.to_string());
-        let moved = lost.map(|node| format!("rescheduled from unavailable node {node}"));
-        let (what, text) = match &moved {
-            Some(text) => (EventKind::Moved, text.as_str()),
-            None => (what, text),
-        };
-        self.note(what, subject, Some(&component), text);
+        if what == EventKind::Starting
+            && let Some(node) = self.claim_lost_instance(&component, Clock::wall())
+        {
+            let text = format!("rescheduled from unavailable node {node}");
+            self.note(EventKind::Moved, subject, Some(&component), &text);
+        } else {
+            self.note(what, subject, Some(&component), text);
+        }
     }
 
     /// Records an event about a peer, deduplicated across the nodes that observe it.

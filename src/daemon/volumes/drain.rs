@@ -161,7 +161,9 @@ fn project_group(
             };
             for volume in entry.value.named_volumes() {
                 related.insert(binding.node);
-                volumes.extend((binding.node == node).then(|| volume.source.clone()));
+                if binding.node == node {
+                    volumes.insert(volume.source.clone());
+                }
             }
         }
 

@@ -32,7 +32,7 @@ use super::drain::check_destination;
 use super::moves::MoveError;
 use super::moves::source::check_no_foreign_writer;
 use super::snapshots::operation::Progress;
-use super::snapshots::rpc::StartRestore;
+use super::snapshots::rpc::{RestoreOptions, StartRestore};
 use super::snapshots::{self, SnapshotError, VolumeLock, capture};
 use super::{VolumeManager, check_not_diverged, failover, note};
 use crate::agent::task::Message;
@@ -289,37 +289,9 @@ async fn execute(
     let mut takeover = Takeover::begin(&manager.agent, &nodes, names, recovery, options).await?;
     let components = components(&context.catalog.read(), names, me);
 
-    for component in &components {
-        let component = context.catalog.with_login(Arc::clone(component));
-        if let Workload::Image(image) = &component.workload {
-            let fetch = async { copier.fetch(image).await.map_err(MoveError::Copy) };
-            let fetched = within(STEP_TIMEOUT, "pulling the image", fetch).await;
-            match fetched.map_err(|cause| RestoreError::Image(component.name.clone(), cause)) {
-                // Only a restored project can be given another image, and only by an operator.
-                Err(error) if !mounts_any(&component, names) && options.failover.is_none() => {
-                    progress.warn(error.to_string());
-                }
-                result => result?,
-            }
-        }
-    }
+    pull_images(manager, &components, names, options, progress).await?;
 
-    let mut existing = Vec::new();
-    for name in names {
-        // A volume that was recreated empty cannot be snapshotted, and has nothing to preserve.
-        if copier.has(name).await?
-            && (manager
-                .agent
-                .volume_guard
-                .check_not_missing(name)
-                .await
-                .is_ok()
-                || copier.usage(name).await?.apparent_bytes > 0)
-        {
-            existing.push(name.clone());
-        }
-    }
-
+    let existing = existing_volumes(manager, names).await?;
     check_not_diverged(&context.catalog.read(), &existing, me, &step.node)?;
     lock.volumes
         .retain(|volume| existing.contains(volume) && !options.no_snapshot);
@@ -379,6 +351,52 @@ async fn execute(
         manager.agent.send(reset).await;
     }
     Ok(())
+}
+
+/// Fetches the images of the `components` that restart with the volumes `names`.
+async fn pull_images(
+    manager: &VolumeManager,
+    components: &[Arc<Component>],
+    names: &BTreeSet<String>,
+    options: &RestoreOptions,
+    progress: &Progress,
+) -> Result<(), RestoreError> {
+    let copier = snapshots::copier(manager)?;
+    for component in components {
+        let component = manager.context.catalog.with_login(Arc::clone(component));
+        if let Workload::Image(image) = &component.workload {
+            let fetch = async { copier.fetch(image).await.map_err(MoveError::Copy) };
+            let fetched = within(STEP_TIMEOUT, "pulling the image", fetch).await;
+            match fetched.map_err(|cause| RestoreError::Image(component.name.clone(), cause)) {
+                // Only a restored project can be given another image, and only by an operator.
+                Err(error) if !mounts_any(&component, names) && options.failover.is_none() => {
+                    progress.warn(error.to_string());
+                }
+                result => result?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Those of the volumes `names` that this node has, and that the restore would overwrite.
+async fn existing_volumes(
+    manager: &VolumeManager,
+    names: &BTreeSet<String>,
+) -> Result<Vec<String>, RestoreError> {
+    let copier = snapshots::copier(manager)?;
+    let guard = &manager.agent.volume_guard;
+    let mut existing = Vec::new();
+    for name in names {
+        // A volume that was recreated empty cannot be snapshotted, and has nothing to preserve.
+        if copier.has(name).await?
+            && (guard.check_not_missing(name).await.is_ok()
+                || copier.usage(name).await?.apparent_bytes > 0)
+        {
+            existing.push(name.clone());
+        }
+    }
+    Ok(existing)
 }
 
 /// Returns the snapshot that a volume receives, with the name of the volume that it was taken of.

@@ -256,8 +256,9 @@ pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<Strin
         for (name, wanted) in &content.components {
             let mounts = wanted.doc["volumes"].as_array().into_iter().flatten();
             let volumes = mounts.filter_map(|mount| mount["source"].as_str());
-            let filled = volumes.filter(|volume| content.seeds.contains_key(*volume));
-            filled.for_each(|volume| add(volume, name.as_str()));
+            for volume in volumes.filter(|volume| content.seeds.contains_key(*volume)) {
+                add(volume, name.as_str());
+            }
         }
     }
     for entry in definitions.components() {

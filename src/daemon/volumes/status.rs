@@ -1,6 +1,7 @@
 //! Derives the snapshot status of volumes, and their problems, from replicated state. It is
 //! therefore also available while a volume's node is down.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use maelstrom_admin::api::{NodeOutage, ProtectionView, SnapshotView, rfc3339};
@@ -45,75 +46,84 @@ pub(crate) struct VolumeStatus {
 pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
     let owners = snapshots::owners(&context.catalog.read());
     let removed = context.catalog.removed.borrow().clone();
-    let status = |(name, node): (String, NodeId)| {
-        let outage = outage(context, node);
-        let counts = |replica: &Replica| match replica.location {
-            Location::Node(at) if removed.contains(&at) => false,
-            at @ (Location::Node(_) | Location::Offsite) => {
-                outage.is_none() || at != Location::Node(node) && !replica.is_damaged
-            }
-        };
-        let is_reachable = |location| match location {
-            Location::Node(at) => self::outage(context, at).is_none(),
-            Location::Offsite => context.catalog.read().offsite.config.is_some(),
-        };
+    owners
+        .into_iter()
+        .map(|(name, node)| status_of(context, name, node, &removed))
+        .collect()
+}
 
-        let (history, every, failure) = {
-            let definitions = context.catalog.read();
-            let every = definitions.snapshot_policies.get(&name).every;
-            (
-                definitions
-                    .snapshots
-                    .get(&name)
-                    .cloned()
-                    .unwrap_or_default(),
-                if definitions.wants_snapshots(&name) {
-                    every
-                } else {
-                    None
-                },
-                snapshots::failure(&definitions, &name),
-            )
-        };
-
-        let points = || {
-            history
-                .restore_points()
-                .filter(|snapshot| snapshot.retired.is_none())
-        };
-        let latest = points().find(|snapshot| snapshot.replicas.iter().any(counts));
-        let backup = points().find(|snapshot| snapshot.locations_outside(node).any(is_reachable));
-        let node_name = node_name(context, &name, node);
-
-        let status = history.status.as_ref();
-        let (error, has_stopped) = match (every, snapshots::unsupported(&context.view, node)) {
-            (None, _) => (None, false),
-            // Without earlier snapshots this is a choice of setup, as on a developer's machine.
-            (Some(_), Some(why)) => (Some(format!("{why} on node {node_name}")), latest.is_some()),
-            (Some(_), None) if failure.is_some() => (failure, true),
-            (Some(every), None) => (
-                status.and_then(|status| status.warning.clone()),
-                history.is_overdue(every, Clock::wall()),
-            ),
-        };
-
-        VolumeStatus {
-            bytes: status
-                .and_then(|status| status.bytes)
-                .or_else(|| latest.map(|snapshot| snapshot.bytes)),
-            is_enabled: every.is_some(),
-            is_cache: outage.is_some() && is_cache(&context.catalog.read(), &name),
-            backed_up_at: backup.map(|snapshot| snapshot.verified),
-            snapshot: latest.map(|snapshot| snapshot_view(context, &name, snapshot)),
-            error,
-            has_stopped,
-            name,
-            node,
-            node_name,
-            outage,
+fn status_of(
+    context: &Context,
+    name: String,
+    node: NodeId,
+    removed: &BTreeSet<NodeId>,
+) -> VolumeStatus {
+    let outage = outage(context, node);
+    let counts = |replica: &Replica| match replica.location {
+        Location::Node(at) if removed.contains(&at) => false,
+        at @ (Location::Node(_) | Location::Offsite) => {
+            outage.is_none() || at != Location::Node(node) && !replica.is_damaged
         }
     };
-    owners.into_iter().map(status).collect()
+    let is_reachable = |location| match location {
+        Location::Node(at) => self::outage(context, at).is_none(),
+        Location::Offsite => context.catalog.read().offsite.config.is_some(),
+    };
+
+    let (history, every, failure) = {
+        let definitions = context.catalog.read();
+        let every = definitions.snapshot_policies.get(&name).every;
+        (
+            definitions
+                .snapshots
+                .get(&name)
+                .cloned()
+                .unwrap_or_default(),
+            if definitions.wants_snapshots(&name) {
+                every
+            } else {
+                None
+            },
+            snapshots::failure(&definitions, &name),
+        )
+    };
+
+    let points = || {
+        history
+            .restore_points()
+            .filter(|snapshot| snapshot.retired.is_none())
+    };
+    let latest = points().find(|snapshot| snapshot.replicas.iter().any(counts));
+    let backup = points().find(|snapshot| snapshot.locations_outside(node).any(is_reachable));
+    let node_name = node_name(context, &name, node);
+
+    let status = history.status.as_ref();
+    let (error, has_stopped) = match (every, snapshots::unsupported(&context.view, node)) {
+        (None, _) => (None, false),
+        // Without earlier snapshots this is a choice of setup, as on a developer's machine.
+        (Some(_), Some(why)) => (Some(format!("{why} on node {node_name}")), latest.is_some()),
+        (Some(_), None) if failure.is_some() => (failure, true),
+        (Some(every), None) => (
+            status.and_then(|status| status.warning.clone()),
+            history.is_overdue(every, Clock::wall()),
+        ),
+    };
+
+    VolumeStatus {
+        bytes: status
+            .and_then(|status| status.bytes)
+            .or_else(|| latest.map(|snapshot| snapshot.bytes)),
+        is_enabled: every.is_some(),
+        is_cache: outage.is_some() && is_cache(&context.catalog.read(), &name),
+        backed_up_at: backup.map(|snapshot| snapshot.verified),
+        snapshot: latest.map(|snapshot| snapshot_view(context, &name, snapshot)),
+        error,
+        has_stopped,
+        name,
+        node,
+        node_name,
+        outage,
+    }
 }
 
 /// A volume without a claim was never created, as for a job that has not run yet.
@@ -298,7 +308,9 @@ pub(crate) fn recovery(
             ages.push(format!("{} {age}", volume.name));
         } else {
             without.push(volume.name.as_str());
-            caches.extend(volume.is_cache.then_some(volume.name.as_str()));
+            if volume.is_cache {
+                caches.push(volume.name.as_str());
+            }
         }
     }
 

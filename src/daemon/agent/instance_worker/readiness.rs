@@ -139,9 +139,12 @@ impl InstanceTask {
                 // A worker may be mid-task even before it is ready, so give it the full stop grace
                 // period.
                 let may_work = component.kind == Kind::Worker || component.as_worker().is_some();
-                let grace = may_work.then(|| component.stop_grace());
-                self.abort_start(grace.unwrap_or(SHORT_GRACE), may_work)
-                    .await;
+                let grace = if may_work {
+                    component.stop_grace()
+                } else {
+                    SHORT_GRACE
+                };
+                self.abort_start(grace, may_work).await;
             }
         }
     }

@@ -16,7 +16,7 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::{Output, Request};
 use maelstrom_observe::events::Subject;
 use maelstrom_pki::keyring::LockoutVerdict;
-use maelstrom_transport::{CloseReason, TransportEvent};
+use maelstrom_transport::{CloseReason, PeerInfo, Reply, TransportEvent};
 
 use super::{Message, NodeTask};
 use crate::cluster::rpc::codec::{self, Envelope};
@@ -111,36 +111,7 @@ impl NodeTask {
             }
             TransportEvent::SecretExpired { by } => self.lockout.handle_rejected(by, now.mono),
             TransportEvent::PushFailed { node } => self.push_change(PeerChange::Unreachable(node)),
-            TransportEvent::Connected { peer } => {
-                tracing::debug!(node = %peer.hello.node, address = %peer.hello.address, "connected");
-                self.lockout.handle_accepted(peer.hello.address);
-                if peer.clock_offset_ms.unsigned_abs() > CLOCK_SKEW_WARN_MS {
-                    tracing::warn!(
-                        node = %peer.hello.name, offset_ms = peer.clock_offset_ms,
-                        "clock skew detected with a peer, so schedules may run at the wrong time; \
-                         synchronize the clocks (NTP)"
-                    );
-                }
-                let view = self.node.view();
-                let own = view.status().nodes.get(&view.me()).cloned();
-                let own_name = own.map(|info| info.name).unwrap_or_default();
-                let is_new = !self.peers.contains_key(&peer.hello.node);
-                if is_new && peer.hello.name.as_str() == own_name {
-                    tracing::warn!(
-                        name = own_name, other = %peer.hello.node, address = %peer.hello.address,
-                        "duplicate node name; refer to the nodes by ID, or rename one with --name"
-                    );
-                }
-                let identity = Peer {
-                    node: peer.hello.node,
-                    address: peer.hello.address,
-                    start: peer.hello.start,
-                    incarnation: 0,
-                };
-                self.peers.insert(identity.node, peer);
-                self.node.handle_connected(identity, now);
-                self.publish_members();
-            }
+            TransportEvent::Connected { peer } => self.handle_connected(peer, now),
             TransportEvent::Closed {
                 node,
                 how: close_reason,
@@ -153,19 +124,59 @@ impl NodeTask {
                 let evidence = evidence(&close_reason, awake);
                 self.node.handle_closed(node, evidence, now);
             }
-            TransportEvent::Call { from, bytes, reply } => match Envelope::decode(&bytes) {
-                Ok(Envelope::Node(request)) => {
-                    let response = self.node.handle_request(from, request, now);
-                    reply.send(wire::encode(&response).unwrap_or_default().into());
-                }
-                Ok(Envelope::Rpc(request)) => {
-                    let queue = &self.context.cluster.rpc_queue;
-                    queue.submit(request, Responder::Peer(reply));
-                }
-                // Respond even to undecodable calls, because the transport's duplicate node ID
-                // probe is an empty call that expects a response.
-                Err(error) => reply.send(codec::encode_error(error)),
-            },
+            TransportEvent::Call { from, bytes, reply } => {
+                self.handle_call(from, &bytes, reply, now)
+            }
+        }
+    }
+
+    fn handle_connected(&mut self, peer: PeerInfo, now: Now) {
+        tracing::debug!(node = %peer.hello.node, address = %peer.hello.address, "connected");
+        self.lockout.handle_accepted(peer.hello.address);
+
+        if peer.clock_offset_ms.unsigned_abs() > CLOCK_SKEW_WARN_MS {
+            tracing::warn!(
+                node = %peer.hello.name, offset_ms = peer.clock_offset_ms,
+                "clock skew detected with a peer, so schedules may run at the wrong time; \
+                 synchronize the clocks (NTP)"
+            );
+        }
+
+        let view = self.node.view();
+        let own = view.status().nodes.get(&view.me()).cloned();
+        let own_name = own.map(|info| info.name).unwrap_or_default();
+        let is_new = !self.peers.contains_key(&peer.hello.node);
+        if is_new && peer.hello.name.as_str() == own_name {
+            tracing::warn!(
+                name = own_name, other = %peer.hello.node, address = %peer.hello.address,
+                "duplicate node name; refer to the nodes by ID, or rename one with --name"
+            );
+        }
+
+        let identity = Peer {
+            node: peer.hello.node,
+            address: peer.hello.address,
+            start: peer.hello.start,
+            incarnation: 0,
+        };
+        self.peers.insert(identity.node, peer);
+        self.node.handle_connected(identity, now);
+        self.publish_members();
+    }
+
+    fn handle_call(&mut self, from: NodeId, bytes: &[u8], reply: Reply, now: Now) {
+        match Envelope::decode(bytes) {
+            Ok(Envelope::Node(request)) => {
+                let response = self.node.handle_request(from, request, now);
+                reply.send(wire::encode(&response).unwrap_or_default().into());
+            }
+            Ok(Envelope::Rpc(request)) => {
+                let queue = &self.context.cluster.rpc_queue;
+                queue.submit(request, Responder::Peer(reply));
+            }
+            // Respond even to undecodable calls, because the transport's duplicate node ID
+            // probe is an empty call that expects a response.
+            Err(error) => reply.send(codec::encode_error(error)),
         }
     }
 

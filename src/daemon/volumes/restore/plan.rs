@@ -10,7 +10,7 @@ use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
 use maelstrom_model::component::Kind;
 use maelstrom_model::snapshot::{Location, Replica, Snapshot, SnapshotHistory, Trigger};
-use maelstrom_node::binding::NodeChoice;
+use maelstrom_node::binding::{Host, NodeChoice};
 use maelstrom_registry::rows::{Definitions, volume_restores};
 
 use super::Nodes;
@@ -154,6 +154,19 @@ fn plan(
 enum StepKey {
     Project(String),
     Group(Volumes),
+}
+
+/// Orders the nodes that could take a group of volumes. The lowest is best, and earlier fields count more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NodeRank {
+    /// The node has none of the project's volumes.
+    lacks_project: bool,
+    /// The rest of the lost project would not fit, or a clone would compete for ports and subnets.
+    is_crowded: bool,
+    lacks_images: bool,
+    has_stale_copy: bool,
+    lacks_replica: bool,
+    volumes: usize,
 }
 
 struct Planner<'a> {
@@ -452,67 +465,7 @@ impl Planner<'_> {
             snapshot.trigger != Trigger::Restore && snapshot.taken.0 / 1000 <= until.0 / 1000
         });
 
-        let live = &self.nodes.live;
-        let is_reachable = |replica: &Replica| match replica.location {
-            Location::Node(node) => live.contains(&node),
-            Location::Offsite => true,
-        };
-        // `None` if the volume is not part of that recovery point.
-        let is_readable = |volume: &String, id: &str| {
-            let part = self.definitions.snapshots.get(volume)?.find(id)?;
-            Some(
-                part.replicas
-                    .iter()
-                    .any(|it| is_reachable(it) && !it.is_damaged),
-            )
-        };
-
-        let mut together: Volumes = group.iter().map(|it| self.source(it).to_owned()).collect();
-        let sharing = &self.definitions.group([source.clone()]).volumes & &together;
-        // A lost node takes all of the project's volumes with it, also those of other groups.
-        if let Some((_, project)) = self.project_of(group)
-            && let Some(node) = self.owners.get(name)
-            && !self.survey.available.contains(node)
-        {
-            together.extend(project.iter().cloned());
-        }
-        let home = |volume| volume_restores::owners(self.definitions, volume);
-        let expected: Vec<_> = together
-            .iter()
-            .filter(|it| {
-                home(it) == home(&source)
-                    && self.definitions.wants_snapshots(it)
-                    && !self
-                        .definitions
-                        .snapshots
-                        .get(it)
-                        .is_some_and(SnapshotHistory::keeps_failing)
-            })
-            .collect();
-
-        let mut usable = history.iter().filter(|it| {
-            sharing
-                .iter()
-                .all(|volume| is_readable(volume, &it.id) != Some(false))
-        });
-        // A point that was interrupted is worth one step back. A volume that keeps failing
-        // must not cost the others their newer snapshots.
-        let readable = usable
-            .clone()
-            .take(2)
-            .find(|it| {
-                expected
-                    .iter()
-                    .all(|volume| is_readable(volume, &it.id) == Some(true))
-            })
-            .or_else(|| usable.next());
-        // A damaged repository may still hold everything that one snapshot needs.
-        let chosen = readable.or_else(|| {
-            history
-                .iter()
-                .find(|snapshot| snapshot.replicas.iter().any(is_reachable))
-        })?;
-
+        let chosen = self.newest_readable(name, group, &history)?;
         if let Some(newest) = history.first().filter(|newest| newest.id != chosen.id) {
             self.warnings.push(format!(
                 "snapshot {} of volume {source} is corrupt or unreachable, or lacks another volume; using an older snapshot",
@@ -526,6 +479,77 @@ impl Planner<'_> {
             ));
         }
         Some(chosen.clone())
+    }
+
+    /// The best of the snapshots in `history` that can be restored into volume `name` of `group`.
+    fn newest_readable<'h>(
+        &self,
+        name: &str,
+        group: &Volumes,
+        history: &'h [Snapshot],
+    ) -> Option<&'h Snapshot> {
+        let source = self.source(name).to_owned();
+        let sharing = &self.definitions.group([source]).volumes & &self.sources(group);
+        let mut usable = history.iter().filter(|it| {
+            sharing
+                .iter()
+                .all(|volume| self.is_readable(volume, &it.id) != Some(false))
+        });
+
+        // A point that was interrupted is worth one step back. A volume that keeps failing
+        // must not cost the others their newer snapshots.
+        let expected = self.expected_volumes(name, group);
+        let complete = usable.clone().take(2).find(|it| {
+            expected
+                .iter()
+                .all(|volume| self.is_readable(volume, &it.id) == Some(true))
+        });
+
+        // A damaged repository may still hold everything that one snapshot needs.
+        complete.or_else(|| usable.next()).or_else(|| {
+            history
+                .iter()
+                .find(|snapshot| snapshot.replicas.iter().any(|it| self.is_reachable(it)))
+        })
+    }
+
+    fn sources(&self, group: &Volumes) -> Volumes {
+        group.iter().map(|it| self.source(it).to_owned()).collect()
+    }
+
+    /// The volumes that a complete recovery point of volume `name` has.
+    fn expected_volumes(&self, name: &str, group: &Volumes) -> Volumes {
+        let mut expected = self.sources(group);
+        // A lost node takes all of the project's volumes with it, also those of other groups.
+        if let Some((_, project)) = self.project_of(group)
+            && let Some(node) = self.owners.get(name)
+            && !self.survey.available.contains(node)
+        {
+            expected.extend(project.iter().cloned());
+        }
+
+        let home = volume_restores::owners(self.definitions, self.source(name));
+        expected.retain(|it| {
+            let history = self.definitions.snapshots.get(it);
+            volume_restores::owners(self.definitions, it) == home
+                && self.definitions.wants_snapshots(it)
+                && !history.is_some_and(SnapshotHistory::keeps_failing)
+        });
+        expected
+    }
+
+    /// `None` if the volume is not part of the recovery point `id`.
+    fn is_readable(&self, volume: &str, id: &str) -> Option<bool> {
+        let snapshot = self.definitions.snapshots.get(volume)?.find(id)?;
+        let mut replicas = snapshot.replicas.iter();
+        Some(replicas.any(|it| self.is_reachable(it) && !it.is_damaged))
+    }
+
+    fn is_reachable(&self, replica: &Replica) -> bool {
+        match replica.location {
+            Location::Node(node) => self.nodes.live.contains(&node),
+            Location::Offsite => true,
+        }
     }
 
     fn time_of(&self, id: &str) -> Option<Wall> {
@@ -589,9 +613,7 @@ impl Planner<'_> {
         self.projects.get_key_value(project.as_str())
     }
 
-    /// Chooses the new node of a group. Prefers one with the project's other volumes, then one that
-    /// fits those that are still lost, has the images, has no stale copy, has a replica, and has the
-    /// fewest volumes.
+    /// Chooses the new node of a group, by its [`NodeRank`].
     fn choose_node(&mut self, names: &Volumes, snapshots: &[Snapshot]) -> Result<NodeId, ApiError> {
         let Nodes {
             status, placement, ..
@@ -642,21 +664,18 @@ impl Planner<'_> {
                 members: &lost.members(),
                 ..choice
             };
-            let rank = |node| {
-                (
-                    project
-                        .iter()
-                        .all(|name| self.owners.get(name) != Some(&node)),
-                    whole.misfit(node).is_some() || contested.contains(&node),
-                    !choice.has_images(node),
-                    names.iter().any(|name| self.has_stale_copy(name, node)),
-                    snapshots
-                        .iter()
-                        .any(|it| it.replica(Location::Node(node)).is_none()),
-                    self.owners.values().filter(|owner| **owner == node).count(),
-                )
+            let rank = |node| NodeRank {
+                lacks_project: project
+                    .iter()
+                    .all(|name| self.owners.get(name) != Some(&node)),
+                is_crowded: whole.misfit(node).is_some() || contested.contains(&node),
+                lacks_images: !choice.has_images(node),
+                has_stale_copy: names.iter().any(|name| self.has_stale_copy(name, node)),
+                lacks_replica: snapshots
+                    .iter()
+                    .any(|it| it.replica(Location::Node(node)).is_none()),
+                volumes: self.owners.values().filter(|owner| **owner == node).count(),
             };
-
             let node = choice
                 .choose(None, candidates.clone(), rank)
                 .map_err(|reasons| {
@@ -667,25 +686,39 @@ impl Planner<'_> {
                 })?;
 
             let host = hosts.entry(node).or_default();
-            host.obstacle = self.obstacle(names, node, snapshots)?;
-            if host.has_other_architecture && self.survey.is_unattended {
-                let name = self.nodes.name(node);
-                host.obstacle = Some(format!("node {name} is not an {architecture} host"));
+            self.check_host(names, node, snapshots, host)?;
+            if host.obstacle.is_none() {
+                self.hosts.promise(node, members, data);
+                return Ok(node);
             }
-            if host.obstacle.is_some() {
-                continue;
-            }
-
-            if host.has_other_architecture {
-                self.warnings.push(format!(
-                    "volume {} comes from an {architecture} host, which node {} is not; its images and files may not work there",
-                    list(names),
-                    self.nodes.name(node)
-                ));
-            }
-            self.hosts.promise(node, members, data);
-            return Ok(node);
         }
+    }
+
+    /// Records in `host` what keeps the chosen `node` from taking the volumes, if anything does.
+    fn check_host(
+        &mut self,
+        names: &Volumes,
+        node: NodeId,
+        snapshots: &[Snapshot],
+        host: &mut Host,
+    ) -> Result<(), ApiError> {
+        host.obstacle = self.obstacle(names, node, snapshots)?;
+        if !host.has_other_architecture {
+            return Ok(());
+        }
+
+        // Only an operator can judge whether the data works on another architecture.
+        let architecture = snapshots.first().map_or("", |it| &it.architecture);
+        let name = self.nodes.name(node);
+        if self.survey.is_unattended {
+            host.obstacle = Some(format!("node {name} is not an {architecture} host"));
+        } else if host.obstacle.is_none() {
+            self.warnings.push(format!(
+                "volume {} comes from an {architecture} host, which node {name} is not; its images and files may not work there",
+                list(names)
+            ));
+        }
+        Ok(())
     }
 
     /// Keeps those of `nodes` that the `node=NAME` constraints of the volumes' components allow.

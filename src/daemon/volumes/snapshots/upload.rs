@@ -78,9 +78,9 @@ pub(super) async fn replicate(
     };
 
     let results = uploads.all.into_iter().map(|mut upload| {
-        upload
-            .problems
-            .extend(is_disk_full.then(|| SnapshotError::DiskFull.to_string()));
+        if is_disk_full {
+            upload.problems.push(SnapshotError::DiskFull.to_string());
+        }
         let result = upload.result(context.me.node, &unavailable);
         (upload.captured, result)
     });
