@@ -4,6 +4,7 @@ pub(crate) mod controller;
 pub(crate) mod held_tags;
 pub(crate) mod locks;
 pub(crate) mod planner;
+pub(crate) mod planning;
 pub(crate) mod previews;
 pub(crate) mod project_nodes;
 pub(crate) mod removal;

@@ -29,11 +29,12 @@ use maelstrom_registry::workers;
 use serde_json::{Value, json};
 
 use super::projects::snapshot_outcomes;
-use super::releases::{PlannedRelease, busy, lost_race};
+use super::releases::{busy, lost_race};
 use super::{ApiContext, ApiResult, ApiState, calls, change};
 use crate::agent::task::ComponentStatus;
 use crate::releases::controller::health::presence;
 use crate::releases::planner::{ReleasePlanner, describe_ports};
+use crate::releases::planning::{PlannedRelease, plan_release};
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -180,9 +181,7 @@ pub(super) async fn delete_component(
         prune: true,
         ..ProjectState::default()
     };
-    let planned = context
-        .plan_release(owner, target, None, &ReleaseQuery::default())
-        .await?;
+    let planned = plan_release(&*context, owner, target, None, &ReleaseQuery::default()).await?;
     let planner = ReleasePlanner::of(&context);
     let warning = planner.overwrite_warning(|members| members.components.contains(&name));
     let (_, edited) = context.submit(planned, precondition).await?;
@@ -267,9 +266,7 @@ async fn put(
         ..ReleaseQuery::default()
     };
     let owner = ReleaseOwner::Component(name.clone());
-    let mut planned = context
-        .plan_release(owner.clone(), target, None, &options)
-        .await?;
+    let mut planned = plan_release(context, owner.clone(), target, None, &options).await?;
     notes.extend(plan_notes(context, &planned, query.dry_run));
 
     let restarts = planned.begin.target.plan.restarts.iter();

@@ -4,44 +4,67 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use maelstrom_admin::api::{ApiError, ErrorCode, ProjectPlan, ReleaseQuery, VersionPrecondition};
+use maelstrom_admin::api::{
+    ApiError, ErrorCode, EventView, ProjectPlan, ReleaseQuery, VersionPrecondition,
+};
 use maelstrom_base::id::ComponentName;
 use maelstrom_deploy::plan::Scope;
 use maelstrom_deploy::release::{Project, Release};
-use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
+use maelstrom_model::snapshot::SnapshotPolicy;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rows::projects::{BeginRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_registry::rows::{components, previews};
 
 use super::{ApiContext, change};
-use crate::agent::host_checks::{HostSurvey, host_conflicts};
+use crate::agent::Agent;
 use crate::agent::route_probe::RouteProbe;
-use crate::context::event_log::AUTHOR;
 use crate::releases::controller::put_component;
 use crate::releases::locks::{check_unlocked, replaceable};
-use crate::releases::planner::{PlanOptions, Planned, ReleasePlanner};
-use crate::releases::volume_checks::{
-    check_planned_nodes, find_takeovers, locate_data, plan_conflicts, takeover_conflicts,
-};
-use crate::releases::{seeds, taken_ports};
+use crate::releases::planning::{Api, PlannedRelease, plan_release};
+use crate::releases::seeds;
 
-/// Maximum length of a release's git commit; fits a SHA-256 commit ID with a suffix.
-const COMMIT_MAX: usize = 80;
+impl Api for ApiContext {
+    fn agent(&self) -> &Agent {
+        &self.agent
+    }
 
-/// A release that has been planned and authorized.
-pub(super) struct PlannedRelease {
-    pub(super) plan: ProjectPlan,
-    pub(super) begin: BeginRelease,
-    /// What keeps the release from starting, which a dry run only warns of.
-    conflicts: BTreeSet<String>,
-}
+    fn https_port(&self) -> Option<u16> {
+        self.https_port
+    }
 
-impl PlannedRelease {
-    /// Whether the release is one write, for which the controller is not needed.
-    pub(super) fn is_single_edit(&self) -> bool {
-        self.begin.target.plan.is_single_edit() && self.begin.release.snapshots.is_empty()
+    fn recent_events(&self, component: &ComponentName) -> Vec<EventView> {
+        self.events_of(component)
+    }
+
+    fn authorize(
+        &self,
+        owner: &ReleaseOwner,
+        target: &ProjectState,
+    ) -> Result<BTreeSet<String>, ApiError> {
+        self.may_release(owner, target)
+    }
+
+    async fn authorize_mounts(&self, components: &[Component]) -> Result<(), ApiError> {
+        for new in components {
+            // Any other binding does not keep the component on its node.
+            let binding = new.home.as_deref();
+            let pinned =
+                binding.filter(|binding| !binding.volumes.is_empty() || binding.named.is_some());
+            self.may_mount(new, pinned.map(|binding| binding.node))
+                .await?;
+        }
+        Ok(())
+    }
+
+    fn authorize_policy(
+        &self,
+        volume: &str,
+        old: &SnapshotPolicy,
+        new: &SnapshotPolicy,
+    ) -> Result<(), ApiError> {
+        self.may_set_policy(volume, old, new)
     }
 }
 
@@ -55,8 +78,11 @@ impl ApiContext {
         query: &ReleaseQuery,
     ) -> Result<ProjectPlan, ApiError> {
         // The client aborts a release in progress only once it knows that its own is valid.
-        let may_replace = query.dry_run && undo_to.is_none();
-        let open = may_replace.then(|| replaceable(self, &owner)).flatten();
+        let open = if query.dry_run && undo_to.is_none() {
+            replaceable(self, &owner)
+        } else {
+            None
+        };
         if open.is_none() {
             check_unlocked(&self.catalog.read(), &owner, &target)?;
         }
@@ -65,7 +91,7 @@ impl ApiContext {
             dry_run: query.dry_run && open.is_none(),
             ..query.clone()
         };
-        let mut planned = self.plan_release(owner, target, undo_to, &strict).await?;
+        let mut planned = plan_release(self, owner, target, undo_to, &strict).await?;
         planned.plan.release = open;
 
         if query.dry_run || planned.plan.changes.is_empty() {
@@ -107,103 +133,6 @@ impl ApiContext {
             Some((name.clone(), status))
         });
         join_all(answers).await.into_iter().flatten().collect()
-    }
-
-    pub(super) async fn plan_release(
-        &self,
-        owner: ReleaseOwner,
-        mut target: ProjectState,
-        undo_to: Option<u32>,
-        query: &ReleaseQuery,
-    ) -> Result<PlannedRelease, ApiError> {
-        let planner = ReleasePlanner::of(self);
-        planner.check_names(&owner, &target)?;
-        let outside = self.may_release(&owner, &target)?;
-        let closed_ports = taken_ports::leave_out(self, &owner, &mut target).await;
-        let unnamed = planner.assign_container_names(&owner, &mut target);
-        let takeovers = find_takeovers(self, &owner, &target).await;
-        let origin = takeovers.first().map(|takeover| takeover.node);
-        let placed = planner.components_to_place(&owner, &target);
-        let search = locate_data(self, placed, &target.external_volumes).await;
-        let confirmed = query.base.as_deref();
-        let mut survey = HostSurvey::default();
-        if owner.scope() == Scope::Project && self.catalog.read().projects.of(&owner).is_none() {
-            survey = HostSurvey::gather(self, search.live.clone()).await;
-        }
-        let default_node =
-            planner.place(&owner, &mut target, &search, confirmed, origin, &survey)?;
-        let events_of = |component: &ComponentName| self.events_of(component);
-        let options = PlanOptions {
-            is_undo: undo_to.is_some(),
-            is_dry_run: query.dry_run,
-            https_port: self.https_port,
-        };
-        let Planned {
-            mut plan,
-            base,
-            components,
-        } = planner.plan(&owner, &mut target, options, &events_of)?;
-        plan.warnings.extend(unnamed);
-        plan.outside = outside.into_iter().collect();
-        if let Some(node) = origin {
-            plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add `-v`, which deletes the volumes", self.cluster.name(node)));
-        }
-        planner.describe_placement(&mut plan, &target, &search, default_node)?;
-        self.may_mount_all(&components).await?;
-        planner.plan_ports(&mut plan, &target, &components)?;
-        planner.plan_seeds(&mut plan, &target);
-        planner.plan_policies(&mut plan, &mut target, |volume, old, new| {
-            self.may_set_policy(volume, old, new)
-        })?;
-        if let ReleaseOwner::Project(name) = &owner {
-            // A rollback must not be refused. If it keeps the project from failing over, that is an alert.
-            if undo_to.is_none() {
-                let nodes = self.cluster.members.load().known.members(self.me.node);
-                planner.check_failover(name, &target, &components, &closed_ports, nodes.len())?;
-            }
-            planner.plan_failover(&mut plan, name, &target, &components);
-        }
-        plan.warnings.extend(closed_ports);
-        let snapshots = planner.plan_snapshots(&mut plan, &mut target, query.no_snapshot);
-        check_planned_nodes(self, &mut plan, &snapshots)?;
-        if confirmed.is_some_and(|base| base != plan.base) {
-            return Err(EditError::Conflict.into());
-        }
-        let mut conflicts =
-            takeover_conflicts(self, &takeovers, &target, query.directory.as_deref()).await;
-        if conflicts.is_empty() && owner.scope() == Scope::Project {
-            conflicts = plan_conflicts(self, &plan, &components).await;
-        }
-        if let ReleaseOwner::Project(name) = &owner {
-            let node = target.project_node();
-            let found = host_conflicts(self, name, &components, node, &mut plan.warnings);
-            conflicts.extend(found.await);
-        }
-        let history = base.0.as_deref();
-        let is_restored = |release: &&Release| Some(release.number) == undo_to;
-        let restored = history.and_then(|project| project.releases().find(is_restored));
-        let commit = restored.map_or(&query.commit, |restored| &restored.commit);
-        let id = self.agent.admission.random();
-        let release = Release {
-            undo_to,
-            snapshots,
-            author: AUTHOR.try_with(Clone::clone).ok(),
-            commit: commit
-                .as_ref()
-                .map(|commit| commit.chars().take(COMMIT_MAX).collect()),
-            ..Release::new(history, id, Clock::wall(), self.me.node)
-        };
-        let begin = BeginRelease {
-            name: owner,
-            release,
-            target,
-            base,
-        };
-        Ok(PlannedRelease {
-            plan,
-            begin,
-            conflicts,
-        })
     }
 
     /// Begins a release, or applies it if it is a single edit. `precondition` applies to the owner of
@@ -334,19 +263,6 @@ impl ApiContext {
                 )
             });
             plan.warnings.extend(warning);
-        }
-        Ok(())
-    }
-
-    /// Applies [`Self::may_mount`] to components that have been placed.
-    async fn may_mount_all(&self, components: &[Component]) -> Result<(), ApiError> {
-        for new in components {
-            // Any other binding does not keep the component on its node.
-            let binding = new.home.as_deref();
-            let pinned =
-                binding.filter(|binding| !binding.volumes.is_empty() || binding.named.is_some());
-            self.may_mount(new, pinned.map(|binding| binding.node))
-                .await?;
         }
         Ok(())
     }

@@ -2,8 +2,7 @@
 //! changes and their effect on instances. Rejects a release that would modify resources that its
 //! project does not own.
 //!
-//! Planning does no IO. Between its steps, `api/releases.rs` authorizes the release and asks other
-//! nodes.
+//! Planning does no IO. `planning.rs` asks other nodes and has the release authorized.
 //!
 //! Never shows potentially secret values.
 
@@ -83,6 +82,7 @@ pub(crate) struct ReleasePlanner<'a> {
 pub(crate) struct PlanOptions {
     pub(crate) is_undo: bool,
     pub(crate) is_dry_run: bool,
+    pub(crate) no_snapshot: bool,
     pub(crate) https_port: Option<u16>,
 }
 

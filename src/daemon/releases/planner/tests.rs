@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use maelstrom_base::id::{ClusterId, ProjectName};
@@ -18,6 +19,7 @@ use maelstrom_transport::token::Secret;
 
 use super::*;
 use crate::releases::locks::check_unlocked;
+use crate::releases::planning::Findings;
 
 fn shop() -> ProjectName {
     "shop".parse().unwrap()
@@ -61,14 +63,15 @@ fn catalog(rows: Vec<Write>) -> Catalog {
 }
 
 fn plan(rows: Vec<Write>, target: ProjectState) -> Result<ProjectPlan, ApiError> {
-    plan_with_data(rows, target, DataLocations::default())
+    plan_with(rows, target, PlanOptions::default(), |_| {})
 }
 
-/// Runs all steps for project `shop` on the nodes `n1` and `n2`.
-fn plan_with_data(
+/// Runs all decisions for project `shop` on the nodes `n1` and `n2`. `adjust` adds what they report.
+fn plan_with(
     rows: Vec<Write>,
     mut target: ProjectState,
-    data: DataLocations,
+    options: PlanOptions,
+    adjust: impl FnOnce(&mut Findings),
 ) -> Result<ProjectPlan, ApiError> {
     let catalog = &catalog(rows);
     let view = &ClusterView::of_idle_nodes(["n1", "n2"].map(|name| NodeInfo {
@@ -91,31 +94,35 @@ fn plan_with_data(
     let owner = ReleaseOwner::Project(shop());
     check_unlocked(&catalog.read(), &owner, &target)?;
     planner.check_names(&owner, &target)?;
-    let search = DataSearch {
-        components: planner.components_to_place(&owner, &target),
-        data,
-        live: [NodeId(1), NodeId(2)].into(),
-        unreachable: Vec::new(),
+
+    let mut findings = Findings {
+        closed_ports: Vec::new(),
+        dropped_names: Vec::new(),
+        origin: None,
+        search: DataSearch {
+            components: planner.components_to_place(&owner, &target),
+            data: DataLocations::default(),
+            live: [NodeId(1), NodeId(2)].into(),
+            unreachable: Vec::new(),
+        },
+        survey: Default::default(),
+        cluster_size: 2,
     };
-    let default_node = planner.place(
+    adjust(&mut findings);
+
+    let mut planned =
+        planner.decide_steps(&owner, &mut target, &findings, options, None, &|_| {
+            Vec::new()
+        })?;
+    planner.decide_safeguards(
         &owner,
         &mut target,
-        &search,
-        None,
-        None,
-        &Default::default(),
+        &findings,
+        options,
+        &mut planned,
+        |_, _, _| Ok(()),
     )?;
-    let Planned {
-        mut plan,
-        components,
-        ..
-    } = planner.plan(&owner, &mut target, PlanOptions::default(), &|_| Vec::new())?;
-    planner.describe_placement(&mut plan, &target, &search, default_node)?;
-    planner.plan_ports(&mut plan, &target, &components)?;
-    planner.plan_seeds(&mut plan, &target);
-    planner.plan_policies(&mut plan, &mut target, |_, _, _| Ok(()))?;
-    planner.plan_snapshots(&mut plan, &mut target, false);
-    Ok(plan)
+    Ok(planned.plan)
 }
 
 fn actions(plan: &ProjectPlan) -> Vec<(PlannedAction, &str)> {
@@ -283,10 +290,71 @@ fn service_is_placed_on_the_node_that_has_its_volume() {
             nodes: [("data".to_owned(), [NodeId(node)].into())].into(),
             ..DataLocations::default()
         };
-        let volumes = plan_with_data(Vec::new(), target, data).unwrap().volumes;
+        let plan = plan_with(Vec::new(), target, PlanOptions::default(), |findings| {
+            findings.search.data = data
+        });
+        let volumes = plan.unwrap().volumes;
         assert_eq!(volumes.len(), 1);
         assert_eq!((volumes[0].node.as_str(), volumes[0].new), (name, false));
     }
+}
+
+#[test]
+fn a_takeover_says_where_to_remove_the_compose_containers() {
+    let plan = plan_with(
+        Vec::new(),
+        target(&web_and_db()),
+        PlanOptions::default(),
+        |findings| {
+            findings.origin = Some((NodeId(2), "n2".to_owned()));
+        },
+    );
+    let warnings = plan.unwrap().warnings.join("; ");
+    assert!(
+        warnings.contains("`docker compose down` on node n2"),
+        "{warnings}"
+    );
+}
+
+fn with_failover() -> ProjectState {
+    ProjectState {
+        failover_lease: Some(Duration::from_secs(60)),
+        ..target(&web_and_db())
+    }
+}
+
+#[test]
+fn failover_on_two_nodes_is_refused_except_in_a_rollback() {
+    let error = plan(deployed(), with_failover()).unwrap_err();
+    assert!(
+        error.message.contains("the cluster has 2"),
+        "{}",
+        error.message
+    );
+
+    let undo = PlanOptions {
+        is_undo: true,
+        ..PlanOptions::default()
+    };
+    let plan = plan_with(deployed(), with_failover(), undo, |_| {}).unwrap();
+    assert_eq!(actions(&plan), [(PlannedAction::Change, "shop")]);
+}
+
+#[test]
+fn a_closed_port_is_a_warning_unless_the_project_fails_over() {
+    let reason = "port 5432 of db is not published";
+    let release = |target| {
+        plan_with(deployed(), target, PlanOptions::default(), |findings| {
+            findings.cluster_size = 3;
+            findings.closed_ports.push(reason.to_owned());
+        })
+    };
+
+    let warnings = release(target(&web_and_db())).unwrap().warnings;
+    assert!(warnings.iter().any(|it| it == reason), "{warnings:?}");
+
+    let error = release(with_failover()).unwrap_err();
+    assert!(error.message.contains(reason), "{}", error.message);
 }
 
 #[test]
