@@ -445,9 +445,10 @@ fn port_or_none(text: &str) -> Result<PortOrNone, ValueError> {
 fn directory(text: &str) -> Result<String, ValueError> {
     let is_url = text.starts_with("https://") && text.parse::<http::Uri>().is_ok();
     let allowed = "an ACME directory URL such as https://acme-staging-v02.api.letsencrypt.org/directory, or `none`";
-    (is_url || text == "none")
-        .then(|| text.to_owned())
-        .ok_or_else(|| ValueError::new("is not an https URL", allowed))
+    if !is_url && text != "none" {
+        return Err(ValueError::new("is not an https URL", allowed));
+    }
+    Ok(text.to_owned())
 }
 
 fn read_roots(path: &str) -> Result<RootCertificates, ValueError> {
@@ -477,9 +478,10 @@ pub fn host_port(text: &str) -> Result<String, ValueError> {
             && port.parse::<u16>().is_ok_and(|port| port != 0)
     });
     let allowed = "HOST:PORT, such as 10.0.0.5:8374, node2.lan:8374 or [fd00::5]:8374";
-    is_valid
-        .then(|| text.to_owned())
-        .ok_or_else(|| ValueError::new("is not a valid address", allowed))
+    if !is_valid {
+        return Err(ValueError::new("is not a valid address", allowed));
+    }
+    Ok(text.to_owned())
 }
 
 fn subnet_pool(text: &str) -> Result<Ipv4Net, ValueError> {

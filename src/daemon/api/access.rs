@@ -107,9 +107,10 @@ impl Caller {
     }
 
     pub(super) fn require(&self, kind: &str, name: &str) -> Result<(), ApiError> {
-        self.has(name)
-            .then_some(())
-            .ok_or_else(|| self.deny(&format!("use {kind} {name}")))
+        if self.has(name) {
+            return Ok(());
+        }
+        Err(self.deny(&format!("use {kind} {name}")))
     }
 }
 

@@ -25,7 +25,7 @@ use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_proxy::deferred::DeferredRequest;
 use maelstrom_source::event_sender::Event;
 
-use super::{ApiState, calls, queues, stopping};
+use super::{ApiContext, ApiState, calls, queues, stopping};
 use crate::sources::event_queue::QUEUE_SUFFIX;
 
 const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
@@ -62,39 +62,14 @@ pub(super) async fn invoke(
     headers: HeaderMap,
     LimitedBody(body): LimitedBody<INVOKE_BODY_MAX>,
 ) -> Result<Response, ApiError> {
-    let method_name = query.method.as_deref().unwrap_or("POST");
-    let method: Method = method_name.parse().map_err(|_| {
-        ApiError::invalid(format!(
-            "query parameter `method`: {method_name:?} is invalid; use an HTTP method, such as GET or POST"
-        ))
-    })?;
-    let path = query.path.unwrap_or_else(|| "/".to_owned());
-    if !path.starts_with('/') || path.parse::<http::uri::PathAndQuery>().is_err() {
-        return Err(ApiError::invalid(format!(
-            "query parameter `path`: {path:?} is invalid; use `/PATH[?QUERY]`"
-        )));
-    }
-
+    let (method, path) = method_and_path(&query)?;
     let timeout = query.timeout_ms.map(|ms| Duration::from_millis(ms.into()));
     let Some((definition, _)) = context.catalog.live(&component) else {
         return Err(context.unknown_component(&component));
     };
     context.may_run(&definition.name)?;
 
-    let mut event_headers = HeaderMap::new();
-    event_headers.insert(EVENT, HeaderValue::from_static("call"));
-    if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
-        if definition.kind != Kind::Job {
-            let message = format!("component {component} is not a job, so it takes no arguments");
-            return Err(ApiError::invalid(message));
-        }
-        event_headers.insert(ARGUMENTS_HEADER, arguments.clone());
-    }
-    if definition.kind == Kind::Worker {
-        let message = format!("component {component} is a worker and does not accept requests");
-        return Err(ApiError::invalid(message));
-    }
-
+    let event_headers = event_headers(&component, definition.kind, &headers)?;
     let id = calls::chosen_id(&headers)?;
     let headers = api::unpack(&headers)?;
     if definition.kind == Kind::Function {
@@ -143,9 +118,57 @@ pub(super) async fn invoke(
         timeout,
         delivery: id.as_ref().map(calls::delivery),
     };
+    send(&context, permit, event).await
+}
 
+fn method_and_path(query: &InvokeQuery) -> Result<(Method, String), ApiError> {
+    let method_name = query.method.as_deref().unwrap_or("POST");
+    let method: Method = method_name.parse().map_err(|_| {
+        ApiError::invalid(format!(
+            "query parameter `method`: {method_name:?} is invalid; use an HTTP method, such as GET or POST"
+        ))
+    })?;
+    let path = query.path.clone().unwrap_or_else(|| "/".to_owned());
+    if !path.starts_with('/') || path.parse::<http::uri::PathAndQuery>().is_err() {
+        return Err(ApiError::invalid(format!(
+            "query parameter `path`: {path:?} is invalid; use `/PATH[?QUERY]`"
+        )));
+    }
+
+    Ok((method, path))
+}
+
+/// The headers that describe an invocation. Fails if a component of this kind cannot take it.
+fn event_headers(
+    component: &ComponentName,
+    kind: Kind,
+    headers: &HeaderMap,
+) -> Result<HeaderMap, ApiError> {
+    let mut event_headers = HeaderMap::new();
+    event_headers.insert(EVENT, HeaderValue::from_static("call"));
+    if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
+        if kind != Kind::Job {
+            let message = format!("component {component} is not a job, so it takes no arguments");
+            return Err(ApiError::invalid(message));
+        }
+        event_headers.insert(ARGUMENTS_HEADER, arguments.clone());
+    }
+    if kind == Kind::Worker {
+        let message = format!("component {component} is a worker and does not accept requests");
+        return Err(ApiError::invalid(message));
+    }
+
+    Ok(event_headers)
+}
+
+/// Sends an event, and streams the response of the component with its timing.
+async fn send(
+    context: &ApiContext,
+    permit: StreamPermit,
+    event: Event,
+) -> Result<Response, ApiError> {
     let started_at = context.agent.admission.now();
-    let limit = timeout.unwrap_or(MAX_TIMEOUT);
+    let limit = event.timeout.unwrap_or(MAX_TIMEOUT);
     let result = tokio::time::timeout(limit, context.agent.event_sender.open(event)).await;
     let upstream = result
         .map_err(|_| {

@@ -12,6 +12,7 @@ use maelstrom_admin::api::{
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_catalog::rollout_view;
+use maelstrom_deploy::plan::Plan;
 use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, RestartPolicy};
@@ -349,6 +350,21 @@ fn release_warnings(definitions: &Definitions, release: &Release) -> Vec<String>
     warnings
 }
 
+/// The components that a failed release has left in place, with the reason. `plan` is that of the
+/// release in place.
+fn kept_components(release: &Release, plan: Option<&Plan>) -> BTreeMap<String, String> {
+    let mut kept = BTreeMap::new();
+    for (name, reason) in &release.kept {
+        kept.insert(name.to_string(), reason.to_string());
+    }
+    if let (Stage::Halted(_), Some(plan)) = (&release.stage, plan) {
+        for (name, reason) in release.irreversible(plan) {
+            kept.insert(name.to_string(), reason.to_string());
+        }
+    }
+    kept
+}
+
 /// Describes the finished snapshots of a release, by volume name.
 pub(super) fn snapshot_outcomes(release: &Release) -> BTreeMap<String, String> {
     let outcomes = release.snapshots.iter().filter_map(|(volume, state)| {
@@ -393,10 +409,10 @@ impl ApiContext {
             let history = definitions.history(&owner)?;
             Some((owner, history))
         });
-        standalone.map_or_else(
-            || Ok((ReleaseOwner::Project(name.clone()), self.project(name)?)),
-            Ok,
-        )
+        match standalone {
+            Some(found) => Ok(found),
+            None => Ok((ReleaseOwner::Project(name.clone()), self.project(name)?)),
+        }
     }
 
     /// The release of a component ends with its write, but to the user it includes the rollout.
@@ -450,13 +466,6 @@ impl ApiContext {
         let waiting = waiting::reasons(&self.catalog, &self.view, owner, project);
 
         let definitions = self.catalog.read();
-        let sources = project.members.sources.iter().filter_map(|name| {
-            let source = &definitions.sources.get(name)?.value;
-            Some((
-                name.to_string(),
-                listens_to(source, &definitions, self.https_port),
-            ))
-        });
         let (content, preview, volumes) = match owner {
             ReleaseOwner::Project(name) => (
                 definitions.current_content(name),
@@ -465,18 +474,6 @@ impl ApiContext {
             ),
             ReleaseOwner::Component(_) => Default::default(),
         };
-
-        let mut kept: BTreeMap<_, _> = release
-            .kept
-            .iter()
-            .map(|(name, reason)| (name.to_string(), reason.to_string()))
-            .collect();
-        let failed = problem.and_then(|problem| Some(problem.component.as_ref()?.to_string()));
-        let halted = matches!(release.stage, Stage::Halted(_));
-        if halted && let Some(content) = content {
-            let causes = release.irreversible(&content.plan);
-            kept.extend(causes.map(|(name, reason)| (name.to_string(), reason.to_string())));
-        }
 
         // The retry of a first release that was rolled back must not publish the port of its route.
         let flags = content.or_else(|| {
@@ -496,8 +493,8 @@ impl ApiContext {
             undo: release.undo_to.is_some(),
             began_at: rfc3339(release.began),
             problem: problem.map(|problem| problem.text.clone()),
-            failed,
-            halted,
+            failed: problem.and_then(|problem| Some(problem.component.as_ref()?.to_string())),
+            halted: matches!(release.stage, Stage::Halted(_)),
             host: flags.and_then(|content| content.host.clone()),
             hosts: flags.map(|it| it.hosts.clone()).unwrap_or_default(),
             idle: flags.and_then(|content| content.idle.clone()),
@@ -507,7 +504,7 @@ impl ApiContext {
             inputs: content
                 .map(|content| content.inputs.clone())
                 .unwrap_or_default(),
-            kept,
+            kept: kept_components(release, content.map(|content| &content.plan)),
             warnings: release_warnings(&definitions, release),
             answers: release
                 .answers
@@ -527,8 +524,20 @@ impl ApiContext {
             volumes,
             restore_commands: definitions.restore_commands(owner, project),
             components,
-            sources: sources.collect(),
+            sources: self.triggers(&definitions, project),
         }
+    }
+
+    /// What each event source of a project listens to.
+    fn triggers(&self, definitions: &Definitions, project: &Project) -> BTreeMap<String, String> {
+        let sources = project.members.sources.iter().filter_map(|name| {
+            let source = &definitions.sources.get(name)?.value;
+            Some((
+                name.to_string(),
+                listens_to(source, definitions, self.https_port),
+            ))
+        });
+        sources.collect()
     }
 
     /// A short status string for a project's component.

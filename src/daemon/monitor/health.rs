@@ -188,8 +188,11 @@ impl Monitor {
         drop(status);
 
         let max = self.definition(name)?.max_instances.get();
-        (ready > 0 && (ready >= max || ready < desired))
-            .then(|| self.scaling_limit(name.as_str()))?
+        if ready > 0 && (ready >= max || ready < desired) {
+            self.scaling_limit(name.as_str())
+        } else {
+            None
+        }
     }
 
     /// Names the limit to raise for an overloaded component.

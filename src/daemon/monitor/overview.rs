@@ -195,11 +195,11 @@ impl Monitor {
             return node.to_string();
         }
         let status = self.context.view.status();
-        let name = status
-            .nodes
-            .contains_key(&node)
-            .then(|| status.node_name(node));
-        name.unwrap_or_else(|| self.context.cluster.name(node))
+        if status.nodes.contains_key(&node) {
+            status.node_name(node)
+        } else {
+            self.context.cluster.name(node)
+        }
     }
 
     /// Converts a past monotonic time to wall time, truncated to seconds.

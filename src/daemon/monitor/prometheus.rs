@@ -41,6 +41,9 @@ const BUCKET_BOUNDS: [u64; 15] = [
     100_000_000,
 ];
 
+/// The label of a component, its counters and its current gauges.
+type Totals = (String, MetricCounters, Gauges);
+
 /// The output buffer and the name of the current metric.
 #[derive(Default)]
 struct TextEncoder(String, &'static str);
@@ -83,97 +86,14 @@ impl Monitor {
 
     /// Writes per-component metrics accumulated since this node started.
     fn write_components(&self, text: &mut TextEncoder) {
-        type Value = fn(&MetricCounters, Gauges) -> f64;
         let own = |(name, counters, gauges): (&ComponentName, &MetricCounters, Gauges)| {
             (format!("component=\"{name}\""), counters.clone(), gauges)
         };
-        let all: Vec<(String, MetricCounters, Gauges)> =
-            self.recorder.lock().totals().map(own).collect();
-        text.metric(
-            "maelstrom_http_requests_total",
-            "Requests, scheduled runs and queue deliveries, by `component` and `code` (2xx to 5xx, or none).",
-        );
-        for (label, counters, _) in &all {
-            for (code, count) in StatusClass::NAMES.iter().zip(counters.classes) {
-                text.sample(format_args!("{{{label},code=\"{code}\"}}"), count);
-            }
-        }
-        text.metric(
-            "maelstrom_http_request_duration_seconds",
-            "Latency until the response headers arrive, by `component`.",
-        );
-        for (label, counters, _) in &all {
-            for limit in BUCKET_BOUNDS {
-                let count = counters.times.count_up_to(Duration::from_micros(limit));
-                // Format whole-number bucket bounds as `1.0` instead of `1`, as Prometheus 3
-                // normalizes them.
-                text.sample(
-                    format_args!("_bucket{{{label},le=\"{:?}\"}}", seconds(limit)),
-                    count,
-                );
-            }
-            text.sample(
-                format_args!("_bucket{{{label},le=\"+Inf\"}}"),
-                counters.times.count(),
-            );
-            text.sample(format_args!("_sum{{{label}}}"), seconds(counters.micros));
-            text.sample(format_args!("_count{{{label}}}"), counters.times.count());
-        }
-        text.metric(
-            "maelstrom_cold_start_seconds_total",
-            "Time spent in cold starts, by `component` and `phase` (pull, start or ready).",
-        );
-        for (label, counters, _) in &all {
-            for (phase, micros) in ["pull", "start", "ready"].iter().zip(counters.cold_micros) {
-                text.sample(
-                    format_args!("{{{label},phase=\"{phase}\"}}"),
-                    seconds(micros),
-                );
-            }
-        }
-        let plain: [(&str, &str, Value); 7] = [
-            (
-                "maelstrom_cold_starts_total",
-                "Number of cold starts (instances started while requests were waiting), by `component`.",
-                |counters, _| counters.cold_starts as f64,
-            ),
-            (
-                "maelstrom_cpu_seconds_total",
-                "CPU time used by instances, by `component`.",
-                |counters, _| seconds(counters.processor_micros),
-            ),
-            (
-                "maelstrom_memory_bytes",
-                "Memory used by instances, by `component`.",
-                |_, now| now.memory as f64,
-            ),
-            (
-                "maelstrom_instances",
-                "Number of instances in any state, by `component`.",
-                |_, now| now.instances as f64,
-            ),
-            (
-                "maelstrom_http_requests_in_flight",
-                "Requests currently being processed, by `component`.",
-                |_, now| now.in_flight as f64,
-            ),
-            (
-                "maelstrom_connections",
-                "Open TCP connections and sessions to instances, by `component`.",
-                |_, now| now.connections as f64,
-            ),
-            (
-                "maelstrom_requests_waiting",
-                "Requests waiting for an instance, by `component`.",
-                |_, now| now.waiting as f64,
-            ),
-        ];
-        for (name, help, value) in plain {
-            text.metric(name, help);
-            for (label, counters, gauges) in &all {
-                text.sample(format_args!("{{{label}}}"), value(counters, *gauges));
-            }
-        }
+        let all: Vec<Totals> = self.recorder.lock().totals().map(own).collect();
+
+        write_requests(text, &all);
+        write_cold_start_phases(text, &all);
+        write_single_values(text, &all);
     }
 
     /// Writes the cluster-wide metrics, which every node exports.
@@ -338,6 +258,104 @@ impl Monitor {
                 "Resident memory of the daemon.",
             )
             .sample("", kibibytes * 1024);
+        }
+    }
+}
+
+fn write_requests(text: &mut TextEncoder, all: &[Totals]) {
+    text.metric(
+            "maelstrom_http_requests_total",
+            "Requests, scheduled runs and queue deliveries, by `component` and `code` (2xx to 5xx, or none).",
+        );
+    for (label, counters, _) in all {
+        for (code, count) in StatusClass::NAMES.iter().zip(counters.classes) {
+            text.sample(format_args!("{{{label},code=\"{code}\"}}"), count);
+        }
+    }
+
+    text.metric(
+        "maelstrom_http_request_duration_seconds",
+        "Latency until the response headers arrive, by `component`.",
+    );
+    for (label, counters, _) in all {
+        for limit in BUCKET_BOUNDS {
+            let count = counters.times.count_up_to(Duration::from_micros(limit));
+            // Format whole-number bucket bounds as `1.0` instead of `1`, as Prometheus 3
+            // normalizes them.
+            text.sample(
+                format_args!("_bucket{{{label},le=\"{:?}\"}}", seconds(limit)),
+                count,
+            );
+        }
+        text.sample(
+            format_args!("_bucket{{{label},le=\"+Inf\"}}"),
+            counters.times.count(),
+        );
+        text.sample(format_args!("_sum{{{label}}}"), seconds(counters.micros));
+        text.sample(format_args!("_count{{{label}}}"), counters.times.count());
+    }
+}
+
+fn write_cold_start_phases(text: &mut TextEncoder, all: &[Totals]) {
+    text.metric(
+        "maelstrom_cold_start_seconds_total",
+        "Time spent in cold starts, by `component` and `phase` (pull, start or ready).",
+    );
+    for (label, counters, _) in all {
+        for (phase, micros) in ["pull", "start", "ready"].iter().zip(counters.cold_micros) {
+            text.sample(
+                format_args!("{{{label},phase=\"{phase}\"}}"),
+                seconds(micros),
+            );
+        }
+    }
+}
+
+/// Writes the metrics that have one sample per component.
+fn write_single_values(text: &mut TextEncoder, all: &[Totals]) {
+    type Value = fn(&MetricCounters, Gauges) -> f64;
+    let plain: [(&str, &str, Value); 7] = [
+        (
+            "maelstrom_cold_starts_total",
+            "Number of cold starts (instances started while requests were waiting), by `component`.",
+            |counters, _| counters.cold_starts as f64,
+        ),
+        (
+            "maelstrom_cpu_seconds_total",
+            "CPU time used by instances, by `component`.",
+            |counters, _| seconds(counters.processor_micros),
+        ),
+        (
+            "maelstrom_memory_bytes",
+            "Memory used by instances, by `component`.",
+            |_, now| now.memory as f64,
+        ),
+        (
+            "maelstrom_instances",
+            "Number of instances in any state, by `component`.",
+            |_, now| now.instances as f64,
+        ),
+        (
+            "maelstrom_http_requests_in_flight",
+            "Requests currently being processed, by `component`.",
+            |_, now| now.in_flight as f64,
+        ),
+        (
+            "maelstrom_connections",
+            "Open TCP connections and sessions to instances, by `component`.",
+            |_, now| now.connections as f64,
+        ),
+        (
+            "maelstrom_requests_waiting",
+            "Requests waiting for an instance, by `component`.",
+            |_, now| now.waiting as f64,
+        ),
+    ];
+
+    for (name, help, value) in plain {
+        text.metric(name, help);
+        for (label, counters, gauges) in all {
+            text.sample(format_args!("{{{label}}}"), value(counters, *gauges));
         }
     }
 }

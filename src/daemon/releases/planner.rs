@@ -616,7 +616,9 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
         {
             let (before, after) = (value(&before, &path), value(&after, &path));
             // One of the documents only spells out a default.
-            all.extend((before != after).then(|| format!("{path}: {before} -> {after}")));
+            if before != after {
+                all.push(format!("{path}: {before} -> {after}"));
+            }
         } else if path
             .strip_prefix("env.")
             .is_some_and(|name| !new.env.contains_key(name))

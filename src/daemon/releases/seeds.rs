@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use maelstrom_admin::api::{ApiError, ErrorCode, ProjectPlan};
+use maelstrom_base::id::NodeId;
 use maelstrom_model::component::VolumeKind;
 use maelstrom_model::seed::{Obstacle, OnConflict, Resolution};
 use maelstrom_registry::rows::releases::ProjectState;
@@ -75,6 +76,7 @@ pub(crate) async fn resolve_seeds(
         let Some(mount) = mounts.get(volume) else {
             continue;
         };
+
         let request = PreviewMerge {
             volume: volume.clone(),
             index: seed.index,
@@ -83,17 +85,7 @@ pub(crate) async fn resolve_seeds(
             is_rollback,
             is_replaced: false,
         };
-        let planned = plan
-            .volumes
-            .iter()
-            .filter(|planned| planned.name == *volume);
-        let mut nodes: BTreeSet<_> = planned
-            .filter_map(|planned| planned.node_id.parse().ok())
-            .collect();
-        if nodes.is_empty() {
-            nodes = context.cluster.live_nodes();
-        }
-        for node in nodes {
+        for node in nodes_of(context, plan, volume) {
             let preview = context.cluster.call(node, &request).await.map_err(|error| {
                 let message = format!("nothing was changed: cannot compare volume {volume} with the local files: {error}");
                 ApiError::new(ErrorCode::Unavailable, message)
@@ -108,12 +100,14 @@ pub(crate) async fn resolve_seeds(
             else {
                 continue;
             };
+
             if !deleted.is_empty() && !is_rollback {
                 plan.warnings.push(format!("volume {volume}: deleting files that were deleted locally (a rollback restores them): {deleted}"));
             }
             if !retained.is_empty() {
                 plan.warnings.push(format!("volume {volume}: keeping files that are not in the mount's local source directory, because they may be application data: {retained}"));
             }
+
             let resolution = Resolution {
                 answer,
                 fingerprint,
@@ -126,41 +120,22 @@ pub(crate) async fn resolve_seeds(
                 continue;
             }
             target.resolutions.insert(volume.clone(), resolution);
+
             let (cause, hint) = explain(obstacle);
             let problem = format!("volume {volume}: {cause}: {conflicts}");
-            let outcome = match (answer, obstacle) {
-                (Some(OnConflict::Overwrite), None) => {
-                    "applying the local changes and deletions to these files"
-                }
-                (Some(OnConflict::Keep), None) => "keeping the volume's version of these files",
-                (
-                    Some(OnConflict::Keep),
-                    Some(Obstacle::BinaryFiles | Obstacle::Directory | Obstacle::NoAccess),
-                ) => "skipping all local changes for this volume",
-                _ => {
-                    problems.push(problem);
-                    hints.insert(hint);
-                    continue;
-                }
-            };
-            plan.warnings.push(format!("{problem}; {outcome}"));
+            if let Some(outcome) = outcome(answer, obstacle) {
+                plan.warnings.push(format!("{problem}; {outcome}"));
+            } else {
+                problems.push(problem);
+                hints.insert(hint);
+            }
         }
     }
 
     if !is_rollback && answer != Some(OnConflict::Overwrite) {
-        for request in replaced_volumes(context, target) {
-            let previews = context.cluster.gather_all(&request).await.responses;
-            if let Some(found) = previews
-                .into_values()
-                .flatten()
-                .find(|preview| !preview.conflicts.is_empty())
-            {
-                problems.push(format!(
-                    "unmounting volume {} would hide files that a container has written: {}",
-                    request.volume, found.conflicts
-                ));
-                hints.insert("if the container still needs these files, copy them to the new mount's local source directory with `maelctl cp`. To continue, add `--on-conflict overwrite`; the old volume is unmounted but not deleted");
-            }
+        for problem in hidden_files(context, target).await {
+            problems.push(problem);
+            hints.insert("if the container still needs these files, copy them to the new mount's local source directory with `maelctl cp`. To continue, add `--on-conflict overwrite`; the old volume is unmounted but not deleted");
         }
     }
 
@@ -170,6 +145,50 @@ pub(crate) async fn resolve_seeds(
     let message = format!("nothing was changed: {}", problems.join("; "));
     Err(ApiError::new(ErrorCode::Conflict, message)
         .hint(hints.into_iter().collect::<Vec<_>>().join("; ")))
+}
+
+/// The nodes on which the plan has a volume, or else all live ones.
+fn nodes_of(context: &Context, plan: &ProjectPlan, volume: &str) -> BTreeSet<NodeId> {
+    let planned = plan.volumes.iter().filter(|planned| planned.name == volume);
+    let mut nodes: BTreeSet<_> = planned
+        .filter_map(|planned| planned.node_id.parse().ok())
+        .collect();
+    if nodes.is_empty() {
+        nodes = context.cluster.live_nodes();
+    }
+    nodes
+}
+
+/// What `answer` does about a conflict, or `None` if it does not resolve it.
+fn outcome(answer: Option<OnConflict>, obstacle: Option<Obstacle>) -> Option<&'static str> {
+    Some(match (answer?, obstacle) {
+        (OnConflict::Overwrite, None) => "applying the local changes and deletions to these files",
+        (OnConflict::Keep, None) => "keeping the volume's version of these files",
+        (
+            OnConflict::Keep,
+            Some(Obstacle::BinaryFiles | Obstacle::Directory | Obstacle::NoAccess),
+        ) => "skipping all local changes for this volume",
+        _ => return None,
+    })
+}
+
+/// Describes the files that containers have written to the [`replaced_volumes`].
+async fn hidden_files(context: &Context, target: &ProjectState) -> Vec<String> {
+    let mut problems = Vec::new();
+    for request in replaced_volumes(context, target) {
+        let previews = context.cluster.gather_all(&request).await.responses;
+        if let Some(found) = previews
+            .into_values()
+            .flatten()
+            .find(|preview| !preview.conflicts.is_empty())
+        {
+            problems.push(format!(
+                "unmounting volume {} would hide files that a container has written: {}",
+                request.volume, found.conflicts
+            ));
+        }
+    }
+    problems
 }
 
 /// Returns the cause of a conflict and its remedy.

@@ -23,24 +23,23 @@ pub(crate) fn reasons(
     project: &Project,
 ) -> Vec<String> {
     let release = &project.release;
-    let stopping = if release.is_open() {
-        release
-            .stopped
-            .iter()
-            .filter_map(|name| {
-                let home = catalog.read().component(name)?.value.home.clone()?;
-                let is_down = !view.status().nodes.contains_key(&home.node);
-                is_down.then(|| {
-                    format!(
-                        "{name}: node {} must confirm that it has stopped, but is down",
-                        home.name
-                    )
-                })
-            })
-            .collect()
-    } else {
-        Vec::new()
-    };
+    let mut stopping = Vec::new();
+    if release.is_open() {
+        for name in &release.stopped {
+            let home = catalog
+                .read()
+                .component(name)
+                .and_then(|it| it.value.home.clone());
+            if let Some(home) = home
+                && !view.status().nodes.contains_key(&home.node)
+            {
+                stopping.push(format!(
+                    "{name}: node {} must confirm that it has stopped, but is down",
+                    home.name
+                ));
+            }
+        }
+    }
     if release.stage != Stage::Rolling || !stopping.is_empty() {
         return stopping;
     }
@@ -52,13 +51,10 @@ pub(crate) fn reasons(
         .cloned();
     let Some(target) = target else {
         // The first release of a component is implied, and has no definitions of its own.
-        let text = "the release's definitions have not replicated to this node yet";
-        return release
-            .put
-            .is_empty()
-            .then(|| text.to_owned())
-            .into_iter()
-            .collect();
+        if !release.put.is_empty() {
+            return Vec::new();
+        }
+        return vec!["the release's definitions have not replicated to this node yet".to_owned()];
     };
 
     let is_pulling =

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use axum::routing::MethodFilter;
 use http::{Method, Uri};
 use maelstrom_admin::api::ApiError;
-use maelstrom_admin::api::Role::{Admin, Certificates, Deploy, View};
+use maelstrom_admin::api::Role::{self, Admin, Certificates, Deploy, View};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_catalog::Catalog;
 use maelstrom_model::event_kind::EventKind;
@@ -91,43 +91,73 @@ pub(super) fn authorize(
     let component = component_of(&context.catalog, scope, &name, &query);
 
     if caller.role() != Admin {
-        let definitions = context.catalog.read();
-        let project = component.as_ref().map(|name| {
-            // The settings of a removed component went with it, so these await the next one.
-            if scope == Setting {
-                definitions.project_of(name)
-            } else {
-                definitions.owner_of(name)
-            }
-        });
-        match (
-            project.or_else(|| (scope == Project).then_some(&*name)),
+        check_scope(
+            context,
+            caller,
+            role,
             scope,
-        ) {
-            (Some(project), _) if role == View => caller.require("project", project)?,
-            (Some(project), _) => context.token(caller).may_change(&definitions, project)?,
-            (None, Logs) => {
-                let all = query.get("components").map_or("", String::as_str);
-                if let Some(other) = all.split(',').find(|name| !caller.sees(&definitions, name)) {
-                    let error = caller.deny(&format!("use the logs API for {other}"));
-                    return Err(error.hint("specify components within the token's scope"));
-                }
-            }
-            // There is no component to authorize here. The handler rejects invalid names and
-            // authorizes new event sources itself.
-            (
-                None,
-                Cluster | Component | Instance | Metrics | Project | Session | Source | Setting,
-            ) => {}
-        }
+            &name,
+            component.as_ref(),
+            &query,
+        )?;
+    }
 
-        if scope == Setting && component.is_none() && !caller.has_all() {
-            return Err(caller.deny("use a shared setting").hint(
-                "add --component NAME to use the setting of a component within the token's scope",
-            ));
+    Ok(audit_entry(context, pattern, role, name, component))
+}
+
+/// Checks that the target of a request is within the scope of a caller who is not an admin.
+fn check_scope(
+    context: &ApiContext,
+    caller: &Caller,
+    role: Role,
+    scope: ResourceScope,
+    name: &str,
+    component: Option<&ComponentName>,
+    query: &BTreeMap<String, String>,
+) -> Result<(), ApiError> {
+    let definitions = context.catalog.read();
+    let project = component.map(|name| {
+        // The settings of a removed component went with it, so these await the next one.
+        if scope == Setting {
+            definitions.project_of(name)
+        } else {
+            definitions.owner_of(name)
+        }
+    });
+    match (
+        project.or_else(|| (scope == Project).then_some(name)),
+        scope,
+    ) {
+        (Some(project), _) if role == View => caller.require("project", project)?,
+        (Some(project), _) => context.token(caller).may_change(&definitions, project)?,
+        (None, Logs) => {
+            let all = query.get("components").map_or("", String::as_str);
+            if let Some(other) = all.split(',').find(|name| !caller.sees(&definitions, name)) {
+                let error = caller.deny(&format!("use the logs API for {other}"));
+                return Err(error.hint("specify components within the token's scope"));
+            }
+        }
+        // There is no component to authorize here. The handler rejects invalid names and
+        // authorizes new event sources itself.
+        (None, Cluster | Component | Instance | Metrics | Project | Session | Source | Setting) => {
         }
     }
 
+    if scope == Setting && component.is_none() && !caller.has_all() {
+        return Err(caller.deny("use a shared setting").hint(
+            "add --component NAME to use the setting of a component within the token's scope",
+        ));
+    }
+    Ok(())
+}
+
+fn audit_entry(
+    context: &ApiContext,
+    pattern: &str,
+    role: Role,
+    name: String,
+    component: Option<ComponentName>,
+) -> Option<AuditEntry> {
     let own = || {
         Subject::Component(
             component
@@ -158,9 +188,9 @@ pub(super) fn authorize(
         "volumes/{name}/move" if role != View => {
             (Subject::Volume(name), "a move to another node was started")
         }
-        _ => return Ok(None),
+        _ => return None,
     };
-    Ok(Some(AuditEntry(subject, component, text)))
+    Some(AuditEntry(subject, component, text))
 }
 
 /// The component that a request targets.

@@ -60,36 +60,9 @@ impl ReleasePlanner<'_> {
         no_snapshot: bool,
     ) -> BTreeMap<String, SnapshotState> {
         let at_risk = self.existing_volumes_at_risk(target);
-        for (volume, node) in &at_risk {
-            let node_id = node.to_string();
-            if !plan
-                .volumes
-                .iter()
-                .any(|planned| planned.name == *volume && planned.node_id == node_id)
-            {
-                plan.volumes.push(PlannedVolume {
-                    name: volume.clone(),
-                    node: self.node_bindings.name(*node),
-                    node_id,
-                    ..PlannedVolume::default()
-                });
-            }
-        }
-
+        self.list_volumes(plan, &at_risk);
         let components = self.target_components(target);
-        let spread = components
-            .iter()
-            .filter(|component| component.spans_nodes());
-        for volume in spread
-            .flat_map(Component::writable_volumes)
-            .collect::<BTreeSet<_>>()
-        {
-            if plan.volumes.iter().all(|planned| planned.name != volume) {
-                plan.warnings.push(format!(
-                    "volume {volume} is unprotected: it has a separate copy on each node, and snapshots do not cover such volumes"
-                ));
-            }
-        }
+        warn_of_spread_volumes(plan, &components);
 
         let wanted = self.catalog.read().volumes_at_risk(target);
         for volume in &mut plan.volumes {
@@ -108,32 +81,10 @@ impl ReleasePlanner<'_> {
                     Some("snapshots do not cover volumes with a custom driver".to_owned());
                 continue;
             }
-            let old = self.catalog.read().snapshot_policies.get(&volume.name);
-            let update = target.policies.get(&volume.name);
-            let new = update
-                .and_then(|update| old.updated(update).ok())
-                .unwrap_or_else(|| old.clone());
-            volume.unprotected = self.snapshot_obstacle(&new, node);
-            // A failure under other settings may not happen again.
-            let failure = if new == old && volume.unprotected.is_none() {
-                snapshots::failure(&self.catalog.read(), &volume.name)
-            } else {
-                None
-            };
-            let is_wanted =
-                !no_snapshot && volume.unprotected.is_none() && wanted.contains(&volume.name);
-            volume.snapshot = is_wanted && at_risk.get(&volume.name) == Some(&node);
-            if is_wanted && !volume.snapshot && !volume.new {
-                volume.unprotected =
-                    Some("snapshots begin after the volume is first mounted".to_owned());
-            } else if let Some(cause) = failure {
-                volume.unprotected = Some(format!("the last snapshot failed: {cause}"));
-                // Only a project's plan is shown before it is applied.
-                let is_optional = volume.snapshot && target.plan.scope == Scope::Project;
-                target
-                    .optional_snapshots
-                    .extend(is_optional.then(|| volume.name.clone()));
-            }
+
+            let is_requested = !no_snapshot && wanted.contains(&volume.name);
+            let exists = at_risk.get(&volume.name) == Some(&node);
+            self.plan_snapshot(volume, node, target, is_requested, exists);
         }
 
         // A snapshot is optional only if the confirmed plan said so.
@@ -143,6 +94,62 @@ impl ReleasePlanner<'_> {
         planned
             .map(|volume| (volume.name.clone(), SnapshotState::Pending))
             .collect()
+    }
+
+    /// Adds the volumes that the plan does not list yet.
+    fn list_volumes(&self, plan: &mut ProjectPlan, volumes: &BTreeMap<String, NodeId>) {
+        for (volume, node) in volumes {
+            let node_id = node.to_string();
+            if !plan
+                .volumes
+                .iter()
+                .any(|planned| planned.name == *volume && planned.node_id == node_id)
+            {
+                plan.volumes.push(PlannedVolume {
+                    name: volume.clone(),
+                    node: self.node_bindings.name(*node),
+                    node_id,
+                    ..PlannedVolume::default()
+                });
+            }
+        }
+    }
+
+    /// Decides whether the release takes a snapshot of an ordinary volume, or says why that is
+    /// unprotected. `exists` is whether the volume is at risk and already on `node`.
+    fn plan_snapshot(
+        &self,
+        volume: &mut PlannedVolume,
+        node: NodeId,
+        target: &mut ProjectState,
+        is_requested: bool,
+        exists: bool,
+    ) {
+        let old = self.catalog.read().snapshot_policies.get(&volume.name);
+        let update = target.policies.get(&volume.name);
+        let new = update
+            .and_then(|update| old.updated(update).ok())
+            .unwrap_or_else(|| old.clone());
+        volume.unprotected = self.snapshot_obstacle(&new, node);
+        // A failure under other settings may not happen again.
+        let failure = if new == old && volume.unprotected.is_none() {
+            snapshots::failure(&self.catalog.read(), &volume.name)
+        } else {
+            None
+        };
+
+        let is_wanted = is_requested && volume.unprotected.is_none();
+        volume.snapshot = is_wanted && exists;
+        if is_wanted && !volume.snapshot && !volume.new {
+            volume.unprotected =
+                Some("snapshots begin after the volume is first mounted".to_owned());
+        } else if let Some(cause) = failure {
+            volume.unprotected = Some(format!("the last snapshot failed: {cause}"));
+            // Only a project's plan is shown before it is applied.
+            if volume.snapshot && target.plan.scope == Scope::Project {
+                target.optional_snapshots.insert(volume.name.clone());
+            }
+        }
     }
 
     fn existing_volumes_at_risk(&self, target: &ProjectState) -> BTreeMap<String, NodeId> {
@@ -167,6 +174,22 @@ impl ReleasePlanner<'_> {
         }
         let support = snapshots::unsupported(self.view, node)?;
         Some(format!("{support} on the volume's node"))
+    }
+}
+
+fn warn_of_spread_volumes(plan: &mut ProjectPlan, components: &[Component]) {
+    let spread = components
+        .iter()
+        .filter(|component| component.spans_nodes());
+    for volume in spread
+        .flat_map(Component::writable_volumes)
+        .collect::<BTreeSet<_>>()
+    {
+        if plan.volumes.iter().all(|planned| planned.name != volume) {
+            plan.warnings.push(format!(
+                    "volume {volume} is unprotected: it has a separate copy on each node, and snapshots do not cover such volumes"
+                ));
+        }
     }
 }
 
