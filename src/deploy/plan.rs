@@ -545,7 +545,9 @@ fn migrations<'a>(
                 job: job.clone(),
             });
         }
-        migrations.extend(runs.then_some((user, job)));
+        if runs {
+            migrations.insert(user, job);
+        }
     }
     Ok(migrations)
 }

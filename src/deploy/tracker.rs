@@ -74,7 +74,9 @@ impl RolloutTracker {
             if instance.fingerprint == fingerprint {
                 is_tried = true;
                 is_pulling |= instance.state == InstanceState::Pulling;
-                ready.extend(instance.serves().then_some(instance.id));
+                if instance.serves() {
+                    ready.push(instance.id);
+                }
             } else if instance.serves() {
                 observation.serving.insert(instance.fingerprint.to_owned());
             }

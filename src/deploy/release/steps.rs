@@ -312,8 +312,9 @@ impl Pass<'_> {
     /// Writes the event sources, and returns whether that is done.
     fn route(&mut self, driver: &DriverState) -> bool {
         let is_done = driver.is_routed || self.plan.scope == Scope::Component;
-        self.actions
-            .extend((!is_done).then_some(ReleaseAction::Route));
+        if !is_done {
+            self.actions.push(ReleaseAction::Route);
+        }
         is_done
     }
 
