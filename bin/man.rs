@@ -20,6 +20,7 @@ pub(crate) fn generate(mut command: Command, dir: &Path) -> io::Result<()> {
     for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {
         generate(subcommand.clone(), dir)?;
     }
+
     // Render `before_help` and `after_help`, which hold the examples, manually: clap_mangen drops
     // the former and reflows the latter.
     let mut sections = Roff::new();
@@ -34,6 +35,7 @@ pub(crate) fn generate(mut command: Command, dir: &Path) -> io::Result<()> {
             None => sections.control("SH", ["NOTES"]).text([roman(&text)]),
         };
     }
+
     let source = concat!("maelstrom ", env!("CARGO_PKG_VERSION"));
     let page = Man::new(command.after_help(None::<&str>)).source(source);
     let mut file = File::create(dir.join(page.get_filename()))?;

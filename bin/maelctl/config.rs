@@ -55,6 +55,7 @@ impl ClientConfig {
             let addresses = token.parse::<ApiToken>()?.addresses.into_iter();
             nodes.extend(addresses.filter_map(|address| format!("https://{address}").parse().ok()));
         }
+
         if context.is_none() && !nodes.is_empty() {
             return Ok(Self {
                 nodes,
@@ -62,6 +63,7 @@ impl ClientConfig {
                 context: None,
             });
         }
+
         let all = Contexts::read()?;
         let stored = all
             .tokens
@@ -110,6 +112,7 @@ impl Contexts {
         let Some(path) = file() else {
             return Ok(Self::default());
         };
+
         let failed =
             |error: String| Failure::other(format!("cannot read {}: {error}", path.display()));
         match std::fs::read(&path) {
@@ -130,6 +133,7 @@ impl Contexts {
         let path = file().ok_or_else(|| {
             Failure::other("cannot save the context: the HOME environment variable is not set")
         })?;
+
         let written = path.parent().map_or(Ok(()), |dir| {
             std::fs::create_dir_all(dir)?;
             let text = format!("{:#}\n", serde_json::json!(self));
@@ -150,6 +154,7 @@ impl Contexts {
                 return Err(missing.hint("list the contexts with `maelctl context ls`"));
             }
         };
+
         let invalid = |error| Failure::other(format!("context {name}: {error}"));
         texts
             .into_iter()

@@ -119,6 +119,7 @@ impl Context {
             let _ = redirect.try_send(String::from_utf8_lossy(bytes).into_owned());
             return Ok(());
         }
+
         let mut stdout = io::stdout().lock();
         match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
             Ok(()) => Ok(()),
@@ -198,6 +199,7 @@ impl Context {
                     .hint("nothing was changed; add --yes to confirm"),
             );
         }
+
         if self.confirm(&format!("{prompt} [y/N] "))? {
             Ok(())
         } else {
@@ -320,6 +322,7 @@ impl Context {
                 failures.push(failure.exit);
             }
         }
+
         match failures[..] {
             [] => Ok(()),
             // If every action failed with the same exit code, exit with that code.
@@ -344,6 +347,7 @@ impl Context {
         for note in &response.notes {
             self.print_status(&format!("note: {note}"));
         }
+
         let mut text = format!("{kind} {} {}", response.name, response.changed);
         if dry_run {
             text.push_str(" (dry run)");

@@ -97,6 +97,7 @@ impl Document {
             Some("yml" | "yaml") => false,
             _ => text.trim_start().starts_with('{'),
         };
+
         let syntax_error = |line: u64, column: u64, message: &str| {
             Failure::other(format!("{name}:{line}:{column}: {message}"))
         };
@@ -121,6 +122,7 @@ impl Document {
                 syntax_error(line, column, &first_line(&error.to_string()))
             })?
         };
+
         let Value::Object(mut object) = value else {
             let message = "invalid definition: expected an object such as {\"image\": \"nginx:1\"}";
             return Err(syntax_error(1, 1, message));
@@ -148,6 +150,7 @@ impl Document {
         for (_, alias) in ALIASES.iter().filter(|(name, _)| *name == path) {
             self.remove(alias);
         }
+
         let field = match path.split_once('.') {
             None => self.0.entry(path).or_insert(Value::Null),
             Some((field, part)) => self.object(field).entry(part).or_insert(Value::Null),
@@ -220,6 +223,7 @@ fn add(list: &mut Value, items: Value, name: MergeKeyFn) {
             vec![single]
         }
     };
+
     let Value::Array(items) = items else { return };
     let is_kept = |old: &Value| {
         items

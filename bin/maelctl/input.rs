@@ -16,6 +16,7 @@ pub(crate) fn read(path: &str, max: usize) -> Result<Vec<u8>, Failure> {
         "-" => Ok(Box::new(io::stdin())),
         path => File::open(path).map(|file| Box::new(file) as _),
     };
+
     let mut bytes = Vec::new();
     input
         .and_then(|input| input.take(max as u64 + 1).read_to_end(&mut bytes))

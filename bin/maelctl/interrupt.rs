@@ -26,6 +26,7 @@ pub(crate) async fn cancel_on_interrupt<T>(
         response = &mut response => return Ok(response),
         () = wait_for_ctrl_c() => {}
     }
+
     context.print_status("stopping the job; press Ctrl-C again to exit immediately");
     let cancellation = async {
         match context.client.end_call().await {
@@ -44,6 +45,7 @@ pub(crate) async fn cancel_on_interrupt<T>(
             }
         }
     };
+
     tokio::select! {
         response = &mut response => Ok(response),
         failure = cancellation => Err(failure),

@@ -43,11 +43,13 @@ fn main() -> ExitCode {
         Ok(false) => {}
         Err(error) => error.exit(),
     }
+
     if let Some(dir) = std::env::var_os(man::OUTPUT_DIR_ENV) {
         let written = man::generate(Cli::command(), dir.as_ref());
         written.unwrap_or_else(|error| clap::Error::from(error).exit());
         return ExitCode::SUCCESS;
     }
+
     let cli = cli::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let format = cli.global.output;
     let runtime = match tokio::runtime::Builder::new_current_thread()
@@ -60,6 +62,7 @@ fn main() -> ExitCode {
             return exit::Failure::other(problem).report(format);
         }
     };
+
     let done = runtime.block_on(async {
         let access = if cli.command.ignores_context() && cli.global.node.is_empty() {
             config::ClientConfig {
@@ -70,11 +73,13 @@ fn main() -> ExitCode {
         } else {
             cli.global.access()?
         };
+
         let context = Context::new(&cli.global, access)?;
         let done = commands::run(cli.command, &context).await;
         context.warn_unreplicated();
         done
     });
+
     // Do not wait for a DNS lookup that still runs in the background.
     runtime.shutdown_background();
     match done {

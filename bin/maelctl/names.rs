@@ -77,10 +77,12 @@ fn fetch_items<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -
         .collect();
     let ClientConfig { nodes, token, .. } =
         ClientConfig::choose(None, &nodes?, token.as_deref()).ok()?;
+
     // Skip completion over ssh: the login is too slow and may prompt for a password.
     if nodes.iter().any(|node| matches!(node, Target::Ssh { .. })) {
         return None;
     }
+
     let client = Client::new(nodes, token.as_deref()).ok()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

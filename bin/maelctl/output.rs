@@ -53,6 +53,7 @@ impl<'a, T> Table<'a, T> {
             });
         let header = self.style.headers.then(|| title.to_owned());
         let cells: Vec<String> = header.into_iter().chain(cells).collect();
+
         let width = |cell: &String| cell.chars().count();
         let widest = cells.iter().map(width).max().unwrap_or(0);
         for (line, cell) in self.lines.iter_mut().zip(&cells) {

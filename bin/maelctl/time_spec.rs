@@ -34,6 +34,7 @@ impl FromStr for TimeSpec {
             text => text.parse().ok(),
         };
         let day = |word| time(text.strip_prefix(word)?);
+
         parse_duration(text)
             .ok()
             .map(Self::Ago)
@@ -62,6 +63,7 @@ impl TimeSpec {
             Self::Today(time) => DateTime::from_parts(today, time),
             Self::Yesterday(time) => DateTime::from_parts(today.yesterday().unwrap_or(today), time),
         };
+
         let millis = zone
             .to_timestamp(local)
             .map_or(i64::MAX, |at| at.as_millisecond());

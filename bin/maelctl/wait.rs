@@ -32,6 +32,7 @@ impl WaitOptions {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
+
         let timed_out = || {
             let text = maelstrom_model::units::format_duration(self.timeout);
             Failure::new(Exit::Timeout, format!("timed out after {text}: {problem}")).hint(hint)

@@ -78,6 +78,7 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<()> {
     let dir = std::env::temp_dir().join(format!("maelstrom-demo-{}", std::process::id()));
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let scratch = ScratchDir(dir);
+
     // Spawn the nodes from this thread: the parent-death signal fires when the spawning thread
     // exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -90,6 +91,7 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<()> {
             _ = signals.end() => Ok(()),
             done = serve(flags, &scratch.0, &mut nodes) => done,
         };
+
         println!("\nStopping the demo nodes and instances, and deleting the demo data.");
         let stopped = stop(&mut nodes, flags, &scratch.0).await;
         done.and(stopped)
@@ -105,12 +107,14 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
             .context("port out of range: the demo nodes would use ports above 65535; use lower ports for --http and --api")?;
         anyhow::Ok(SocketAddr::new(base.ip(), port))
     };
+
     let mut seeds = Vec::new();
     for index in 0..flags.nodes {
         seeds.push(place(flags.api, index)?.to_string());
     }
     let token = maelstrom_daemon::new_token(seeds)?;
     atomic_file::create_new(&dir.join("token"), token.to_string().as_bytes())?;
+
     for index in 0..flags.nodes {
         let name = format!("demo{}", index + 1);
         let http = place(flags.http, index)?;
@@ -127,6 +131,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
             restart_in: None,
         });
     }
+
     for node in nodes.iter_mut() {
         ready(node).await?;
     }
@@ -134,6 +139,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
         std::env::current_exe().context("cannot determine the path of the current executable")?;
     set_up(nodes, &binary).await?;
     tour(nodes, &binary);
+
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for node in nodes.iter_mut() {
@@ -176,6 +182,7 @@ fn start(
     {
         command.env_remove(key);
     }
+
     let token = dir.parent().unwrap_or(dir).join("token");
     command
         .args([
@@ -205,6 +212,7 @@ fn start(
         // Use a separate process group, so that Ctrl-C reaches only the demo process, which then
         // stops the nodes gracefully.
         .process_group(0);
+
     command
         .spawn()
         .with_context(|| format!("cannot start {name}"))
@@ -239,6 +247,7 @@ async fn stop(nodes: &mut [Node], flags: &Demo, dir: &Path) -> anyhow::Result<()
         }
         node.end();
     }
+
     for node in nodes.iter_mut() {
         while node.child.try_wait()?.is_none() {
             tokio::time::sleep(POLL_INTERVAL / 10).await;
@@ -253,6 +262,7 @@ async fn set_up(nodes: &[Node], binary: &Path) -> anyhow::Result<()> {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return Ok(());
     };
+
     let component = json!({"command": [binary, "hello"], "idle": {"freeze": IDLE_FREEZE_AFTER, "stop": IDLE_STOP_AFTER}});
     let web = json!({"component": "hello", "http": {"host": "hello.localhost"}});
     let queue = json!({"component": "hello", "http": {"host": "hello.localhost", "path": "/later", "async": true}});
@@ -268,6 +278,7 @@ async fn set_up(nodes: &[Node], binary: &Path) -> anyhow::Result<()> {
             .await
             .context("cannot create the sample component")?;
     }
+
     let client = last.client()?;
     let replicated = async {
         while client.source("hello").await.is_err() {
@@ -283,6 +294,7 @@ fn tour(nodes: &[Node], binary: &Path) {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return;
     };
+
     let sibling = binary.with_file_name("maelctl");
     // `cargo run` builds only the binary it runs, so `maelctl` may be missing.
     let maelctl = if sibling.exists() {
@@ -296,6 +308,7 @@ fn tour(nodes: &[Node], binary: &Path) {
     } else {
         at(first)
     };
+
     let port = first.http.port();
     let list: Vec<String> = nodes
         .iter()
@@ -314,6 +327,7 @@ fn tour(nodes: &[Node], binary: &Path) {
         nodes.len(),
         list.join("\n")
     );
+
     println!(
         "
 The component `hello` is deployed and scaled to zero. This request starts it:
@@ -344,6 +358,7 @@ Deploy your own application (anything that serves HTTP on $PORT):
   {ctl} comp put files --command \"sh -c 'exec python3 -u -m http.server \\$PORT'\"
   {ctl} es put files --component files --http-host files.localhost"
     );
+
     if nodes.len() > 1 {
         println!(
             "

@@ -19,6 +19,7 @@ pub(crate) fn run() -> ExitCode {
         );
         return ExitCode::FAILURE;
     };
+
     let listener = match TcpListener::bind(("127.0.0.1", port)) {
         Ok(listener) => listener,
         Err(error) => {
@@ -27,6 +28,7 @@ pub(crate) fn run() -> ExitCode {
         }
     };
     println!("hello: listening on port {port}");
+
     let served = Arc::new(AtomicU64::new(0));
     for stream in listener.incoming().flatten() {
         let served = Arc::clone(&served);
@@ -48,6 +50,7 @@ fn serve(stream: TcpStream, served: &AtomicU64) -> Option<()> {
             }
         }
         std::io::copy(&mut stream.by_ref().take(length), &mut std::io::sink()).ok()?;
+
         let count = served.fetch_add(1, Ordering::Relaxed) + 1;
         let instance =
             std::env::var("MAELSTROM_INSTANCE_ID").unwrap_or_else(|_| "no instance".to_owned());

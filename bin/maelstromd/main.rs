@@ -47,17 +47,20 @@ fn main() -> ExitCode {
         // Act as a job's supervisor, in place of the standalone binary.
         return maelstrom_supervisor::run(std::env::args_os().skip(1));
     }
+
     // Descriptors inherited from a start script (`flock`, `exec 7<file`) must not leak to instances.
     close_fds::set_fds_cloexec(3, &[]);
     clap_complete::CompleteEnv::with_factory(Cli::command)
         .var(COMPLETE_ENV_VAR)
         .completer("maelstromd")
         .complete();
+
     if let Some(dir) = std::env::var_os(man::OUTPUT_DIR_ENV) {
         let written = man::generate(Cli::command(), dir.as_ref());
         written.unwrap_or_else(|error| clap::Error::from(error).exit());
         return ExitCode::SUCCESS;
     }
+
     let cli = Cli::parse();
     let result = match cli.command {
         Command::Hello => return hello::run(),
@@ -73,12 +76,14 @@ fn main() -> ExitCode {
             if serve.end_with_parent {
                 end_with_parent();
             }
+
             // Without this thread, an idle node keeps its freed memory. It is not enabled at build
             // time, because this binary must be single-threaded when it acts as a supervisor.
             #[cfg(feature = "jemalloc")]
             if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
                 eprintln!("warning: cannot start jemalloc's background thread: {error}");
             }
+
             let done = if serve.check {
                 maelstrom_daemon::check(&config)
             } else {
@@ -100,6 +105,7 @@ fn main() -> ExitCode {
         Command::Token(flags) => token(&flags),
         Command::Join(flags) => join(&flags),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -159,6 +165,7 @@ Next steps:
         );
         return Ok(());
     }
+
     if url.contains(':') && !file.exists() {
         anyhow::bail!(
             "backup file not found; to restore from an off-site backup repository, pass its recovery file with --key-file"
@@ -186,6 +193,7 @@ fn join(flags: &cli::Join) -> anyhow::Result<()> {
     std::io::stdin()
         .read_line(&mut line)
         .context("cannot read the join token")?;
+
     if maelstrom_daemon::join(&flags.data_dir, &line.parse()?, &flags.seeds)? {
         println!("the node has joined the cluster; list the nodes with `maelctl node ls`")
     } else {
@@ -203,6 +211,7 @@ fn token(flags: &cli::Token) -> anyhow::Result<()> {
         println!("{}", maelstrom_daemon::new_token(flags.seeds.clone())?);
         return Ok(());
     }
+
     let mut token = match maelstrom_daemon::token(&flags.data_dir, flags.life, flags.once) {
         Err(DaemonError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             anyhow::bail!(
@@ -213,6 +222,7 @@ fn token(flags: &cli::Token) -> anyhow::Result<()> {
         }
         token => token?,
     };
+
     if !flags.seeds.is_empty() {
         token.seeds.clone_from(&flags.seeds);
     }

@@ -47,6 +47,7 @@ pub(super) fn command() -> Command {
     let styles = command.get_styles();
     let header = styles.get_header();
     let literal = styles.get_literal();
+
     let mut page = "{about}\n\n{usage-heading} ".to_owned();
     page += "maelctl [--context NAME | --node URL] [-o FORMAT] COMMAND\n\n";
     for (heading, names) in GROUPS {
@@ -59,6 +60,7 @@ pub(super) fn command() -> Command {
         page.push('\n');
     }
     page += "Run `maelctl COMMAND -h` for a summary, or `--help` for all options.";
+
     command.help_template(page)
 }
 
@@ -75,6 +77,7 @@ fn with_short_help(mut command: Command, path: &str) -> Command {
             .collect();
         command = command.before_help(first).before_long_help(examples);
     }
+
     let common = COMMON_FLAGS.iter().find(|(name, _)| *name == path);
     let shorten = |arg: Arg| {
         let is_rare = match (common, arg.get_long()) {
@@ -90,6 +93,7 @@ fn with_short_help(mut command: Command, path: &str) -> Command {
             .long_help(help)
             .hide_short_help(is_rare)
     };
+
     command
         .help_template(TEMPLATE)
         .mut_args(shorten)

@@ -89,12 +89,14 @@ fn replacement(root: &Command, words: &[&str], unknown: &str) -> Option<String> 
     let prefix = group.map_or_else(String::new, |group| format!("{} ", group.get_name()));
     let is_file = unknown == "-" || unknown.contains(['.', '/']);
     let has_name = rest.get(1).is_some_and(|word| !word.starts_with('-'));
+
     // The word with the one before it, and with the one after it.
     let pairs = [
         format!("{prefix}{}", if is_file { "FILE" } else { unknown }),
         rest[..rest.len().min(2)].join(" "),
         format!("{unknown}{}", if has_name { " NAME" } else { "" }),
     ];
+
     SYNONYMS.iter().find_map(|&(synonyms, command)| {
         let is_pair = |pair: &String| pair.contains(' ') && synonyms.contains(&pair.as_str());
         if pairs.iter().any(is_pair) {

@@ -125,6 +125,7 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
         _ => args.url,
     };
     let format = args.format.unwrap_or_else(|| AlertFormat::of(&url));
+
     // An unnamed receiver must not overwrite an existing one.
     let (name, expect) = match args.name {
         Some(name) => (name, VersionPrecondition::Any),
@@ -136,6 +137,7 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
         Failure::usage(format!("the alert name {problem}"))
             .hint("specify the alert name before the URL: `maelctl alert put NAME URL`")
     })?;
+
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let spec = AlertSpec {
         url,
@@ -145,6 +147,7 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
         quiet_ms: args.quiet.map(millis),
     };
     let response = context.client.put_alert(&name, &spec, &expect).await;
+
     if matches!(&response, Err(ClientError::Api(error)) if error.code == ErrorCode::Conflict) {
         return Err(
             Failure::new(Exit::Conflict, format!("alert {name} already exists")).hint(format!(
@@ -152,6 +155,7 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
             )),
         );
     }
+
     let response = response.map(|mut response| {
         response.notes.push(format!(
             "using the `{format}` format; run `maelctl alert test {name}` to send a test notification"
@@ -168,6 +172,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
         let failed = alert.error.as_ref().zip(alert.failed_at.as_ref());
         optional(failed.map(|(error, at)| format!("{}: {error}", ago(at))))
     };
+
     let table = context
         .table(&list.items, |alert| &alert.name)
         .column("NAME", |alert| &alert.name)

@@ -108,12 +108,14 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     let (file, is_new) = read_or_create(&args.recovery_file, &args.url).map_err(|error| {
         Failure::other(format!("cannot use {path} as a recovery file: {error}"))
     })?;
+
     let spec = OffsiteSpec {
         url: args.url,
         password: file.password,
         cfg: args.cfg,
     };
     let result = context.client.put_offsite(&spec).await;
+
     // After any other error, a repository may exist that only this password opens.
     let is_rejected = matches!(&result, Err(ClientError::Unreachable { .. }))
         || matches!(&result, Err(ClientError::Api(error)) if error.code.status().is_client_error());
@@ -121,6 +123,7 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
         let _ = fs::remove_file(&args.recovery_file);
     }
     let view = result?;
+
     if file.url != spec.url {
         context.print_status(&format!(
             "warning: recovery file {path} names a different backup repository; set its `url` field \
@@ -140,6 +143,7 @@ fn read_or_create(path: &Path, url: &str) -> io::Result<(RecoveryFile, bool)> {
     if path.try_exists()? {
         return Ok((serde_json::from_slice(&fs::read(path)?)?, false));
     }
+
     let mut password = [0; 32];
     SystemRandom::new()
         .fill(&mut password)
@@ -148,6 +152,7 @@ fn read_or_create(path: &Path, url: &str) -> io::Result<(RecoveryFile, bool)> {
         url: url.to_owned(),
         password: hex::encode(password),
     };
+
     let text = serde_json::to_string_pretty(&file)? + "\n";
     atomic_file::create_new(path, text.as_bytes())?;
     Ok((file, true))
@@ -163,6 +168,7 @@ async fn show(context: &Context) -> Result<(), Failure> {
         let error = task.error.as_ref().map(|error| format!("; error: {error}"));
         format!("{}{}", age.as_deref().unwrap_or("never"), optional(error))
     };
+
     let mut details = DetailView::default();
     details
         .field("repository", &view.url)

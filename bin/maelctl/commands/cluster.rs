@@ -74,6 +74,7 @@ async fn rotate(spec: &RotationSpec, context: &Context) -> Result<(), Failure> {
             view = context.client.rotation().await?;
         }
     }
+
     context.print_status(
         "note: existing backups still use the old cluster key; take a new backup. Anyone with the \
          old key can impersonate the cluster to clients that use existing API tokens; revoke and \
@@ -100,6 +101,7 @@ pub(super) fn describe_rotation(view: &RotationView, context: &Context) -> Strin
             context.until(deadline)
         ),
     };
+
     if !view.exposed.is_empty() {
         text.push_str(
             "\n\nAnyone with an old backup or data directory can still read the following \

@@ -30,6 +30,7 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let shell = shells
         .completer(&args.shell)
         .ok_or_else(|| Failure::usage("completions are not supported for this shell"))?;
+
     let mut script = Vec::new();
     shell
         .write_registration(

@@ -97,9 +97,11 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
                     "a context requires a node URL, or an API token in the MAEL_TOKEN environment variable",
                 ));
             }
+
             let ClientConfig { nodes, .. } =
                 ClientConfig::choose(None, &nodes, context.token.as_deref())?;
             check(&nodes, context).await?;
+
             all.tokens.remove(&name);
             all.tokens
                 .extend(context.token.clone().map(|token| (name.clone(), token)));
@@ -128,6 +130,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
             (name, "removed".to_owned())
         }
     };
+
     all.write()?;
     context.show(
         &serde_json::json!({"name": name}),
@@ -148,6 +151,7 @@ async fn check(nodes: &[Target], context: &Context) -> Result<(), Failure> {
                 .map(Failure::from),
         );
     }
+
     let last = (failures.len() == nodes.len())
         .then(|| failures.pop())
         .flatten();

@@ -94,6 +94,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     };
     let failed = |error: io::Error| Failure::other(format!("copy failed: {error}"));
     let (reader, writer) = io::pipe().map_err(failed)?;
+
     let mut from = remote(&source);
     let mut to = remote(&destination);
     for (name, _) in from.iter_mut().chain(&mut to) {
@@ -150,10 +151,13 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             ));
         }
     };
+
     let local = match local {
         Some(task) => task.await.unwrap_or_else(|error| Err(error.into())),
         None => Ok(()),
     };
+
+    // A broken pipe only follows from the remote failure, so it is not reported as the cause.
     match (code?, local) {
         (0, local) => local.map_err(failed),
         (_, Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(error)),

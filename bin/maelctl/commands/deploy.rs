@@ -155,11 +155,13 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     let Some(source) = source::select(&mut args, context)? else {
         return Ok(());
     };
+
     let mut notes = Notes::default();
     let (mut files, mut project) = args.load(&source, &mut notes, context).await?;
     if let Some(services) = &args.pull {
         request_pulls(&mut project.spec, services)?;
     }
+
     let builds = if args.dry_run {
         args.build
     } else {
@@ -168,6 +170,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     let tls_servers = project.former_tls_servers.clone();
     let new_routes = project.new_routes.clone();
     let mut artifacts = LocalArtifacts::new(project, builds, context).await?;
+
     let query = ReleaseQuery {
         dry_run: true,
         prune: args.prune,
@@ -190,11 +193,13 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         release::abort(&files.name, open, true, args.waiting.time, context).await?;
         plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
     }
+
     let outside = consent::outside(&plan);
     if args.dry_run {
         artifacts.permissions.extend(outside);
         return show_dry_run(&plan, &artifacts, context);
     }
+
     let obtained = consent::obtain(&outside, &mut files.consent, context).await;
     // A warning may show that what needs consent is a typo.
     obtained.inspect_err(|_| context.warn_all(&plan.warnings))?;
@@ -211,6 +216,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         release::unchanged(&plan, context).await?;
         return routes::check_redirects(&tls_servers, &artifacts.spec, context).await;
     }
+
     let query = ReleaseQuery {
         dry_run: false,
         on_conflict: args.on_conflict,
@@ -225,6 +231,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     if !is_changed {
         return release::unchanged(&plan, context).await;
     }
+
     let time = (!args.waiting.detach).then_some(args.waiting.time);
     release::begun(&plan, &started, time, context).await?;
     if !args.waiting.detach {
@@ -283,16 +290,19 @@ impl DeployArgs {
             Ok(Some(deployed)) if !files.sets_failover() => deployed.failover_flag.clone(),
             _ => None,
         });
+
         if files.is_generated && self.env_files.is_empty() && files.dir.join(".env").is_file() {
             notes.print("note: the application gets no variables from .env unless you add `--env-file .env`", context);
         }
         if source.installs_dependencies {
             notes.print("note: dependencies are installed with the local Docker daemon; add --no-install if the code already includes them", context);
         }
+
         files.consent = Consent {
             rules: with_environment(self.allow.clone())?,
             granted: consent::granted(&files.dir),
         };
+
         let translate = |files: &mut ComposeFiles, notes: &mut Notes| {
             let project = files.translate(!self.no_build, &diagnostics);
             notes.report(project, &diagnostics, context)
@@ -305,6 +315,7 @@ impl DeployArgs {
         if files.is_generated && self.env_files.is_empty() && !required.is_empty() {
             return Err(source::missing_env_file(&required));
         }
+
         if self.dry_run {
             self.warn_if_incomplete(&project, &files.consent, context);
         } else {
@@ -332,10 +343,12 @@ impl DeployArgs {
                 ));
             }
         }
+
         project.spec.preview_ttl_seconds = files.preview.is_some().then_some(self.ttl.as_secs());
         let environment = &source.options.environment;
         let inputs = check_inputs(&project.spec, required, environment, &diagnostics);
         project.spec.inputs = report_diagnostics(inputs, &diagnostics, context)?;
+
         let is_one_off = source.options.one_off.is_some();
         if let Some(file) = seeds::attach(&files.name, &mut project, is_one_off, context).await?
             && !self.dry_run
@@ -380,6 +393,7 @@ fn request_pulls(spec: &mut ProjectSpec, services: &[String]) -> Result<(), Fail
         };
         images.push(found.definition["image"].clone());
     }
+
     for component in spec.components.values_mut() {
         if images.is_empty() || images.contains(&component.definition["image"]) {
             component.pull = Some(true);
@@ -422,6 +436,7 @@ fn show_dry_run(
             .iter()
             .map(|permission| format!("  ! {permission}")),
     );
+
     let mut value = serde_json::json!(plan);
     value["permissions"] = serde_json::json!(artifacts.permissions);
     context.show(&value, &plan.name, lines.join("\n"))?;

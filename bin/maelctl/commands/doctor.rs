@@ -51,6 +51,7 @@ async fn diagnose(context: &Context) -> Result<(), Failure> {
         .column("SUBJECT", |check| &check.subject)
         .column("STATE", |check| &check.state)
         .column("DETAIL", |check| &check.detail);
+
     let mut remedies = BTreeMap::<_, Vec<_>>::new();
     for check in &diagnosis.checks {
         if let Some(remedy) = &check.remedy {
@@ -60,6 +61,7 @@ async fn diagnose(context: &Context) -> Result<(), Failure> {
                 .push(name(check));
         }
     }
+
     let verdict = diagnosis.verdict.known().unwrap_or_default();
     let summary = match verdict {
         Verdict::Healthy => "All checks passed.",

@@ -59,6 +59,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
                 .hint("use -o json, which prints one object per line"),
         );
     }
+
     let (since, until) = time_spec::range(args.since, args.until, context.now)?;
     let default_tail = since.is_none().then_some(DEFAULT_TAIL);
     let query = EventQuery {
@@ -71,6 +72,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         follow: args.follow,
     };
     let mut events = context.client.events(&query).await?;
+
     if !args.follow {
         let mut list = List::new(Vec::new());
         while let Some(event) = events.next().await? {
@@ -79,6 +81,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
                 _ => list.items.push(event),
             }
         }
+
         let table = context
             .table(&list.items, |event| &event.subject)
             .column("AGE", |event| context.ago(&event.at))
@@ -89,6 +92,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             .column("MESSAGE", describe_event);
         return context.list(&list, &table, "no events");
     }
+
     while let Some(event) = events.next().await? {
         context.stream(&event, sanitized(&event.subject), line(&event))?;
     }

@@ -109,6 +109,7 @@ pub(super) async fn attach(
         );
         has_terminal = false;
     }
+
     exec.terminal = has_terminal.then(terminal::size);
     exec.term = has_terminal.then(|| std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned()));
     session(name, exec, has_input.then(io::stdin), io::stdout(), context).await
@@ -127,6 +128,7 @@ pub(super) async fn session(
     // Read the size again after subscribing, so that no resize is missed.
     let resized = listen(SignalKind::window_change())?;
     exec.terminal = has_terminal.then(terminal::size);
+
     let (receive, mut send) = tokio::io::split(context.client.exec(name, &exec).await?);
     let mut frames = FrameReader(receive, BytesMut::new());
     match frames.next(START_TIMEOUT + SESSION_IDLE_TIMEOUT).await {
@@ -144,12 +146,15 @@ pub(super) async fn session(
         () = send_input(&mut send, input, resized, &window, raw_mode.is_some()) => (Some(SIGHUP_EXIT_CODE), false),
         code = signalled => (Some(code), false),
     };
+
     if !is_orderly && has_terminal && context.terminal {
         // Bypass the stdout lock, which another thread may hold.
         let _ = rustix::io::write(io::stdout(), RESET);
     }
     drop(raw_mode);
     let code = code.ok_or_else(|| disconnected_error(name))?;
+
+    // Wait for the node to clean up, after which it closes the connection.
     let cleaned_up = async {
         let _ = send.shutdown().await;
         while frames.next(CLEANUP_TIMEOUT).await.is_some() {}
@@ -213,6 +218,7 @@ async fn print_output(
             window.add_permits(usize::from(frame == Frame::InputAck));
             continue;
         };
+
         match written {
             Ok(Ok(())) => {}
             Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {

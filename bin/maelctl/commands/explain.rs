@@ -48,6 +48,7 @@ async fn error(id: &str, context: &Context) -> Result<(), Failure> {
             context.print_status(&line.text);
         }
     }
+
     Err(Failure::new(
         Exit::NotFound,
         format!("error ID {id} not found in the logs"),
@@ -72,6 +73,7 @@ async fn component(name: &str, context: &Context) -> Result<(), Failure> {
         let text = format!("{} (WebSocket and Server-Sent Events)", plan.connections);
         details.field("connections", text);
     }
+
     let table = context
         .table(&plan.nodes, |node| &node.node)
         .column("NODE", |node| &node.node)

@@ -24,11 +24,13 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .collect();
         return context.data(lines.as_bytes());
     }
+
     if let [first, name @ ..] = args.topic.as_slice()
         && first == "runbook"
     {
         return runbook::run(&name.join("-"), context);
     }
+
     // clap reports both the help and an unknown topic as an error.
     let topic = args.topic.iter().map(String::as_str);
     match cli::parse(["maelctl"].into_iter().chain(topic).chain(["--help"])) {

@@ -81,6 +81,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             args.path
         )));
     }
+
     let body = args.data.as_deref().map(data).transpose()?;
     let at = match args.at {
         Some(at) => Some(Wall::parse(&at).ok_or_else(|| {
@@ -103,6 +104,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         timeout: args.timeout,
         arguments: None,
     };
+
     if args.is_async || at.is_some() {
         let queued = context
             .client
@@ -111,6 +113,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         let text = format!("message {} sent to queue {}", queued.id, queued.queue);
         return context.show(&queued, &queued.id, text);
     }
+
     let response = context.client.invoke(&args.name, &event).await?;
     let status = response.status;
     let timing = response.timing;
@@ -127,6 +130,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             context.data(b"\n")?;
         }
     }
+
     if args.show_timing {
         context.print_status(&shown(&timing));
     }
@@ -172,6 +176,7 @@ async fn structured(mut response: InvokeResponse, context: &Context) -> Result<(
             return Err(Failure::other(problem).hint(hint));
         }
     }
+
     let headers = response.headers;
     let mut shown = serde_json::Map::new();
     for name in headers.keys() {
@@ -182,6 +187,7 @@ async fn structured(mut response: InvokeResponse, context: &Context) -> Result<(
             .collect();
         shown.insert(name.to_string(), values.join(", ").into());
     }
+
     let value = serde_json::json!({
         "api_version": maelstrom_admin::api::API_VERSION,
         "status": response.status.as_u16(),

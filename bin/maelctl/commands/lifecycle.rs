@@ -142,6 +142,7 @@ impl Wait {
                 }
                 state => state?,
             };
+
             let is_watched = matches!(&self.settled, Some((at, _)) if at.elapsed() >= period);
             Ok(state.filter(|_| is_watched || !self.has_new_instances()))
         });
@@ -196,6 +197,7 @@ impl Wait {
         if rollout.failures > 0 && !std::mem::replace(&mut self.has_reported_failure, true) {
             context.print_status(&format!("{name}: failing to start: {problem}"));
         }
+
         let wanted = min.max(1);
         if ready < wanted {
             self.short_polls += 1;
@@ -244,6 +246,7 @@ fn settled(request: Request, component: &ComponentView, rollout: &RolloutView) -
         && definition["instances"]["global"] != true;
     let is_kept = kind == "worker" && definition["instances"]["min"] != 0;
     let must_run = request != Request::Scale && (kind == "service" || is_kept || component.asleep);
+
     Some(match ready {
         _ if kind == "job" => "job".to_owned(),
         _ if is_undone || is_too_many || rollout.old > 0 || ready < min => return None,

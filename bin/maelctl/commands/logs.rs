@@ -113,6 +113,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         .selection
         .components(&Scope::gather(context).await?, context)
         .await?;
+
     let query = LogQuery {
         components: Some(components.join(",")),
         since,
@@ -141,6 +142,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             Some(ended) = streams.next() => return ended,
             _ = ticks.tick(), if !components.is_empty() => {}
         }
+
         // The streams report it if the node is gone.
         let Ok(scope) = Scope::gather(context).await else {
             continue;
@@ -177,6 +179,7 @@ async fn print(query: LogQuery, args: &Args, context: &Context) -> Result<(), Fa
             context.print_status(&line.text);
             continue;
         }
+
         is_empty = false;
         let text = text(&line, args.raw, args.timestamps, context);
         context.stream(&line, &text, &text)?;
@@ -189,6 +192,7 @@ async fn print(query: LogQuery, args: &Args, context: &Context) -> Result<(), Fa
         let names: Vec<_> = names.split_terminator(',').collect();
         context.print_status(&no_lines_message(&names, args.access));
     }
+
     if partial {
         Err(Failure::silent(Exit::Partial))
     } else {
@@ -225,6 +229,7 @@ fn text(line: &LogLine, raw: bool, timestamps: bool, context: &Context) -> Strin
     } else {
         String::new()
     };
+
     if raw || line.stream == "access" {
         return format!("{at}{text}");
     }

@@ -53,6 +53,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     let (local, port) = args.ports;
     // Fail early on an unknown component.
     context.client.component(&name).await?;
+
     let failed = |error| {
         let message = format!("cannot listen on 127.0.0.1:{local}: {error}");
         let hint = format!("to use any free port, run `maelctl port-forward {name} :{port}`");
@@ -63,6 +64,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         .map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     context.print(format!("forwarding {address} to {name}:{port}"))?;
+
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {

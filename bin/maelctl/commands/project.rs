@@ -211,6 +211,7 @@ async fn recovery_points(view: &ProjectView, context: &Context) -> Vec<Vec<Snaps
                 .push(snapshot);
         }
     }
+
     let mut points: Vec<_> = points.into_values().collect();
     points.sort_by(|a, b| b[0].taken.cmp(&a[0].taken));
     points.truncate(RECOVERY_POINTS_SHOWN);
@@ -235,6 +236,7 @@ fn recovery_table<'a>(
 
 async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let releases = context.client.releases(&view.name).await?.items;
+
     let urls = url_lines(view, context)
         .await
         .trim()
@@ -250,6 +252,7 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
             .collect::<Vec<_>>()
             .join("\n")
     };
+
     let undo = if view.undo { " (rollback)" } else { "" };
     let last_use = view.last_used_by.as_ref().zip(view.last_used_at.as_ref());
     let sleeps = match &view.sleeps_at {
@@ -260,6 +263,7 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         }
         None => String::new(),
     };
+
     let mut details = DetailView::default();
     details
         .field("name", &view.name)
@@ -291,6 +295,7 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         .field("url", urls)
         .field("services", lines(&view.components))
         .field("sources", lines(&other_sources));
+
     let mut value = serde_json::json!(view);
     value["releases"] = serde_json::json!(releases);
     let mut text = format!("{details}\n\n{}", history(&releases, context));
@@ -316,6 +321,7 @@ pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<()
         ..ReleaseQuery::default()
     };
     let mut plan = context.client.release(name, None, &query).await?;
+
     if let Some(shown) = &args.shown
         && shown != plan.release.as_ref().unwrap_or(&plan.base)
     {
@@ -323,6 +329,7 @@ pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<()
         let hint = "nothing was changed; look at its releases, and then roll back again";
         return Err(Failure::new(Exit::Conflict, text).hint(hint));
     }
+
     if let Some(open) = &plan.release {
         let prompt = format!("A release of {name} is in progress. Cancel it and roll back?");
         context.require_confirmation(&prompt, yes)?;
@@ -335,6 +342,7 @@ pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<()
         // A release of its own returns to the new image if the old one refuses the files.
         plan = context.client.release(name, None, &query).await?;
     }
+
     let query = ReleaseQuery {
         dry_run: false,
         base: Some(plan.base.clone()),
@@ -364,12 +372,15 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
             format!("preview environment {name} removed; its volumes are being deleted"),
         );
     }
+
     let components: Vec<_> = view.components.into_keys().collect();
     let prompt = format!(
         "Remove project {name} and its components ({})?",
         components.join(", ")
     );
     context.require_confirmation(&prompt, yes)?;
+
+    // The volumes are kept. Find those that no other component uses, to say how to delete them.
     let volumes = context.client.volumes().await?;
     context.warn_missing(&volumes.missing_nodes);
     let others: Vec<_> = context
@@ -391,6 +402,7 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
         .map(|volume| volume.name)
         .collect();
     let volumes = distinct.into_iter().collect::<Vec<_>>().join(" ");
+
     let view = context.client.remove_project(name).await?;
     if !volumes.is_empty() {
         context.print_status(&format!(

@@ -70,6 +70,7 @@ pub(super) fn confirm_plan(
     if plan.changes.is_empty() {
         return Ok(false);
     }
+
     let text = plan_text(plan, Detail::Summary);
     match context.format {
         Format::Table | Format::Wide => context.print(text)?,
@@ -147,6 +148,7 @@ pub(super) async fn follow(
     let problem = format!("the release of {name} is still in progress");
     let mut is_lost = false;
     let mut watched = None;
+
     let view = time.until(&problem, &hint, async || {
         let view = match context.client.project(name).await {
             Err(error @ ClientError::Api(_)) => return Err(error.into()),
@@ -163,6 +165,7 @@ pub(super) async fn follow(
             Ok(view) => view,
         };
         is_lost = false;
+
         if view.release != release {
             let text = format!(
                 "this release was superseded by release {} of project {name}",
@@ -172,6 +175,7 @@ pub(super) async fn follow(
                 "run `maelctl deploy --dry-run` to compare your Compose files with the deployed project",
             ));
         }
+
         for line in progress.update(&view) {
             context.print_status(&line);
         }
@@ -183,6 +187,7 @@ pub(super) async fn follow(
             // The release retries or reports a failure.
             let _ = operation::follow(context, running.clone()).await;
         }
+
         if matches!(view.state.known(), Some(ReleaseState::Done | ReleaseState::Failed)) {
             for (component, reason) in &view.kept {
                 context.print_status(&format!("not rolled back: {component}: {reason}"));
@@ -200,12 +205,14 @@ async fn warn_about_queues(view: &ProjectView, context: &Context) {
     if !view.sources.values().any(|source| source == "a queue") {
         return;
     }
+
     let sources = match context.client.sources().await {
         Ok(sources) => sources,
         Err(error) => {
             return context.print_status(&format!("warning: cannot check queue status: {error}"));
         }
     };
+
     for source in sources.items {
         let name = &source.name;
         if source.kind != "sqs" || !source.enabled || !view.sources.contains_key(name) {
@@ -229,6 +236,7 @@ async fn await_certificates(view: &ProjectView, context: &Context) {
     if hosts.is_empty() {
         return;
     }
+
     let mut missing = Vec::new();
     for second in 0..CERTIFICATE_WAIT_SECONDS {
         missing = match context.client.certificates().await {
@@ -244,6 +252,7 @@ async fn await_certificates(view: &ProjectView, context: &Context) {
                 && (certificate.expires_at.is_none()
                     || certificate.state == CertificateState::Expired)
         });
+
         match missing
             .iter()
             .find(|certificate| certificate.state == CertificateState::Ordering)
@@ -257,6 +266,7 @@ async fn await_certificates(view: &ProjectView, context: &Context) {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+
     for certificate in missing {
         let reason = certificate
             .error
@@ -280,6 +290,7 @@ pub(super) async fn url_lines(view: &ProjectView, context: &Context) -> String {
         let own = nodes.items.into_iter().find(|node| node.own)?;
         Some(own.address.rsplit_once(':')?.1.to_owned()).filter(|port| port != "80")
     });
+
     let with_port = |url: &String| match (
         url.strip_prefix("http://")
             .and_then(|rest| rest.split_once('/')),
@@ -301,6 +312,7 @@ pub(super) async fn url_lines(view: &ProjectView, context: &Context) -> String {
 pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let ProjectView { name, number, .. } = view;
     print_expiry(view, context);
+
     if view.state == ReleaseState::Done {
         print_restore_advice(view, context);
         context.warn_all(&view.warnings);
@@ -321,6 +333,7 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
             ),
         );
     }
+
     let mut hint = "check `maelctl events` for details".to_owned();
     if let Some(component) = &view.failed {
         // The outcome matters more than an error from fetching its logs.
@@ -335,6 +348,7 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
             format!("for more output, run `maelctl logs {component}`")
         };
     }
+
     let outcome = if view.halted {
         "failed and was left in place"
     } else {
@@ -362,6 +376,7 @@ fn with_next_steps(mut text: String, view: &ProjectView) -> String {
             "\nwhat was stopped before the release is still stopped; start it with `maelctl start {name}`"
         );
     }
+
     if !view.halted && !view.undo {
         return with_restore_advice(text, &view.restore_commands);
     }
@@ -407,6 +422,7 @@ async fn failure_log(
         .map(|list| list.items)
         .unwrap_or_default();
     serving.retain(|instance| instance.state == InstanceState::Ready);
+
     let query = LogQuery {
         tail: Some(SEARCHED_LOG_LINES),
         ..LogQuery::default()
@@ -420,6 +436,7 @@ async fn failure_log(
             lines.push(line);
         }
     }
+
     // Each restart repeats the same output.
     let last = lines.iter().rfind(|line| line.stream != "system");
     if let Some(instance) = last.map(|line| line.instance.clone()) {

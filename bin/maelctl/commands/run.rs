@@ -108,6 +108,7 @@ async fn start(mut args: Args, context: &Context) -> Result<u8, Failure> {
         }
         Err(_) => false,
     };
+
     let files = local_project(context)?;
     if is_undeployed
         && let Some(files) = &files
@@ -139,10 +140,12 @@ async fn start(mut args: Args, context: &Context) -> Result<u8, Failure> {
         let problem = "--data applies only to a job that runs as it is defined";
         return Err(Failure::usage(problem).hint("use standard input"));
     }
+
     // An event has its whole body before the job starts, which an open pipe would delay.
     if is_job && !is_changed && (args.data.is_some() || !input::is_redirected()) {
         return job(args, context).await;
     }
+
     if is_job && project.is_none() && args.entrypoint.is_none() && !args.arguments.is_empty() {
         let command = serde_json::from_value::<Vec<String>>(definition["command"].clone());
         let problem = || Failure::usage("cannot append arguments to the command of an image here");
@@ -219,6 +222,7 @@ async fn job(args: Args, context: &Context) -> Result<u8, Failure> {
         timeout: None,
         arguments: Some(args.arguments),
     };
+
     let run = print_outputs(&args.name, &event, context);
     let interrupt_message = format!("job {} was not started", args.name);
     interrupt::cancel_on_interrupt(run, &interrupt_message, context).await?
@@ -236,6 +240,7 @@ async fn print_outputs(
         Err(ClientError::Protocol { .. }) => None,
         Err(error) => return Err(error.into()),
     };
+
     let mut received = BytesMut::new();
     // Both an error and EOF without an exit code mean the connection was lost.
     while let Some(outputs) = &mut outputs
@@ -256,6 +261,7 @@ async fn print_outputs(
             }
         }
     }
+
     let hint = format!("check the job's output with `maelctl logs {name}`");
     context.print_status(&format!(
         "the connection to job {name} was lost; waiting for its exit code ({hint})"

@@ -85,6 +85,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let instances = context.client.instances(name.parse().ok().as_ref()).await?;
             ending.extend(instances.items);
         }
+
         let response = patch(name, changes, false, context).await?;
         if !is_to_zero && context.client.component(name).await?.stopped {
             context.client.set_stopped(name, false).await?;

@@ -41,6 +41,7 @@ struct Status<'a> {
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let overview = context.client.overview().await?;
+
     let columns = if context.terminal {
         terminal::size().columns.into()
     } else {
@@ -49,6 +50,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let screen = Screen::new(&overview, context.style, columns);
     let health = &overview.health;
     let problems = &screen.problems;
+
     if context.format == Format::Name {
         problems
             .iter()
@@ -71,6 +73,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         };
         context.show(&status, "", lines.join("\n"))?;
     }
+
     let mut at_risk = overview.volumes.clone();
     at_risk.retain(|_, is_backed_up| !*is_backed_up);
     if !at_risk.is_empty() && !context.format.is_for_scripts() {

@@ -49,12 +49,14 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
     let targets = targets::sorted(targets, |target, other| other.depends_on(target));
 
     check_no_release(&scope, &named)?;
+
     // A wrong name changes nothing.
     for target in &targets {
         if scope.project_of(&target.name).is_none() && target.name.parse::<InstanceId>().is_err() {
             context.client.component(&target.name).await?;
         }
     }
+
     args.services
         .confirm("Stop", &scope, args.confirm.yes, context)?;
 
@@ -71,6 +73,7 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
             request_stop(&target.name, context).await
         };
         let response = stop_in_order.await;
+
         let is_fatal = response
             .as_ref()
             .is_err_and(|failure| failure.exit == Exit::Unreachable);

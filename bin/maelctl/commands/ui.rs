@@ -97,6 +97,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         .role
         .and_then(|role| role.known());
     let may_act = !args.read_only && role.is_some_and(|role| role.includes(Role::Deploy));
+
     let port = args.port.unwrap_or(0);
     let failed = |error| {
         let message = format!("cannot listen on 127.0.0.1:{port}: {error}");
@@ -106,12 +107,14 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         .await
         .map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
+
     let read_key = random_key()?;
     let action_key = may_act.then(random_key).transpose()?;
     let ticket = random_key()?;
     let url = |key: &str| format!("http://{address}/{key}/#{}", args.path);
     context.print(url(action_key.as_ref().unwrap_or(&read_key)))?;
     let is_opened = !args.no_open && open_browser(&url(&ticket));
+
     context.print_status(match (is_opened, may_act) {
         (true, true) => {
             "opening a read-only tab; to start, stop, restart or roll back, paste this URL into \
@@ -120,12 +123,14 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         (true, false) => "opening this URL in your browser; press Ctrl-C to stop the dashboard",
         (false, _) => "open this URL in a browser; press Ctrl-C to stop the dashboard",
     });
+
     let proxy = Rc::new(DashboardProxy {
         client: context.client.clone(),
         read_key,
         action_key,
         ticket: RefCell::new(is_opened.then_some(ticket)),
     });
+
     let mut connections = JoinSet::new();
     let accept = async {
         loop {
@@ -138,6 +143,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
         }
     };
+
     // The commands that actions run are not `Send`, and they replace the default handler of Ctrl-C.
     let tasks = LocalSet::new();
     tokio::select! {
@@ -163,6 +169,7 @@ fn open_browser(url: &str) -> bool {
         None if has_screen => "xdg-open".into(),
         None => return false,
     };
+
     let mut command = tokio::process::Command::new(program);
     // A separate process group lets the browser survive Ctrl-C.
     command.arg(url).process_group(0).stdin(Stdio::null());
@@ -183,6 +190,7 @@ async fn serve(proxy: Rc<DashboardProxy>, stream: TcpStream) {
             )
         }
     });
+
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT);
@@ -222,12 +230,14 @@ impl DashboardProxy {
             .map_or("", |it| it.as_str())
             .trim_start_matches('/');
         let (key, target) = target.split_at(target.find('/').unwrap_or(target.len()));
+
         if self.redeem_ticket(key) {
             return Ok(redirect(&self.read_key));
         }
         let Some(access) = self.access(key) else {
             return denied("invalid dashboard access key; open the URL printed by `maelctl ui`");
         };
+
         match (request.method(), target) {
             (_, "") => Ok(redirect(key)),
             (&Method::GET, "/actions") => Ok(json_response(&access)),

@@ -17,6 +17,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         text.push_str(&format!("\nnode {} {}", node.node, node.version));
     }
     context.show(&value, &text, &text)?;
+
     match response {
         Ok(node) if node.version != client_version => {
             context.print_status(&format!(

@@ -121,6 +121,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
                     .map(|protection| snapshot::describe(&protection.policy)),
             )
         });
+
     context.list(&list, &table, "no volumes")?;
     if !context.format.is_for_scripts() {
         explain_protection(&list.items, context);
@@ -168,12 +169,14 @@ fn explain_protection(volumes: &[VolumeView], context: &Context) {
         let Some(protection) = &volume.protection else {
             continue;
         };
+
         let mut warn = |reason: String| reasons.entry(reason).or_default().insert(&volume.name);
         let freeze = protection
             .snapshot
             .as_ref()
             .and_then(|snapshot| snapshot.freeze_ms);
         let freeze = Duration::from_millis(freeze.unwrap_or(0));
+
         if (volume.missing
             || matches!(
                 volume.node_outage.as_ref().and_then(Open::known),
@@ -192,10 +195,12 @@ fn explain_protection(volumes: &[VolumeView], context: &Context) {
             ));
         }
     }
+
     for (reason, names) in reasons {
         let names = names.into_iter().collect::<Vec<_>>().join(", ");
         context.print_status(&format!("warning: {names}: {reason}"));
     }
+
     if !lost.is_empty() {
         let names = lost.join(" ");
         context.print_status(&format!(

@@ -59,6 +59,7 @@ impl Display for DetailView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let widths = self.0.iter().map(|(label, _)| label.chars().count());
         let width = widths.max().unwrap_or(0);
+
         let mut lines = Vec::new();
         for (label, value) in &self.0 {
             // Further lines of a value are aligned with the first.

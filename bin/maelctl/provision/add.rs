@@ -46,6 +46,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     targets.sort_by_key(|target| args.hosts.contains(target));
     let member = super::find_member(&targets).await?;
     let nodes = member.client.nodes().await?.items;
+
     let mut hosts = Vec::new();
     for target in &args.hosts {
         let host = Host::probe(target).await?;
@@ -77,6 +78,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         let new_hosts = hosts.iter().filter(|host| !is_set_up(host));
         release::download_missing(&mut packages, &version, new_hosts, context).await?;
     }
+
     let mut plans = Vec::new();
     let mut names = BTreeSet::new();
     for host in &hosts {
@@ -91,6 +93,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             plans.push(Plan::new(host, None, config));
             continue;
         }
+
         if !names.insert(name.clone()) {
             return Err(name_in_use(host, &name));
         }
@@ -100,6 +103,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
                 host.target, host.architecture, member.target, member.architecture
             ));
         }
+
         config.inherit(&member.config)?;
         let mut plan = Plan::new(host, Some(Package::select(&packages, host)?), config);
         if host.cluster != member.cluster {
@@ -108,6 +112,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         }
         plans.push(plan);
     }
+
     if !args.options.confirm(&plans, context)? {
         return Ok(());
     }
@@ -115,6 +120,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let mut peers: Vec<_> = nodes.iter().filter(|node| is_up(node)).cloned().collect();
     for plan in &plans {
         let node = plan.apply(&args.options, context).await?;
+
         let was_reloaded = plan.activates() && is_set_up(plan.host);
         let uptime_ms = if was_reloaded { SETTLE_MS } else { 0 };
         let connected = args.options.retry(async || {
@@ -122,6 +128,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             check_nodes(&member, std::slice::from_ref(&node), uptime_ms).await
         });
         connected.await?;
+
         save_address(&member.target, &plan.host.target)?;
         super::report(&node, context)?;
         if plan.replaces.is_some() {

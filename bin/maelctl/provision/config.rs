@@ -59,12 +59,14 @@ impl NodeConfig {
         if let Some(pem) = &member.acme_root {
             self.set_default_acme_root(pem.clone());
         }
+
         for (key, value) in &member.options {
             let key = key.as_str();
             if RESERVED.contains(&key) || PER_HOST.contains(&key) || self.options.contains_key(key)
             {
                 continue;
             }
+
             // Falling back to the default would expose a private listener on all interfaces.
             let ip = value.parse::<SocketAddr>().map(|address| address.ip());
             if ip.is_ok_and(|ip| !ip.is_unspecified() && !ip.is_loopback()) {

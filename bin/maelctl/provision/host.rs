@@ -55,6 +55,7 @@ impl Host {
     pub(super) async fn probe(target: &Target) -> Result<Self, Failure> {
         let output = run(target, "provision this host", &["probe"], &[]).await?;
         let output = String::from_utf8_lossy(&output);
+
         let mut facts: BTreeMap<_, _> = output
             .lines()
             .filter_map(|line| line.split_once('='))
@@ -65,6 +66,7 @@ impl Host {
             let bytes = BASE64_STANDARD.decode(fact(key)?).ok()?;
             Some(String::from_utf8_lossy(&bytes).into_owned())
         };
+
         let config = file("config").unwrap_or_default();
         let options: BTreeMap<String, NodeOption> = toml::from_str(&config).map_err(|error| {
             let message = format!(
@@ -154,12 +156,14 @@ async fn run(
         .collect();
     // The braces make a truncated call a syntax error.
     let script = format!("{SCRIPT}\necho {MARKER}{{ {}; }}", call.join(" "));
+
     let mut command = ssh(target, &[])?;
     // Unlike a shell, dd reads no further than the end of the script.
     command.arg(format!(
         r#"sh -c 'sudo=; [ "$(id -u)" = 0 ] || sudo="sudo -n"; $sudo sh -c : </dev/null || exit {EXIT_NO_SUDO}; exec $sudo sh -c "$1"' sh 'eval "$(dd bs=1 count={} 2>/dev/null)"'"#,
         script.len()
     ));
+
     let mut output = tokio::time::timeout(STEP_TIMEOUT, communicate(command, &script, input))
         .await
         .map_err(|_| {
@@ -170,6 +174,7 @@ async fn run(
             .hint(RETRY_HINT)
         })?
         .map_err(|error| Failure::other(format!("cannot run ssh: {error}")))?;
+
     let marker = output
         .stdout
         .windows(MARKER.len())
@@ -223,6 +228,7 @@ fn explain(target: &Target, action: &str, output: &Output, has_started: bool) ->
             RETRY_HINT.to_owned(),
         ),
     };
+
     let stderr = String::from_utf8_lossy(&output.stderr);
     let lines = stderr
         .lines()
@@ -235,6 +241,7 @@ fn explain(target: &Target, action: &str, output: &Output, has_started: bool) ->
     let lines: Vec<_> = lines
         .filter(|line| !line.is_empty() && !is_noise(line))
         .collect();
+
     let message = format!("{target}: {problem}");
     match lines[..] {
         [cause] => Failure::new(exit, format!("{message}: {cause}")),

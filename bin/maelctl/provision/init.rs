@@ -52,6 +52,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let config = args.config()?;
     let host = Host::probe(&args.host).await?;
     check_context(&args.name, &host)?;
+
     let mut packages = Package::load(args.package.as_slice(), &host).await?;
     // Only `cluster upgrade` changes the package of a cluster that is in use.
     let package = if host.is_in_use() && host.version.is_some() {
@@ -65,10 +66,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         }
         Some(Package::select(&packages, &host)?)
     };
+
     let plan = Plan::new(&host, package, config);
     if !args.options.confirm(std::slice::from_ref(&plan), context)? {
         return Ok(());
     }
+
     let node = plan.apply(&args.options, context).await?;
     let mut all = Contexts::read()?;
     all.contexts
@@ -76,6 +79,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .or_insert_with(|| vec![args.host.to_string()]);
     all.current = Some(args.name.clone());
     all.write()?;
+
     super::report(&node, context)?;
     context.print_status(&format!(
         "the current context is now {}; add nodes with `maelctl node add ssh://USER@HOST`",

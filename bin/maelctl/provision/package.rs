@@ -85,10 +85,12 @@ pub(super) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
         url.starts_with("https://"),
         "the package URL must use https, because the package is installed as root"
     );
+
     let mut curl = Command::new("curl");
     curl.args(["-fsSL", "--proto", "=https", "--connect-timeout", "30"]);
     curl.args(["--max-time", "1800", url]);
     let output = curl.output().await.context("cannot run curl")?;
+
     let stderr = String::from_utf8_lossy(&output.stderr);
     // The other lines are general advice.
     let cause = stderr.lines().next().unwrap_or_default();

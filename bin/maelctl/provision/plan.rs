@@ -42,6 +42,7 @@ impl PlanOptions {
                 context.print_status(&format!("  {step}"));
             }
         }
+
         if has_changes && !self.dry_run {
             context.require_confirmation("Apply these changes?", self.confirm.yes)?;
         }
@@ -126,6 +127,7 @@ impl<'a> Plan<'a> {
             self.joins
                 .map(|member| format!("join the cluster through existing node {}", member.target)),
         );
+
         if self.installs_docker {
             steps.push("install Docker (docker.io)".to_owned());
         }
@@ -140,10 +142,12 @@ impl<'a> Plan<'a> {
                 old.unwrap_or_default()
             ));
         }
+
         if self.config.acme_root.is_some() {
             steps.push("copy the ACME root certificate".to_owned());
         }
         steps.extend(self.config.lines().iter().map(|line| format!("set {line}")));
+
         if self.activates() {
             let action = if self.host.node.is_some() {
                 "reload"
@@ -183,9 +187,11 @@ impl<'a> Plan<'a> {
             progress("setting up Maelstrom");
             host.run("set up Maelstrom", &["activate"], &[]).await?;
         }
+
         if !host.has_access {
             host.grant_access().await?;
         }
+
         let node = options.retry(async || {
             let id = host.client.version().await?.node_id;
             Ok(host.client.node(&id).await?)
@@ -221,6 +227,7 @@ impl<'a> Plan<'a> {
         if let Some(old) = self.replaces {
             member.client.remove_node(&old.id).await?;
         }
+
         let token = member
             .run("create a join token", &["create_token"], &[])
             .await?;

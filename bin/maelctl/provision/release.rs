@@ -35,6 +35,7 @@ async fn download(version: &str, host: &Host, context: &Context) -> Result<Packa
     let mirror = std::env::var("MAEL_RELEASE_URL").ok();
     let release = release_url(mirror.as_deref(), BUILT_IN_URL, version)?;
     let file = format!("maelstrom_{version}_{}.deb", host.architecture);
+
     let checksums = fetch(&format!("{release}/SHA256SUMS")).await?;
     let checksums = String::from_utf8_lossy(&checksums);
     let expected = find_checksum(&checksums, &file).ok_or_else(|| {

@@ -46,6 +46,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .iter()
             .any(|host| host.node.as_ref() == Some(&node.id))
     });
+
     let known = open_problems(&member.client.overview().await?);
     if !args.force {
         check_none_skipped(&skipped, Exit::Conflict)?;
@@ -59,6 +60,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     if packages.is_empty() && args.set.is_empty() {
         release::download_missing(&mut packages, OWN_VERSION, &hosts, context).await?;
     }
+
     let mut plans = Vec::new();
     for host in &hosts {
         let config = NodeConfig::new(&args.set);
@@ -66,6 +68,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             plans.push(Plan::new(host, None, config));
             continue;
         }
+
         let package = Package::select(&packages, host)?;
         let call = ["is_downgrade", package.version.as_str()];
         if !args.force && !host.run("compare versions", &call, &[]).await?.is_empty() {
@@ -77,6 +80,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         }
         plans.push(Plan::new(host, Some(package), config));
     }
+
     if !args.options.confirm(&plans, context)? {
         return Ok(());
     }
@@ -93,6 +97,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         problems.retain(|key, _| !known.contains_key(key));
         check_no_problems(&problems)
     };
+
     args.options
         .retry(async || check_health(&member, &nodes).await)
         .await?;
@@ -104,9 +109,11 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
                  maelstrom` on that host. Rerun the command to resume"
             ))
         };
+
         let node = plan.apply(&args.options, context).await.map_err(stopped)?;
         skipped.retain(|skipped| skipped.id != node.id);
         nodes.push(node.clone());
+
         context.print_status(&format!("{target}: checking cluster health"));
         args.options
             .retry(async || check_health(plan.host, &nodes).await)
@@ -114,6 +121,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .map_err(stopped)?;
         super::report(&node, context)?;
     }
+
     check_none_skipped(&skipped, Exit::Partial)
 }
 

@@ -19,6 +19,7 @@ pub(super) async fn run(path: &Path, context: &Context) -> Result<(), Failure> {
         )
         .hint("specify an output file, or redirect stdout"));
     }
+
     let mut body = context.client.backup().await?;
     if is_stdout {
         while let Some(part) = body.next().await? {
@@ -27,6 +28,8 @@ pub(super) async fn run(path: &Path, context: &Context) -> Result<(), Failure> {
     } else {
         save(&mut body, path).await?;
     }
+
+    // The backup has no volume data, so name the volumes that it leaves out.
     let components = context.client.components().await?;
     let distinct: BTreeSet<&str> = components
         .items
@@ -50,6 +53,7 @@ pub(super) async fn run(path: &Path, context: &Context) -> Result<(), Failure> {
             volumes.join(", ")
         )
     };
+
     context.print_status(&format!(
         "backed up the component definitions ({} total), event sources, settings and secrets{without}",
         components.items.len()

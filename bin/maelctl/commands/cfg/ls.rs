@@ -32,6 +32,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     } else {
         "no settings; create one with `maelctl cfg put NAME=VALUE`"
     };
+
     let state = |setting: &SettingView| match setting.conflict {
         Some(_) => "conflict",
         None => "ok",

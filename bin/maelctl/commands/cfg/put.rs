@@ -61,6 +61,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             args.file.as_deref(),
         )?],
     };
+
     let expect = args.precondition.expect();
     let what = if args.secret { "secret" } else { "setting" };
     let put = async |(name, value): &(CfgName, Vec<u8>)| {
@@ -78,6 +79,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
 fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
     let text = String::from_utf8(input::read(path, BODY_MAX)?)
         .map_err(|_| Failure::other(format!("{path} is not valid UTF-8")))?;
+
     let diagnostics = Diagnostics::default();
     let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
     if all.remove("PORT").is_some() {
@@ -85,6 +87,7 @@ fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Fa
             "note: skipped `PORT`, which is a reserved variable; set the component's `port` field instead",
         );
     }
+
     let all = report_diagnostics(
         (!diagnostics.has_errors()).then_some(all),
         &diagnostics,
@@ -104,6 +107,7 @@ fn value(what: &str, file: Option<&str>) -> Result<(CfgName, Vec<u8>), Failure> 
     let name: CfgName = given
         .parse()
         .map_err(|problem| Failure::usage(format!("name {given:?} {problem}")))?;
+
     let value = match (value, file) {
         (Some(_), Some(_)) => {
             return Err(Failure::usage(format!(
@@ -121,6 +125,7 @@ fn value(what: &str, file: Option<&str>) -> Result<(CfgName, Vec<u8>), Failure> 
         (Some(value), None) => value.as_bytes().to_vec(),
         (None, Some(file)) => input::read(file, BODY_MAX)?,
     };
+
     if value.len() > VALUE_MAX {
         let message = format!("{name} is too large: the maximum size is {VALUE_MAX} bytes");
         return Err(Failure::other(message).hint("store large files in a volume or in the image"));

@@ -25,6 +25,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     let setting = context.client.setting(&args.scope.key(&args.name)).await?;
     let component = setting.component.as_deref().unwrap_or("(shared)");
     let updated = context.ago(&setting.updated_at);
+
     let mut details = DetailView::default();
     details
         .field("name", &setting.name)

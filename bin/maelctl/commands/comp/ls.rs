@@ -14,6 +14,7 @@ const WORKLOAD_WIDTH: usize = 40;
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.components().await?;
     let recent = RecentMetrics::fetch(context).await;
+
     let problem = |component: &ComponentView| {
         let problem = component.problem.as_ref();
         optional(problem.map(|problem| problem.message.clone()))
@@ -37,6 +38,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let empty = "no components; create one with `maelctl comp put NAME --image IMAGE`";
     context.list(&list, &table, empty)?;
     recent.name_missing(context);
+
     let exposed = list
         .items
         .iter()
@@ -119,6 +121,7 @@ pub(super) fn state(component: &ComponentView) -> &'static str {
             .get(&state.into())
             .is_some_and(|count| *count > 0)
     };
+
     if component.conflict.is_some() {
         "conflict"
     } else if component.stopped && component.completed > 0 {

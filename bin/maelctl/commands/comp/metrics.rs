@@ -27,6 +27,7 @@ impl ComponentMetrics {
         if context.format.is_for_scripts() {
             return Self::default();
         }
+
         let query = HistoryQuery {
             component: name.parse().ok(),
             step: Some(STEP_MS),
@@ -58,6 +59,7 @@ impl ComponentMetrics {
                 .field("cpu usage", cpu)
                 .field("memory usage", memory);
         }
+
         details
             .field("slowest paths", self.table(&self.paths.slowest, style))
             .field("failing paths", self.table(&self.paths.failing, style))
@@ -71,6 +73,7 @@ impl ComponentMetrics {
         if paths.is_empty() {
             return String::new();
         }
+
         let count = if style.wide {
             paths.len()
         } else {
@@ -115,6 +118,7 @@ fn chart(
     let Some(peak) = values.clone().flatten().reduce(f64::max) else {
         return String::new();
     };
+
     let bar = |value: f64| BARS[((value / peak * 7.0).round() as usize).min(7)];
     let bars: String = values.map(|value| value.map_or('·', bar)).collect();
     format!("{bars}  last hour, peak {}", unit(peak))

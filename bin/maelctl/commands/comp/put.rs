@@ -103,6 +103,7 @@ pub(crate) async fn run(
     let expect = args.put.expect();
     let wait = args.wait.then_some(args.time);
     let query = args.query();
+
     let file = args.put.document()?;
     let document = document(args, file)?;
     if document.is_empty() {
@@ -110,6 +111,7 @@ pub(crate) async fn run(
             "use --image IMAGE, --command 'CMD ARGS' or -f FILE; see `maelctl comp put --help` for examples",
         ));
     }
+
     let kind = DefinitionKind::Component;
     let mut document = document.into_value();
     let is_default = document.get("kind").is_none_or(Value::is_null);
@@ -120,9 +122,12 @@ pub(crate) async fn run(
     };
     let validate = async |doc: &Value| client.put_with(kind, &name, doc, &expect, &check).await;
     upload_local_image(&mut document, validate, dry_run, context).await?;
+
     let put = || client.put_with(kind, &name, &document, &expect, &query);
     let response = retry_while_busy(put, context).await?;
     finish(&name, response, dry_run, wait, context).await?;
+
+    // Without a `kind`, port detection decides it, and the result may surprise the user.
     if wait.is_some() && is_default && !dry_run {
         let current = context.client.component(&name).await?;
         if current
@@ -173,10 +178,12 @@ pub(crate) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure>
         }
         changes.set(&format!("env.{variable}"), Value::Null);
     }
+
     if changes.is_empty() {
         return Err(Failure::usage("no changes specified")
             .hint("pass the new values as flags; see `maelctl comp set --help` for examples"));
     }
+
     let mut changes = changes.into_value();
     let check = PutQuery {
         dry_run: true,
@@ -184,6 +191,7 @@ pub(crate) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure>
     };
     let validate = async |doc: &Value| context.client.change(&name, doc, &expect, &check).await;
     upload_local_image(&mut changes, validate, query.dry_run, context).await?;
+
     let change = || context.client.change(&name, &changes, &expect, &query);
     let response = retry_while_busy(change, context).await?;
     finish(&name, response, query.dry_run, wait, context).await
@@ -227,6 +235,7 @@ where
             tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
         }
     };
+
     let interrupt_message =
         "the change was not canceled and may still be applied; check with `maelctl comp show NAME`";
     interrupt::cancel_on_interrupt(response, interrupt_message, context).await
@@ -258,6 +267,7 @@ async fn finish(
     let Some(time) = wait else {
         return context.put("component", response, dry_run);
     };
+
     // For JSON and YAML output, omit the put response so that the rollout result is the only
     // document printed.
     match context.format {
@@ -293,6 +303,7 @@ fn password() -> Result<String, Failure> {
         .take(PASSWORD_MAX)
         .read_to_string(&mut text);
     read.map_err(|error| Failure::other(format!("cannot read the password from stdin: {error}")))?;
+
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(Failure::usage("no password provided on stdin")

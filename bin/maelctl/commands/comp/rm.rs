@@ -24,6 +24,7 @@ pub(crate) struct Args {
 async fn print_plan(args: &Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client.settings().await?;
     let queues = context.client.queues().await?;
+
     for name in &args.names {
         let component = context.client.component(name).await?;
         let instances: u32 = component.instances.values().sum();
@@ -52,12 +53,14 @@ async fn print_plan(args: &Args, context: &Context) -> Result<(), Failure> {
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     targets::expand(&mut args.names, context).await?;
     let expect = args.precondition.expect(&args.names)?;
+
     if !args.confirm.yes && context.is_interactive() {
         print_plan(&args, context).await?;
     }
     // Scripts need no `--yes`, because one command creates it again.
     let yes = args.confirm.yes || !context.is_interactive();
     context.confirm_removal("component", &args.names, yes)?;
+
     context
         .each(&args.names, async |name| {
             let removed = context

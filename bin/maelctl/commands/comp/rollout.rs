@@ -23,6 +23,7 @@ pub(super) async fn wait(name: &str, time: WaitOptions, context: &Context) -> Re
     let hint = format!(
         "the rollout continues in the background; check its progress with `maelctl comp show {name}`"
     );
+
     let view = time.until(&problem, &hint, async || {
         let view = context.client.rollout(name).await?;
         if matches!(
@@ -34,6 +35,7 @@ pub(super) async fn wait(name: &str, time: WaitOptions, context: &Context) -> Re
         {
             context.client.start(name).await?;
         }
+
         was_ready |= view.ready > 0;
         // An instance that was ready and has since been stopped as idle still counts as a success.
         let is_idle = was_ready && view.coming == 0 && view.problem.is_none();
@@ -42,6 +44,7 @@ pub(super) async fn wait(name: &str, time: WaitOptions, context: &Context) -> Re
         } else {
             0
         };
+
         let is_done =
             view.state == RolloutState::Done && (view.healthy || stable_polls >= STABLE_POLLS);
         let is_over = is_done
@@ -55,6 +58,7 @@ pub(super) async fn wait(name: &str, time: WaitOptions, context: &Context) -> Re
         }
         Ok(is_over.then_some(view))
     });
+
     let view = interrupt::detach_on_interrupt(view, &hint).await?;
     report_outcome(&view, context)
 }
@@ -70,6 +74,7 @@ fn report_outcome(view: &RolloutView, context: &Context) -> Result<(), Failure> 
     if !has_failed || context.format.is_for_scripts() {
         context.show(view, name, format!("rollout {}: {message}", view.state))?;
     }
+
     if has_failed {
         let hint = format!("check the logs with `maelctl logs {name}`");
         return Err(Failure::other(format!("component {name}: {message}"))

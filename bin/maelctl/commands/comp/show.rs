@@ -72,6 +72,7 @@ fn describe_binding(component: &ComponentView, binding: &NodeBindingView) -> Str
         [] => format!("stores host path {}", binding.paths.join(", ")),
         volumes => format!("stores volume {}", volumes.join(", ")),
     };
+
     let removed = if binding.removed && !binding.volumes.is_empty() {
         format!(
             "; the node was removed, so the component cannot start until the host rejoins or you \
@@ -87,6 +88,7 @@ fn describe_binding(component: &ComponentView, binding: &NodeBindingView) -> Str
     } else {
         String::new()
     };
+
     format!("{node} ({id}): {reason}{removed}")
 }
 
@@ -98,6 +100,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         ls::RecentMetrics::fetch(context),
         ComponentMetrics::fetch(&component.name, context)
     );
+
     let updated = context.ago(&component.updated_at);
     let mut details = DetailView::default();
     details
@@ -123,6 +126,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
                     .map(|at| describe_binding(&component, at)),
             ),
         );
+
     if let Some(problem) = &component.problem {
         let phase = &problem.phase;
         let at = context.ago(&problem.at);
@@ -130,6 +134,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         details.field("problem", text);
         details.field("last output", problem.log.join("\n"));
     }
+
     let events = component.events.iter().map(|event| {
         let at = context.ago(&event.at);
         let subject = events::subject(event);
@@ -139,6 +144,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         )
     });
     details.field("events", events.collect::<Vec<_>>().join("\n"));
+
     if let Some(conflict) = &component.conflict {
         let others: String = conflict
             .others
@@ -155,6 +161,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         details.conflict("definition", &format!("Conflicting version:{others}"));
     }
     details.definition(&component.definition);
+
     let shown = ComponentView {
         definition: brief(&component),
         ..component

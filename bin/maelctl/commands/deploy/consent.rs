@@ -46,6 +46,7 @@ pub(super) fn remember(dir: &Path, granted: &BTreeSet<Permission>) -> io::Result
     if known.len() <= count {
         return Ok(());
     }
+
     let Some(file) = file() else {
         return Ok(());
     };
@@ -76,6 +77,7 @@ async fn deployed(name: &str, context: &Context) -> Result<Vec<Permission>, Fail
         }
         view => view?.definition,
     };
+
     // The masked password does not parse.
     if let Some(fields) = doc.as_object_mut() {
         fields.remove("credentials");
@@ -84,6 +86,7 @@ async fn deployed(name: &str, context: &Context) -> Result<Vec<Permission>, Fail
         .parse()
         .ok()
         .and_then(|name| Component::parse(&name, &doc).ok());
+
     let views = context.client.sources().await?.items;
     let sources: Vec<_> = views
         .iter()
@@ -103,6 +106,8 @@ pub(super) async fn obtain(
         .iter()
         .filter(|permission| !consent.covers(permission) && !is_optional(permission))
         .collect();
+
+    // What a deployed component already has needs no new consent.
     for name in missing
         .iter()
         .map(|permission| &permission.component)
@@ -114,6 +119,7 @@ pub(super) async fn obtain(
     if missing.is_empty() {
         return Ok(false);
     }
+
     for permission in &missing {
         context.print_status(&format!("requires consent: {permission}"));
     }
@@ -128,6 +134,7 @@ pub(super) async fn obtain(
         let problem = "the Compose file requests permissions that require your consent";
         return Err(Failure::other(problem).hint(hint));
     }
+
     consent.granted.extend(missing.iter().copied().cloned());
     Ok(missing.iter().any(|permission| permission.kind.is_local()))
 }

@@ -13,10 +13,12 @@ pub(super) fn commit(dir: &Path) -> Option<String> {
         .lines()
         .filter(|key| key.starts_with("filter."))
         .collect();
+
     // `-c` cannot override such a key.
     if filters.iter().any(|key| key.contains('=')) {
         return None;
     }
+
     // Submodules have configurations of their own.
     let changes = git(
         dir,
@@ -36,6 +38,7 @@ fn git(dir: &Path, cleared_keys: &[&str], args: &str) -> Option<String> {
     for key in cleared_keys.iter().chain(&["core.fsmonitor"]) {
         command.arg("-c").arg(format!("{key}="));
     }
+
     let output = command
         .arg("-C")
         .arg(dir)

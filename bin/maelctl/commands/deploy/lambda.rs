@@ -62,6 +62,7 @@ impl Runtime {
                 .any(|entry| entry.trim_start_matches("./") == name),
             None => code.join(name).is_file(),
         };
+
         let module_name = match handler.rsplit_once('.') {
             Some((module, _)) if !exists(handler) => module,
             _ => {
@@ -74,6 +75,7 @@ impl Runtime {
             ));
             }
         };
+
         let module = module_name.trim_start_matches("./").replace('.', "/");
         let found = DEFAULTS
             .into_iter()
@@ -102,12 +104,14 @@ impl Runtime {
         let has = |name: &str| names.iter().any(|candidate| candidate == name);
         let read =
             |name: &str| fs::read_to_string(code.join(name)).map_err(unreadable(&code.join(name)));
+
         // `sam build` and `pip install --target` leave the manifest next to what they installed.
         if code.iter().any(|part| part == ".aws-sam")
             || names.iter().any(|name| name.ends_with(".dist-info"))
         {
             return Ok(None);
         }
+
         let start = format!("FROM {image}\nWORKDIR /var/deps\n");
         if self.language == "python" && has("requirements.txt") {
             let text = read("requirements.txt")?;
@@ -125,6 +129,7 @@ impl Runtime {
             return Ok((!words.is_empty())
                 .then(|| format!("{start}{copies}{install}\nWORKDIR /var/task\n")));
         }
+
         if self.language == "nodejs" && has("package.json") {
             let package: Value = serde_json::from_str(&read("package.json")?)
                 .map_err(|error| Failure::other(format!("invalid package.json: {error}")))?;
@@ -136,6 +141,7 @@ impl Runtime {
                 .iter()
                 .filter_map(|version| version.as_str()?.strip_prefix("file:"));
             let copies = copy_instructions(code, paths);
+
             let verb = if has("package-lock.json") {
                 "ci"
             } else {

@@ -50,6 +50,7 @@ pub(crate) async fn define(
     let Some(mut source) = source::select(&mut args, context)? else {
         return Ok(());
     };
+
     let deployed = client.project_spec(name).await?;
     let mut services = deployed.components.clone();
     services.retain(|_, spec| kind(&spec.definition).is_none());
@@ -58,6 +59,7 @@ pub(crate) async fn define(
         deployed: services.into_keys().collect(),
     });
     let (mut files, mut project) = args.load(&source, &mut Notes::default(), context).await?;
+
     let mut own = project
         .spec
         .components
@@ -68,6 +70,8 @@ pub(crate) async fn define(
     project
         .builds
         .retain(|image, _| own.definition["image"] == *image);
+
+    // The release has the deployed project, with only this service added.
     project.spec = ProjectSpec {
         external_volumes: project.spec.external_volumes,
         ..deployed
@@ -86,6 +90,7 @@ pub(crate) async fn define(
         .changes
         .iter()
         .partition(|change| change.name == component);
+
     if own.is_empty() {
         return Ok(());
     }
@@ -97,9 +102,11 @@ pub(crate) async fn define(
         let problem = format!("cannot add {component} while project {name} has pending changes");
         return Err(Failure::other(problem).hint("complete `maelctl deploy` first"));
     }
+
     context.warn_all(&plan.warnings);
     consent::obtain(&consent::outside(&plan), &mut files.consent, context).await?;
     artifacts.send(context).await?;
+
     query.dry_run = false;
     query.base = Some(plan.base);
     let started = client.release(name, Some(&artifacts.spec), &query).await?;

@@ -24,12 +24,14 @@ pub(super) async fn attach(
     if project.folders.is_empty() {
         return Ok(None);
     }
+
     let deployed = deployed(name, context).await?;
     // A file that this checkout lacks stays a file.
     let mut absent_files = project.folders.clone();
     absent_files.retain(|volume, tree| {
         !tree.path.exists() && deployed.get(volume).is_some_and(|seed| seed.1)
     });
+
     let mut modified = None;
     for (volume, tree) in &mut project.folders {
         let path = tree.path.display().to_string();
@@ -43,15 +45,19 @@ pub(super) async fn attach(
             return Err(Failure::other(problem)
                 .hint("nothing was changed; rename the named volume in the Compose file"));
         }
+
         for (nested, is_file) in &mut tree.mount_points {
             *is_file |= absent_files.values().any(|absent| absent.path == *nested);
         }
+
         let failed = |error: std::io::Error| {
             Failure::other(format!("cannot upload {path}: {error}"))
                 .hint("nothing was changed; rerun the command as a user with read access, or add the unreadable files to .maelignore")
         };
         let listing = tree.list().map_err(failed)?.into_volume();
         let (index, is_empty) = listing.index().map_err(failed)?;
+
+        // The deployed seed stays if the local files add nothing to it, and the cluster still stores it.
         let lacks_data = |old: Seed| {
             if old.is_empty {
                 !tree.path.exists()
@@ -83,6 +89,7 @@ pub(super) async fn attach(
                 seed
             }
         };
+
         let components = project.spec.components.values_mut();
         let mounts = components
             .filter_map(|component| component.definition.get_mut("volumes")?.as_array_mut());
@@ -107,6 +114,7 @@ async fn deployed(
         }
         spec => spec?,
     };
+
     let mounts = spec
         .components
         .values()

@@ -87,6 +87,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
                 .hint("specify the directory that contains the code, or a Compose file with -f"),
         );
     }
+
     let dir = if path.is_dir() {
         path.clone()
     } else {
@@ -101,6 +102,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
     {
         *file = std::path::absolute(&*file).map_err(unreadable(file))?;
     }
+
     let mut source = Source {
         options: Options {
             files: args.files.clone(),
@@ -115,6 +117,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
         },
         installs_dependencies: false,
     };
+
     let has_service_flags = args.service != ServiceArgs::default();
     let found = args.files.first().cloned().or_else(|| compose_file(&path));
     if let Some(file) = found.as_ref().filter(|_| has_service_flags) {
@@ -126,6 +129,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
             "edit the Compose file instead of passing flags such as --handler, --command and --env",
         ));
     }
+
     let is_inferred = path.is_dir()
         && !has_service_flags
         && uses_compose_files(&source.options, args.path.is_none());
@@ -143,6 +147,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
         context.show(&file, "app", text.trim_end())?;
         return Ok(None);
     }
+
     source.options.generated = Some(text);
     source.installs_dependencies = file["services"]["app"]["build"].is_object();
     // What the caller typed needs no further consent.
@@ -245,6 +250,7 @@ fn generate_file(
     dir: &Path,
 ) -> Result<Value, Failure> {
     let mut app = args.service.generate(path, dir)?;
+
     if !args.env_files.is_empty() {
         app["env_file"] = args
             .env_files
@@ -252,6 +258,7 @@ fn generate_file(
             .map(|file| relative(file, dir))
             .collect();
     }
+
     let mut file = json!({"services": {"app": app}});
     let name = name.or_else(|| {
         if !path.is_file() {
@@ -261,6 +268,7 @@ fn generate_file(
         Some(stem.replace(|c: char| !c.is_ascii_alphanumeric(), "-"))
     });
     merge(&mut file, &json!({"name": name}));
+
     match &args.hosts[..] {
         [host] if args.print => file["x-maelstrom"] = json!({"host": host.to_string()}),
         [_, _, ..] if args.print => {
@@ -308,6 +316,7 @@ impl ServiceArgs {
             ))
             .hint(NOTHING_TO_DEPLOY_HINT));
         };
+
         let mut own = match &self.handler {
             Some(handler) => json!({"kind": "function", "handler": handler, "events": self.events}),
             None => json!({"min": 0}),
@@ -325,6 +334,7 @@ impl ServiceArgs {
                 .collect();
         }
         merge(&mut service["x-maelstrom"], &own);
+
         if !self.env.is_empty() {
             service["environment"] = json!(self.env.iter().cloned().collect::<BTreeMap<_, _>>());
         }

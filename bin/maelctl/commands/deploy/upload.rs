@@ -55,6 +55,7 @@ pub(crate) async fn upload_local_image(
         // The real request reports any error.
         Ok(_) | Err(_) => return Ok(()),
     }
+
     context.print_status(&format!("note: using local image {name}"));
     doc["image"] = name.as_str().into();
     let mut project = Project::default();
@@ -63,11 +64,13 @@ pub(crate) async fn upload_local_image(
         ..ComponentSpec::default()
     };
     project.spec.components.insert(name.clone(), component);
+
     let mut artifacts = LocalArtifacts::new(project, false, context).await?;
     artifacts.add_unresolved(&[name], context).await?;
     if !dry_run {
         artifacts.send(context).await?;
     }
+
     if let Some((_, component)) = artifacts.spec.components.pop_first() {
         *doc = component.definition;
     }
@@ -125,6 +128,7 @@ impl LocalArtifacts {
         } else {
             None
         };
+
         if builds {
             for (build, images) in project.distinct_builds().iter() {
                 context.print_status(&format!("building image {}", images.join(", ")));
@@ -133,6 +137,7 @@ impl LocalArtifacts {
                     .map_err(failed)?;
             }
         }
+
         let blobs = project
             .blobs
             .into_iter()
@@ -175,6 +180,7 @@ impl LocalArtifacts {
             .filter_map(|doc| Some(doc["image"].as_str()?.to_owned()))
             .filter(|name| images.iter().any(|image| parse(image) == parse(name)))
             .collect();
+
         let mut is_added = false;
         for name in &names {
             if let Some(image) = self.docker.inspect(name) {
@@ -213,7 +219,9 @@ impl LocalArtifacts {
                 "warning: {problem}; exclude incompatible nodes with `x-maelstrom: {{constraints: [...]}}`"
             ));
         }
+
         self.spec.architecture = Some(architecture.clone());
+
         let manifest = match self.docker.remembered(image) {
             // The image was already saved under another name.
             Some((manifest, _)) if self.blobs.contains_key(&manifest) => manifest,
@@ -234,6 +242,7 @@ impl LocalArtifacts {
                 manifest
             }
         };
+
         let docs = self
             .spec
             .components
@@ -261,6 +270,7 @@ impl LocalArtifacts {
                 round_bytes(total)
             ));
         }
+
         let mut done = 0;
         let bar = transfer_bar(Some(total));
         for blob in self
@@ -281,6 +291,7 @@ impl LocalArtifacts {
                         progress,
                     )
                     .await;
+
                 match sent {
                     Ok(()) => break,
                     // API errors are fatal, except `Unavailable`, which the node also returns when

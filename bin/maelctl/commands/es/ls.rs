@@ -21,6 +21,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         let at = source.next_at.as_ref();
         optional(at.map(|at| format!("in {}", context.until(at))))
     };
+
     let mut table = context
         .table(&list.items, |source| &source.name)
         .column("NAME", |source| &source.name)
@@ -36,6 +37,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .wide("VERSION", |source| &source.version)
         .column("AGE", |source| context.ago(&source.updated_at))
         .wide("PROBLEM", |source| optional(source.problem.as_ref()));
+
     let empty = "no event sources; create one with `maelctl es put NAME --component COMPONENT --http-path /PATH`";
     context.list(&list, &table, empty)
 }

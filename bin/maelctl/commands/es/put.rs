@@ -270,6 +270,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     let name = args.name.clone();
     let dry_run = args.put.dry_run;
     let expect = args.put.expect();
+
     let document = document(args)?;
     if !Trigger::NAMES.iter().any(|trigger| document.has(trigger)) {
         return Err(Failure::usage(
@@ -280,6 +281,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
                  --help` for examples",
         ));
     }
+
     let response = context
         .client
         .put(
@@ -301,6 +303,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
     if args.disabled {
         doc.set("enabled", false);
     }
+
     // `--allow` applies to both routes and TCP ports.
     let mut tcp = given(&args.tcp);
     let is_route = args.http.http_host.is_some() || args.http.http_path.is_some();
@@ -310,6 +313,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
             std::mem::take(&mut args.http.allow).into(),
         );
     }
+
     // For each source kind, its flags and the subset that selects the kind.
     let all_kinds: [(_, _, &[&str]); 4] = [
         ("http", given(&args.http), &["host", "path"]),
@@ -328,6 +332,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
             ),
         );
     }
+
     if let Some((kind, flags, selecting)) = kind {
         // A trigger given by flags overrides a different one in the file.
         if selecting.iter().any(|flag| flags.contains_key(*flag)) {
@@ -336,6 +341,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
         }
         doc.set_all(kind, &flags);
     }
+
     if let Some(port) = args.port {
         let section = ["http", "tcp"]
             .into_iter()
@@ -350,6 +356,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
             .ok_or_else(|| Failure::usage("--method requires an HTTP route or --cron"))?;
         doc.set(&format!("{section}.method"), method);
     }
+
     let RequestFlags { path, timeout } = args.request;
     for (flag, field, value) in [("--path", "path", path), ("--timeout", "timeout", timeout)] {
         let Some(value) = value else { continue };

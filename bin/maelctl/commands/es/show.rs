@@ -44,6 +44,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     targets::expand_sources([&mut args.name], |_| true, context).await?;
     let source = context.client.source(&args.name).await?;
     let mut text = describe(&source, context).to_string();
+
     let runs = match source.kind.as_str() {
         "cron" => Some(context.client.runs(&args.name).await?.items),
         _ => None,
@@ -62,6 +63,7 @@ fn describe(source: &SourceView, context: &Context) -> DetailView {
         .field("version", &source.version)
         .field("updated", format!("{updated} ago"))
         .field("state", ls::state(source));
+
     if let Some(at) = &source.next_at {
         let more: String = source
             .next
@@ -76,6 +78,7 @@ fn describe(source: &SourceView, context: &Context) -> DetailView {
         let others = conflict.others.join(", ");
         details.conflict("definition", &format!("Conflicting versions: {others}"));
     }
+
     context.warn_missing(&source.missing_nodes);
     for poller in &source.pollers {
         let mut line = format!(
@@ -89,6 +92,7 @@ fn describe(source: &SourceView, context: &Context) -> DetailView {
             poller.deleted,
             poller.failed,
         );
+
         let rare = [
             (poller.released, "returned to the queue"),
             (poller.buried, "moved to the dead-letter queue"),
@@ -109,6 +113,7 @@ fn describe(source: &SourceView, context: &Context) -> DetailView {
         line.push_str(&format!("; {} API calls", poller.api_calls));
         details.field("queue", line);
     }
+
     details.definition(&source.definition);
     details
 }
@@ -117,6 +122,7 @@ fn describe_runs(mut runs: &[RunView], show_output: bool, context: &Context) -> 
     if !context.style.wide {
         runs = &runs[..runs.len().min(RUNS_MAX)];
     }
+
     let mut text = context
         .table(runs, |run| &run.run)
         .column("RUN", |run| &run.run)
@@ -130,6 +136,7 @@ fn describe_runs(mut runs: &[RunView], show_output: bool, context: &Context) -> 
         .column("HTTP", |run| optional(run.http_status))
         .long("PROBLEM", PROBLEM_MAX, |run| optional(run.problem.as_ref()))
         .to_string();
+
     for run in runs {
         if show_output && let Some(output) = &run.output {
             text += &format!("\n\n{} attempt {}:", run.run, run.attempt);

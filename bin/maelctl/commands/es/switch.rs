@@ -37,6 +37,7 @@ pub(crate) async fn pause(mut args: PauseArgs, context: &Context) -> Result<(), 
             let response = context.client.set_source_enabled(name, false).await?;
             return report(&response, "paused", context);
         }
+
         let source = context.client.source(name).await?;
         if source.kind != "http" {
             let message = format!("event source {name} is not an HTTP route");

@@ -26,6 +26,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     };
     // Leave a cell empty if its node did not respond.
     let known = |node: &NodeView, value: &dyn Display| optional(node.answered.then_some(value));
+
     let shared = shared_names(&list.items);
     for name in &shared {
         context.print_status(&format!(
@@ -39,6 +40,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
             node.name.clone()
         }
     };
+
     let table = context
         .table(&list.items, |node| {
             if shared.contains(node.name.as_str()) {

@@ -92,6 +92,7 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
                 .await;
         }
     }
+
     context
         .each(&args.which.names, async |name| {
             let mode = NodeMode::Draining;
@@ -99,6 +100,7 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
             let mut node = context.client.set_mode(name, mode, &args.which.query()).await?;
             offer_moves(&mut node, args, context).await?;
             warn_bound_components(&node, force, context).await;
+
             // Only the response to the drain request proposes moves.
             let can_move = node.proposed_moves.iter().any(|proposal| proposal.to.is_some());
             if args.wait {
@@ -112,6 +114,7 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
                     })
                     .await?;
             }
+
             if !args.wait {
                 show(&node, context)
             } else if node.instances > 0 {
@@ -140,6 +143,7 @@ async fn offer_moves(
             context.print_status(&format!("cannot move {subject}: {problem}"));
             continue;
         };
+
         if !agrees(
             &proposal,
             &format!("{subject} to node {to}"),
@@ -149,6 +153,7 @@ async fn offer_moves(
         )? {
             continue;
         }
+
         if proposal.project.is_some() {
             let query = ModeQuery {
                 move_project: proposal.project.clone(),
@@ -160,6 +165,7 @@ async fn offer_moves(
                 .await?;
             node.bound = moved.bound;
         }
+
         let mut remaining: BTreeSet<_> = proposal.volumes.iter().collect();
         while let Some(volume) = remaining.pop_first() {
             let moved = move_to::move_volume(volume, to, context).await?;
@@ -168,6 +174,7 @@ async fn offer_moves(
             node.bound
                 .retain(|component| !moved.components.contains(component));
         }
+
         for component in &proposal.publishers {
             context.print_status(&format!(
                 "the published ports of {component} move to node {to}; point DNS and clients there"
@@ -175,6 +182,7 @@ async fn offer_moves(
         }
         node.proposed_moves.retain(|other| *other != proposal);
     }
+
     if args.moves_volumes() && node.proposed_moves.iter().any(|it| it.project.is_none()) {
         let text = format!(
             "node {name} is draining, but still stores volumes that have not been moved; fix the errors above, then retry the drain"
@@ -207,6 +215,7 @@ fn agrees(
         "Move {what}{effect}? Its components are stopped during the move, and lose their files \
          outside volumes. [y/N] "
     );
+
     // With --force, the user has already chosen to stop the components instead.
     let may_prompt = context.is_interactive() && !args.which.force;
     let agrees = is_given || (may_prompt && context.confirm(&sanitized(&prompt))?);
@@ -265,6 +274,7 @@ async fn poll_drained(
     let node = context.client.node(id).await?;
     let is_gone = !node.state.is_live();
     let leaving = if force { None } else { node.leaving };
+
     if is_gone && *uploads > 0 {
         let text = format!(
             "node {} went away before its uploads were copied",
@@ -272,12 +282,14 @@ async fn poll_drained(
         );
         return Err(Failure::other(text).hint("start the node, and drain it again"));
     }
+
     let left = node.uploads.unwrap_or(*uploads);
     if std::mem::replace(uploads, left) != left && left > 0 {
         context.print_status(&format!(
             "copying uploaded code and images to other nodes: {left} left"
         ));
     }
+
     // The node counts its uploads only once it has learned of the drain.
     let is_done = leaving.unwrap_or(node.instances) == 0 && node.uploads == Some(0);
     Ok((is_gone || is_done).then_some(node))
@@ -296,6 +308,7 @@ fn partial_drain_error(node: &NodeView, can_move: bool) -> Failure {
     } else {
         String::new()
     };
+
     Failure::new(Exit::Partial, text).hint(format!(
         "all other instances were drained; {remedy}use `maelctl node drain {name} --force` to \
          stop the remaining instances, which then stay stopped until you run `maelctl node uncordon {name}`"

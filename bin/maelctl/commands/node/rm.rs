@@ -31,6 +31,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     warn_about_volumes(&args.names, context).await?;
     warn_about_snapshots(&args.names, context).await?;
+
     let prompt = format!("Permanently remove node {}?", args.names.join(", "));
     context.require_confirmation(&prompt, args.confirm.yes)?;
     context
@@ -64,6 +65,7 @@ async fn warn_about_snapshots(nodes: &[String], context: &Context) -> Result<(),
         let has_id = |node: &NodeView| node.name == *name && nodes.contains(&node.id);
         nodes.contains(name) || known.iter().any(has_id)
     };
+
     let mut counts = BTreeMap::<_, usize>::new();
     for snapshot in context.client.snapshots(None).await?.items {
         let mut replicas = snapshot.stored_on.iter().chain(&snapshot.unavailable_on);
@@ -71,6 +73,7 @@ async fn warn_about_snapshots(nodes: &[String], context: &Context) -> Result<(),
             *counts.entry(snapshot.volume).or_default() += 1;
         }
     }
+
     context.warn_all(counts.iter().map(|(volume, count)| {
         format!(
             "{count} of the snapshots of volume {volume} will be lost, because no other node has \
@@ -114,6 +117,7 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
             }
             continue;
         }
+
         context.print_status(&format!(
             "component {name} cannot start: its data is on removed node {node} (volume \
              {volumes}). Rejoin that host to the cluster, or restore the latest snapshot on \

@@ -42,6 +42,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         labels: unset.chain(set).collect(),
     };
     let node = context.client.change_node(&args.which, &change).await?;
+
     let labels = if node.labels.is_empty() {
         "no labels".to_owned()
     } else {

@@ -18,6 +18,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let node = context.client.node(&args.name).await?;
+
     let mut details = DetailView::default();
     details
         .field("name", &node.name)
@@ -35,6 +36,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         details.field("note", note);
         return context.show(&node, &node.name, details);
     }
+
     details
         .field("http address", &node.address)
         .field("api address", node.api.as_deref().unwrap_or_default())
@@ -58,10 +60,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .field("memory", format!("{free} of {total} free"))
             .field("memory reserved", bytes(memory.reserved));
     }
+
     details
         .field("round-trip time", ls::rtt(&node))
         .field("replication lag", ls::lag(&node))
         .field("clock offset", ls::offset(&node));
+
     for (controller, last) in &node.controller_errors {
         let subject = format!("{controller} {}", last.key);
         details.field(

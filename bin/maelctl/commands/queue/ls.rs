@@ -11,6 +11,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
             context.print_status(&format!("warning: {problem}"));
         }
     }
+
     let table = context
         .table(&list.items, |queue| &queue.name)
         .column("QUEUE", |queue| &queue.name)

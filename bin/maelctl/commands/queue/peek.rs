@@ -34,6 +34,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         limit: Some(args.limit),
     };
     let peeked = context.client.peek_queue(&args.queue, &query).await?;
+
     let one_line = |text: &str| text.replace(['\n', '\r', '\t'], " ");
     let attributes = |message: &MessageView| {
         let pairs: Vec<_> = message

@@ -36,6 +36,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         &format!("Delete all messages in {what} {queue}? This cannot be undone."),
         args.confirm.yes,
     )?;
+
     let query = PurgeQuery { dlq: args.dlq };
     let purged = context.client.purge_queue(queue, &query).await?;
     let queue = &purged.queue;

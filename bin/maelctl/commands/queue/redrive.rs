@@ -35,6 +35,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         &format!("Move {amount} messages from the dead-letter queue back to queue {queue}?"),
         args.confirm.yes,
     )?;
+
     let query = RedriveQuery { max: args.max };
     let redriven = context.client.redrive_queue(queue, &query).await?;
     let RedriveResponse { queue, dlq, moved } = &redriven;

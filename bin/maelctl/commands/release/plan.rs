@@ -18,6 +18,7 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
     if plan.changes.is_empty() {
         return format!("project {}: no changes", plan.name);
     }
+
     let mut lines = vec![format!("project {}:", plan.name)];
     let label = |change: &PlannedChange| match detail {
         Detail::Full => format!("{:9} {}", change.kind, change.name),
@@ -49,6 +50,7 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
             lines.extend(change.fields.iter().map(|field| format!("      {field}")));
         }
     }
+
     let creates_component = |change: &PlannedChange| {
         change.action == PlannedAction::Create && change.kind == "component"
     };
@@ -58,6 +60,7 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
         .iter()
         .filter(|volume| shows_placement || volume.new || volume.snapshot);
     lines.extend(volumes.map(volume_line));
+
     if shows_placement && !plan.direct.is_empty() {
         let node = plan
             .node
@@ -74,6 +77,7 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
             ));
         }
     }
+
     lines
         .iter()
         .map(|line| sanitized(line))

@@ -58,6 +58,7 @@ impl Progress {
             Some(ReleaseState::Failed) => {}
             None => lines.push(format!("release {}: {}", view.number, view.state)),
         }
+
         lines.retain(|line| self.printed.insert(line.clone()));
         lines
     }
@@ -76,6 +77,7 @@ impl Progress {
             if is_awaited || state == "waiting" {
                 self.involved.insert(name.clone());
             }
+
             let is_settled = match state.as_str() {
                 // The plan has said all there is to say about these.
                 "job" | "removed" => false,
@@ -84,6 +86,7 @@ impl Progress {
                 // Starting and old instances are listed after the ready ones.
                 counts => counts.ends_with(" ready") && !is_awaited,
             };
+
             if is_settled && self.involved.contains(name) && self.settled.insert(name.clone()) {
                 // Its route has answered before the release, and so leads to it already.
                 let serves = view.state == ReleaseState::Rolling

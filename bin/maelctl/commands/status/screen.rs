@@ -84,6 +84,7 @@ impl<'a> Screen<'a> {
             Verdict::Problems => RED,
         };
         let headline = self.painted(color, &health.summary);
+
         let responding = nodes.values().filter(|node| node.answered).count();
         let requests = rates.values().fold(0.0, |sum, it| sum + it.requests);
         let errors = rates.values().fold(0.0, |sum, it| sum + it.errors);
@@ -94,6 +95,7 @@ impl<'a> Screen<'a> {
             pluralize(self.overview.instances.len(), "instance"),
             error_rate(errors, requests),
         );
+
         let components = self.overview.components.values();
         let asleep = components
             .filter(|it| it.asleep)
@@ -149,6 +151,7 @@ impl<'a> Screen<'a> {
                 release.rollback
             )
         });
+
         let width = self.columns.min(TEXT_WIDTH).saturating_sub(2);
         let texts = [problem.text.clone()]
             .into_iter()

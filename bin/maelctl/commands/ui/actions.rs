@@ -43,6 +43,7 @@ pub(super) async fn handle(
         return Err(denied());
     };
     check_name(name).map_err(|_| denied())?;
+
     let command = match (method, action) {
         (&Method::POST, [verb @ ("start" | "stop" | "restart")]) => {
             parse(&[verb], &format!("{kind}/{name}"))?
@@ -69,6 +70,7 @@ pub(super) async fn handle(
         }
         _ => return Err(denied()),
     };
+
     let output = spawn(command, client.clone());
     Ok(own_response(
         "text/plain; charset=utf-8",

@@ -71,10 +71,12 @@ pub(crate) async fn move_volume(
     if started.number == 0 {
         return Ok(started);
     }
+
     let detach_message =
         "the volume move continues in the background; rerun the command to watch its progress";
     let finished =
         interrupt::detach_on_interrupt(watch(volume, started, context), detach_message).await?;
+
     let from = &finished.from;
     if finished.state == MoveState::Stalled {
         let text = format!("node {from}, which stores volume {volume}, is down");
@@ -88,6 +90,7 @@ pub(crate) async fn move_volume(
         let text = format!("move failed, so volume {volume} stays on node {from}: {problem}");
         return Err(Failure::other(text));
     }
+
     let volumes = finished.volumes.join(" ");
     context.print_status(&format!(
         "a stale copy of the volume remains on node {from}; delete it with `maelctl volume rm {volumes} --on {from}`"
@@ -105,6 +108,7 @@ async fn watch(
     let mut requests = 0;
     let label = format!("copying to node {}", sanitized(&view.to));
     let bar = transfer_bar(None).with_message(label.clone());
+
     loop {
         let text = match &view.state {
             Open::Known(MoveState::Preparing) => format!("preparing node {}", view.to),
@@ -128,10 +132,12 @@ async fn watch(
             }
             Open::Unknown(state) => state.clone(),
         };
+
         if !text.is_empty() && text != shown {
             context.print_status(&text);
             shown = text;
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         // Keep polling if the move is missing or outdated: it may not have replicated to the
         // responding node yet.

@@ -42,12 +42,14 @@ pub(crate) async fn follow(
             tokio::time::sleep(POLL_INTERVAL).await;
             view = poll(context, &view).await?;
         }
+
         if view.phase != phase || view.warnings.len() > warnings {
             // Dropping the bar clears its line.
             bar = None;
         }
         context.warn_all(view.warnings.iter().skip(warnings));
         warnings = view.warnings.len();
+
         match view.state.known() {
             Some(OperationState::Running) | None => {}
             Some(OperationState::Succeeded) => return Ok(view),
@@ -55,6 +57,7 @@ pub(crate) async fn follow(
                 return Err(Failure::other(view.error.unwrap_or_default()));
             }
         }
+
         if view.phase != phase {
             phase.clone_from(&view.phase);
             context.print_status(&phase);
@@ -87,6 +90,7 @@ async fn poll(context: &Context, view: &OperationView) -> Result<OperationView, 
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
+
     let result = tokio::time::timeout(RETRY_TIMEOUT, attempts).await;
     result.unwrap_or_else(|_| {
         let text = format!("the result of the volume operation is unknown: {cause}");

@@ -92,6 +92,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     if let Some(time) = time.filter(|time| *time > context.now) {
         return Err(Failure::usage(format!("--at: {time} is in the future")));
     }
+
     let selector = RestoreSelector {
         volumes: args.volumes.clone(),
         project: args.project.clone(),
@@ -103,6 +104,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         allow_empty: args.allow_empty,
         force: args.force,
     };
+
     let mut plan = context.client.plan_restore(&selector).await?;
     print_plan(&plan, args, context);
     if plan.steps.is_empty() {
@@ -115,6 +117,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     if args.dry_run {
         return show_result(&plan, "would be restored", context);
     }
+
     let mut volumes = plan.steps.iter().flat_map(|step| &step.volumes);
     if args.clone_as.is_none() || volumes.any(|volume| volume.from.is_some()) {
         context.require_confirmation("Restore these volumes?", args.confirm.yes)?;
@@ -133,10 +136,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             Ok(())
         })
         .await;
+
     if !plan.steps.is_empty() {
         show_result(&plan, "restored", context)?;
     }
     restored?;
+
     // Wait only after the last step, because a component may depend on one of a later step.
     wait_until_ready(&plan, args.wait, context).await?;
     if plan.skipped.is_empty() {
@@ -195,6 +200,7 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
                     "all data will be lost".to_owned(),
                 ),
             };
+
             let effect = match &volume.from {
                 None => format!("to be created as a new volume on node {to}"),
                 Some(_) if args.clone_as.is_some() => {
@@ -207,6 +213,7 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
             };
             context.print_status(&format!("volume {}: {content}, {effect}", volume.name));
         }
+
         if !step.components.is_empty() {
             let components = step.components.join(", ");
             context.print_status(&format!(
@@ -219,6 +226,7 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
             ));
         }
     }
+
     for reason in &plan.skipped {
         context.print_status(&format!("skipped: {reason}"));
     }
@@ -322,6 +330,7 @@ async fn wait_for_component(
     let hint = format!("check `maelctl logs {name}` and `maelctl explain {name}`");
     let component = name.parse().ok();
     let mut failed_polls = 0;
+
     wait.until(&not_ready, &hint, async || {
         // Only a wake shows that a sleeping project works with this data, and on this node.
         if let Some(project) = &step.project
@@ -329,6 +338,7 @@ async fn wait_for_component(
         {
             context.client.start(name).await?;
         }
+
         let rollout = context.client.rollout(name).await?;
         if rollout.state == RolloutState::Stopped {
             return Ok(Some(()));
@@ -337,6 +347,7 @@ async fn wait_for_component(
         let Some(status) = nodes.find(|status| status.node == step.node) else {
             return Ok(None);
         };
+
         if status.ready > 0 {
             // The replicated status may still describe the stopped instance, so ask the node too.
             let instances = context.client.instances(component.as_ref()).await?;
@@ -349,6 +360,7 @@ async fn wait_for_component(
             };
             return Ok(instances.items.iter().any(is_ready).then_some(()));
         }
+
         if let Some(problem) = status.problem {
             failed_polls += 1;
             if failed_polls > FAILED_POLLS_MAX && status.coming == 0 {

@@ -38,6 +38,7 @@ pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .into_iter()
         .filter(|volume| volume.name == args.volume);
     let volume = copies.min_by_key(|volume| volume.stale);
+
     let mut details = DetailView::default();
     details.field("name", &args.volume);
     if let Some(volume) = &volume {
@@ -53,6 +54,7 @@ pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .field("policy", optional(policy))
             .field("problem", optional(problem));
     }
+
     let text = if snapshots.is_empty() {
         details.field("snapshots", "none").to_string()
     } else {
@@ -74,6 +76,7 @@ fn table<'a>(snapshots: &'a [SnapshotView], context: &Context) -> Table<'a, Snap
             optional(snapshot.freeze_ms.map(snapshot::duration))
         })
         .column("STORED ON", snapshot::locations);
+
     if snapshots.iter().all(|snapshot| snapshot.expires.is_none()) {
         return table;
     }

@@ -55,9 +55,11 @@ pub(super) async fn take(args: &TakeArgs, context: &Context) -> Result<(), Failu
             if captured.contains(volume) {
                 return Ok(());
             }
+
             let started = context.client.start_snapshot(volume).await?;
             let done = operation::watch(context, started).await?;
             captured.extend_from_slice(&done.volumes);
+
             let id = done.snapshot.as_deref().unwrap_or_default();
             let text = format!("snapshot {id} of volume {} saved", done.volumes.join(", "));
             if let Ok(list) = context.client.snapshots(Some(volume)).await
@@ -83,6 +85,7 @@ pub(super) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure>
         let flag = field.replace('_', "-");
         return Err(Failure::usage(format!("--{flag} {error}")));
     }
+
     let policy = context
         .client
         .set_snapshot_policy(&args.volume, &update)
