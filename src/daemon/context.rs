@@ -77,6 +77,9 @@ impl Context {
     fn audit(&self, entry: AuditEntry) {
         let log = &self.event_log;
         let subject = entry.subject;
+        let (kind, name) = subject.parts();
+        tracing::info!(kind, name, event = %entry.what, "{}", entry.text);
+
         let component = entry.component.as_ref();
         log.note(entry.what, subject.clone(), component, &entry.text);
 

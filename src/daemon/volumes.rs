@@ -103,8 +103,9 @@ pub(crate) fn conflict(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorCode::Conflict, message)
 }
 
-/// Records an event of a volume, which also appears under a component that uses it.
+/// Logs and records an event of a volume, which also appears under a component that uses it.
 fn note(context: &Context, volume: &str, kind: EventKind, text: &str) {
+    tracing::info!(volume, "{text}");
     let component = context.catalog.read().users(volume).pop_first();
     let subject = Subject::Volume(volume.to_owned());
     context

@@ -141,7 +141,7 @@ impl Watchdogs {
     pub(crate) fn extend(&self, component: &ComponentName, until: Mono) {
         let expires = until.after(LEASE_DURATION.saturating_sub(RENEW_DEADLINE));
         let mut singletons = self.singletons.lock();
-        singletons.insert(component.clone(), expires);
+        let previous = singletons.insert(component.clone(), expires);
 
         let holders: Vec<_> = self.armed.lock().keys().cloned().collect();
         for holder in holders {
@@ -151,6 +151,13 @@ impl Watchdogs {
             {
                 tracing::warn!(%component, %error, "cannot renew the lease of a strict singleton");
             }
+        }
+        drop(singletons);
+
+        // A log can block, so the watchdogs come first.
+        let now = self.clock.mono();
+        if now < until && previous.is_none_or(|at| at <= now) {
+            tracing::info!(%component, "a majority has granted the lease of a strict singleton");
         }
     }
 

@@ -301,6 +301,7 @@ impl InstanceTask {
         }
 
         if !self.agent.may_mount(&component) || self.agent.has_left(&component) {
+            tracing::info!(instance = %self.id, "not starting: its volumes are moving or lack a lease");
             // Report the instance as stopped without starting it. The node task reconciles once it
             // observes the move.
             return self.report_stopped().await;

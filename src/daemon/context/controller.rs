@@ -118,15 +118,27 @@ impl ControllerRunner {
     async fn run<C: Controller>(self, mut controller: C) {
         let clock = self.context.clock;
         let mut queue = WorkQueue::<C::Key, C::State>::new(C::BACKOFF);
+        let mut leaders = BTreeMap::<C::Key, _>::new();
         loop {
             let keys = controller.keys();
             queue.retain(&keys);
+            leaders.retain(|key, _| keys.contains(key));
             for key in keys {
                 // Reread the clock for each key, because the previous reconciliation may have been
                 // slow.
                 let now = clock.now();
                 let view = self.context.view.election_view(C::is_eligible, now);
-                let Some(state) = queue.poll(&key, &controller.scope(&key), &view, now.mono) else {
+                let scope = controller.scope(&key);
+                if tracing::enabled!(tracing::Level::DEBUG)
+                    && let Scope::Leader(election) = &scope
+                    && let Some(leader) = view.leader(election)
+                    && leaders.insert(key.clone(), leader) != Some(leader)
+                {
+                    let leader = self.context.cluster.name(leader);
+                    tracing::debug!(%key, leader, "elected a leader");
+                }
+
+                let Some(state) = queue.poll(&key, &scope, &view, now.mono) else {
                     continue;
                 };
 

@@ -77,8 +77,19 @@ impl VolumeManager {
         project: &ProjectName,
         machine: &mut Failover,
         lease: Option<Lease>,
+        reason: &str,
     ) -> io::Result<()> {
         let Err(error) = self.agent.enforce_lease(project, lease.clone()).await else {
+            let (from, to) = (lease_kind(machine.lease()), lease_kind(lease.as_ref()));
+            let left = lease
+                .as_ref()
+                .map(|it| it.expires.since(self.context.clock.mono()));
+            if from == to {
+                tracing::debug!(%project, ?left, reason, "updated the project's lease");
+            } else {
+                tracing::info!(%project, from, to, ?left, reason, "changed the project's lease");
+            }
+
             machine.handle_enforced(lease);
             return Ok(());
         };
@@ -166,7 +177,9 @@ impl VolumeManager {
         for project in projects {
             let mut machine = self.lock_failover(&project).await;
             if let Some(lease) = Failover::takeover_lease(&self.facts(&project, None), claim) {
-                self.enforce(&project, &mut machine, Some(lease)).await?;
+                let reason = "a majority must acknowledge the restore first";
+                self.enforce(&project, &mut machine, Some(lease), reason)
+                    .await?;
                 machines.push(machine);
             }
         }
@@ -205,7 +218,8 @@ impl VolumeManager {
     pub(super) async fn end_leases(&self) -> io::Result<()> {
         for project in self.context.view.leases().keys() {
             let mut machine = self.lock_failover(project).await;
-            self.enforce(project, &mut machine, None).await?;
+            let reason = "an operator has unfenced the node";
+            self.enforce(project, &mut machine, None, reason).await?;
         }
         Ok(())
     }
@@ -258,6 +272,15 @@ impl VolumeManager {
             since = since.max(self.agent.lease_demand.last_command(name)?);
         }
         (Clock::wall().since(since) >= SETTLE_TIME).then_some(since)
+    }
+}
+
+/// Names a lease for the log.
+fn lease_kind(lease: Option<&Lease>) -> &'static str {
+    match lease {
+        Some(lease) if lease.is_sealed => "sealed",
+        Some(_) => "timed",
+        None => "none",
     }
 }
 

@@ -510,6 +510,5 @@ fn record_event(context: &Context, target: &RestoredVolume, error: Option<&Resto
         None => (EventKind::Action, action),
         Some(error) => (EventKind::Failed, format!("could not be {action}: {error}")),
     };
-    tracing::info!(volume = target.name, "{text}");
     note(context, &target.name, kind, &text);
 }

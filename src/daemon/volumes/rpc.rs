@@ -226,7 +226,9 @@ impl Rpc for RemoveVolume {
         deletable.map_err(RpcError::remote)?;
 
         let removed = context.runtime.remove_volume(&self.0).await;
-        removed.map_err(RpcError::remote)
+        removed.map_err(RpcError::remote)?;
+        tracing::info!(volume = self.0, "removed a volume on request");
+        Ok(())
     }
 }
 

@@ -36,7 +36,12 @@ impl Agent {
         // One failure must not keep the other containers.
         let mut result = Ok(());
         for container in obsolete.await.unwrap_or_default() {
-            result = result.and(runtime.collect(container).await);
+            let instance = container.id.clone();
+            let removed = runtime.collect(container).await;
+            if removed.is_ok() {
+                tracing::debug!(%instance, "removed a stopped container, because it is obsolete");
+            }
+            result = result.and(removed);
         }
         result
     }

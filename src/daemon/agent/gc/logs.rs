@@ -54,6 +54,7 @@ impl LogController {
             round_bytes(pruned.bytes),
             pruned.complete_since
         );
+        tracing::info!("{text}");
         self.agent.context.note_node_event(EventKind::Pruned, &text);
     }
 }

@@ -22,6 +22,7 @@ impl NodeTask {
         let agent = &self.agent;
         match effect {
             Effect::Start(id, component, fingerprint) => {
+                self.log_placement(&id);
                 self.send_command(&id, WorkerCommand::Start(component, fingerprint))
             }
             Effect::Watch(id, component, address) => {
@@ -39,6 +40,7 @@ impl NodeTask {
             }
             Effect::Discard(id) => {
                 let text = "the component was removed while the node was down";
+                tracing::info!(instance = %id, "stopping: {text}");
                 self.context
                     .event_log
                     .record_instance_event(EventKind::Stopped, &id, text);
@@ -80,6 +82,19 @@ impl NodeTask {
             }
             // Lease requests are handled inside the node state machine and need no action here.
             Effect::RequestLease(_) => {}
+        }
+    }
+
+    /// Logs why an instance starts here: the plan's verdict on this node, and on those that it prefers.
+    fn log_placement(&mut self, id: &InstanceId) {
+        if tracing::enabled!(tracing::Level::DEBUG)
+            && let Some(mut plan) = self.node.explain(&id.component())
+        {
+            let me = self.context.me.node;
+            let rank = plan.nodes.iter().position(|it| it.node == me);
+            plan.nodes.truncate(rank.map_or(0, |rank| rank + 1));
+            let plan = plan.to_string().trim_end().replace('\n', "; ");
+            tracing::debug!(instance = %id, plan, "placed an instance on this node");
         }
     }
 
@@ -146,6 +161,7 @@ impl NodeTask {
 
         let mut stopped = Vec::new();
         for (id, component) in instances {
+            tracing::info!(instance = %id, "stopping: the daemon is shutting down");
             if let Some(worker) = self.workers.get(&id) {
                 worker.abandon();
             }

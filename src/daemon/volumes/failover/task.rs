@@ -1,20 +1,23 @@
 //! Executes the actions of one project's [`Failover`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use maelstrom_base::id::ProjectName;
+use maelstrom_base::id::{NodeId, ProjectName};
 use maelstrom_base::time::{Backoff, Mono, Now};
 use maelstrom_io::telemetry;
-use maelstrom_model::failover::{Action, Claim, Facts, Failover, RecoveryPoint, Standby};
+use maelstrom_model::failover::{
+    Action, Claim, Facts, Failover, Offer, OfferId, RecoveryPoint, Standby, Vote,
+};
 use maelstrom_model::terminal::shortened;
 use maelstrom_model::volume_restore::is_majority;
 use maelstrom_observe::events::TEXT_MAX;
 use maelstrom_placement::rendezvous::{Key, ranked};
 use maelstrom_registry::rows::{failovers, volume_moves};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 use super::{FailoverController, INTERVAL, recovery_point, standby, status};
 use crate::context::controller::{BoxError, Controller as _};
@@ -37,6 +40,9 @@ pub(super) struct ProjectTask {
     /// The number of consecutive attempts to take the project over.
     takeovers: u32,
     next_takeover: Mono,
+    /// The offer of a lost home with what blocks its takeover, and the votes, as they were last logged.
+    loss: Option<(OfferId, Option<&'static str>)>,
+    votes: BTreeMap<NodeId, Vote>,
 }
 
 impl ProjectTask {
@@ -48,6 +54,8 @@ impl ProjectTask {
             standby_check: None,
             takeovers: 0,
             next_takeover: Mono::default(),
+            loss: None,
+            votes: BTreeMap::new(),
         }
     }
 
@@ -99,22 +107,35 @@ impl ProjectTask {
         self.track_loss(&facts, now);
         self.start_background_work(&mut machine, &facts, now.mono);
 
-        match machine.poll(&facts, now) {
+        let action = machine.poll(&facts, now);
+        self.log_loss(&facts);
+        match action {
             None => {
                 self.takeovers = 0;
                 watchdog?;
                 return Ok(false);
             }
-            Some(Action::Enforce(lease)) => manager.enforce(&project, &mut machine, lease).await?,
-            Some(Action::Publish(offer)) => {
-                tracing::debug!(terms = ?offer.terms, "publishing an offer");
-                let edit = failovers::publish(project, offer);
-                context.registry_writer.edit(edit).await?;
+            Some(Action::Enforce(lease)) => {
+                let reason = if facts.held.is_empty() {
+                    "another node has its data"
+                } else if lease.is_none() {
+                    "a majority has acknowledged the withdrawal"
+                } else {
+                    "it follows the offer"
+                };
+                manager
+                    .enforce(&project, &mut machine, lease, reason)
+                    .await?;
             }
+            Some(Action::Publish(offer)) => self.publish(offer, &facts).await?,
             Some(Action::Poll(volumes)) => {
                 let request = GetVote { project, volumes };
                 let votes = context.cluster.gather_all(&request).await.responses;
                 machine.handle_votes(&votes, &facts);
+                if votes != self.votes {
+                    tracing::debug!(?votes, "collected the votes on the offer");
+                    self.votes = votes;
+                }
             }
             Some(Action::Outbid(claim)) => {
                 let sources = manager.snapshots.restore_sources.lock().upgrade();
@@ -144,6 +165,20 @@ impl ProjectTask {
         Ok(true)
     }
 
+    async fn publish(&self, offer: Offer, facts: &Facts) -> Result<(), BoxError> {
+        let edit = failovers::publish(self.project.clone(), offer.clone());
+        self.manager.context.registry_writer.edit(edit).await?;
+
+        let Offer { id, terms, .. } = offer;
+        let last = facts.state.offer.as_ref();
+        if terms.offered().is_some() && last.is_some_and(|it| it.terms.offered().is_some()) {
+            tracing::debug!(number = id.number, ?terms, "renewed the failover offer");
+        } else {
+            tracing::info!(number = id.number, ?terms, "published a failover offer");
+        }
+        Ok(())
+    }
+
     /// Hands the results of a snapshot and of a check for a standby to the state machine.
     async fn collect_results(&mut self, machine: &mut Failover) -> Result<(), BoxError> {
         let clock = self.manager.context.clock;
@@ -163,7 +198,8 @@ impl ProjectTask {
         }
 
         if self.snapshot.is_none() && machine.poll_snapshot(facts, now) {
-            let take = recovery_point::take(Arc::clone(manager), self.project.clone());
+            let take =
+                recovery_point::take(Arc::clone(manager), self.project.clone()).in_current_span();
             self.snapshot = Some(AbortOnDropHandle::new(telemetry::spawn("snapshot", take)));
         }
 
@@ -172,7 +208,10 @@ impl ProjectTask {
         {
             let context = Arc::clone(&manager.context);
             let check = standby::check(context, self.project.clone(), facts.clone(), point.into());
-            self.standby_check = Some(AbortOnDropHandle::new(telemetry::spawn("standby", check)));
+            self.standby_check = Some(AbortOnDropHandle::new(telemetry::spawn(
+                "standby",
+                check.in_current_span(),
+            )));
         }
     }
 
@@ -229,6 +268,28 @@ impl ProjectTask {
                 lost_since.entry(self.project.clone()).or_insert(now.wall);
             }
             Some(_) | None => _ = lost_since.remove(&self.project),
+        }
+    }
+
+    /// Logs when the home is lost or back, and when the obstacle to a takeover changes.
+    fn log_loss(&mut self, facts: &Facts) {
+        let Some(offer) = &facts.state.offer else {
+            return;
+        };
+        let is_lost = !facts.live.contains(&offer.id.home);
+        let loss = is_lost.then(|| (offer.id, facts.takeover_obstacle(offer)));
+        if std::mem::replace(&mut self.loss, loss) == loss {
+            return;
+        }
+
+        let home = self.manager.context.cluster.name(offer.id.home);
+        if let Some((_, obstacle)) = loss {
+            tracing::info!(
+                home, terms = ?offer.terms, obstacle,
+                "the project's node is lost; any takeover first waits out the offered lease"
+            );
+        } else {
+            tracing::info!(home, "the project has a live node again");
         }
     }
 

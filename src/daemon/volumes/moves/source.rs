@@ -21,6 +21,7 @@ use maelstrom_runtime::VolumeWriter;
 use maelstrom_runtime::docker::CopyError;
 use tokio::io::AsyncWrite;
 use tokio::sync::oneshot;
+use tracing::Instrument as _;
 
 use super::{MoveError, POLL_INTERVAL, read_frame, repair, write_frame};
 use crate::agent::Agent;
@@ -64,10 +65,9 @@ pub(super) async fn begin(
         let _ = reply.send(edited.map(drop).map_err(MoveError::Edit));
 
         if is_started {
-            manager
-                .stop
-                .run_until_cancelled(manager.execute_move(&group, to))
-                .await;
+            let span = tracing::info_span!("move", volumes = ?group.volumes, to = %to.node);
+            let execute = manager.execute_move(&group, to).instrument(span);
+            manager.stop.run_until_cancelled(execute).await;
         }
 
         sending.send_replace(Default::default());
@@ -90,6 +90,7 @@ impl VolumeManager {
             tracing::info!("{text}");
         };
 
+        tracing::info!(node = target, "moving volumes on request");
         let result = tokio::select! {
             result = self.copy(group, to, &target) => result,
             () = self.gone(to.node) => Err(MoveError::TargetGone(target.clone())),
@@ -159,6 +160,7 @@ impl VolumeManager {
 
         self.advance(numbers.clone(), Stage::Preparing, target)
             .await?;
+        tracing::info!("the target is prepared; stopping the writers and copying");
         let mut response = pin!(read_response(&mut stream.receive));
         let sent = async {
             until_unused(&self.agent, &numbers).await?;

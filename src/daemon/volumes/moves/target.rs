@@ -11,6 +11,7 @@ use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_proxy::PeerStream;
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
+use tracing::Instrument as _;
 
 use super::source::check_no_foreign_writer;
 use super::{MoveError, POLL_INTERVAL, read_frame, write_frame};
@@ -34,11 +35,12 @@ pub(crate) async fn serve(
     stream: PeerStream,
     abandoned: impl Future<Output = ()>,
 ) {
+    let span = tracing::info_span!("move", volumes = ?offer.volumes, from = %offer.from);
     let mut stream = FrameStream::from(stream);
     let result = match manager.agent.acquire_move_lock().await {
         Ok(_lock) => {
             let result = tokio::select! {
-                result = manager.receive(&offer, &mut stream) => result,
+                result = manager.receive(&offer, &mut stream).instrument(span) => result,
                 () = abandoned => Err(MoveError::Abandoned),
                 () = manager.gone(offer.from) => Err(MoveError::SourceGone),
                 () = manager.stop.cancelled() => Err(MoveError::TargetStopping),

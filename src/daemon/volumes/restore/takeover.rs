@@ -215,6 +215,9 @@ impl<'a> Takeover<'a> {
                     }
                 }
             }
+
+            let volumes = self.restore.volumes();
+            tracing::info!(?step, ?volumes, "completed a step of the restore");
         }
         Ok(())
     }

@@ -313,7 +313,9 @@ impl<'a> Attempt<'a> {
 
         for (volume, (Snapshot { id, .. }, _)) in set {
             self.progress.add_snapshot(&volume, &id);
-            if trigger != Trigger::Scheduled {
+            if trigger == Trigger::Scheduled {
+                tracing::debug!(volume, id, "stored or confirmed a scheduled snapshot");
+            } else {
                 let text = format!("snapshot {id} taken ({trigger})");
                 volumes::note(context, &volume, EventKind::Action, &text);
             }

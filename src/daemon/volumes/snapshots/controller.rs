@@ -17,6 +17,7 @@ use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::rows;
 use maelstrom_runtime::docker::{CopyError, VolumeCopier};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 use super::operation::Progress;
 use super::{SnapshotError, capture, owners, replicas, with_project};
@@ -70,7 +71,7 @@ pub(crate) struct VolumeState {
 }
 
 /// Why a snapshot is due.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     /// The first release, or one with a migration, has ended.
     Release,
@@ -219,10 +220,12 @@ impl SnapshotController {
             failures => Self::BACKOFF.pause(failures, fastrand::u64(..)),
         };
         let queue = Arc::clone(self.queues.entry(cause).or_default());
-        let spawned = telemetry::spawn("snapshot", async move {
+        let span = tracing::info_span!("snapshot", volume = task.volume, ?cause);
+        let run = async move {
             tokio::time::sleep(pause).await;
             task.run(&queue).await
-        });
+        };
+        let spawned = telemetry::spawn("snapshot", run.instrument(span));
         state.tasks.insert(cause, AbortOnDropHandle::new(spawned));
     }
 

@@ -149,8 +149,13 @@ async fn run(
             .cloned()
             .collect();
         if ids.len() == local.snapshots.len() {
+            tracing::info!(
+                volume,
+                "deleting a repository, because none of its snapshots is needed"
+            );
             try_on_disk(move || fs::remove_dir_all(local.dir)).await?;
         } else if !local.is_quarantined() && (requested.prune || ids.len() >= batch) {
+            tracing::debug!(volume, ?ids, "pruning expired or unrecorded snapshots");
             // Stays set if the prune is interrupted, since its snapshots are already forgotten.
             requested.prune = true;
             let pruned = prune(manager, local, ids, spare, &lock).await;
@@ -306,6 +311,7 @@ async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
         });
         context.registry_writer.edit(edit).await?;
 
+        tracing::info!(volume, needed, "{text}");
         let subject = Subject::Volume(volume.clone());
         context
             .event_log

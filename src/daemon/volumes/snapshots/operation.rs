@@ -11,6 +11,7 @@ use maelstrom_io::telemetry;
 use maelstrom_runtime::volume::ByteCounter;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 /// Maximum number of running operations per node.
 const RUNNING_MAX: usize = 32;
@@ -128,7 +129,8 @@ impl Operations {
         self.register(&progress)?;
 
         let started = progress.view();
-        let work = Box::pin(work(progress.clone()));
+        let span = tracing::info_span!("operation", id = started.id, volumes = ?started.volumes);
+        let work = Box::pin(work(progress.clone())).instrument(span);
         let work = self.stop.clone().run_until_cancelled_owned(work);
         let task = telemetry::spawn("volume operation", work);
 
