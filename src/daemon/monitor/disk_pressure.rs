@@ -72,6 +72,11 @@ impl LocalController for DiskPressureController {
                 tracing::warn!(
                     "the disk that holds the data directory is full; moving instances to other nodes"
                 );
+            } else {
+                tracing::info!(
+                    free = disk.free(),
+                    "ending the drain: the disk has space, or no other node has any"
+                );
             }
             self.agent.send(Message::DiskPressure(should_drain)).await;
         }

@@ -59,6 +59,9 @@ impl LocalController for KeyringController {
 
         let oldest = keyring.live()[0].secret;
         if std::mem::replace(&mut self.oldest, oldest) != oldest {
+            tracing::info!(
+                "an old cluster key has expired; closing the connections of all but live members"
+            );
             // Close connections to all but live members, which have the new secret. The rest were
             // authenticated only with an expired secret.
             let members = context.cluster.members.load();

@@ -1,6 +1,7 @@
 //! Executes the releases of projects and single components. `deploy::release` decides what is due.
 
 pub(crate) mod health;
+mod log;
 mod snapshot;
 mod tasks;
 
@@ -33,8 +34,10 @@ use maelstrom_registry::rows::releases::{
 use maelstrom_registry::rows::{project_nodes, revisions, snapshot_policies, sources};
 use serde_json::json;
 use tokio::sync::watch;
+use tracing::Instrument as _;
 
 use self::health::HealthTracker;
+use self::log::ReleaseLog;
 use self::tasks::Tasks;
 use super::rpc::GetLockHolder;
 use crate::agent::Agent;
@@ -60,6 +63,7 @@ pub(crate) struct ReleaseProgress {
     driver: DriverState,
     observer: HealthTracker,
     tasks: Tasks,
+    log: ReleaseLog,
     /// What the rollback could not restore, apart from components.
     rollback_errors: Vec<String>,
 }
@@ -137,7 +141,12 @@ impl Controller for ReleaseController {
 
         let me = context.view.me();
         let result = if observed.project.release.driver == me {
-            driver.advance(&self.agent, &observed).await
+            let number = observed.project.release.number;
+            let span = tracing::info_span!("release", of = key.owner.as_str(), number);
+            driver
+                .advance(&self.agent, &observed)
+                .instrument(span)
+                .await
         } else {
             let take_over = observed.with(None, move |_, project| project.release.driver = me);
             context.audited_edit(take_over).await.map(drop)
@@ -222,7 +231,9 @@ impl ReleaseProgress {
             is_going_back,
         };
         let observations = self.observe(&pass).await;
-        for action in release.next(&target.plan, &observations, &mut self.driver, now) {
+        let actions = release.next(&target.plan, &observations, &mut self.driver, now);
+        self.log.record(&pass, &observations, &actions);
+        for action in actions {
             let mut component = None;
             if let ReleaseAction::Stop(name) | ReleaseAction::Put(name) = &action {
                 component = Some(name.clone());
@@ -386,11 +397,14 @@ impl ReleaseProgress {
             _ if !pass.is_going_back && observed.project.release.aborted.is_none() => {
                 observed.abort(ReleaseFailure { component, text })
             }
-            Some(name) => record(observed, |release| {
-                release
-                    .kept
-                    .insert(name, RollbackSkipReason::Rejected(text));
-            }),
+            Some(name) => {
+                tracing::info!(component = %name, reason = text, "skipping a step that was refused");
+                record(observed, |release| {
+                    release
+                        .kept
+                        .insert(name, RollbackSkipReason::Rejected(text));
+                })
+            }
             None => {
                 let error = format!("; failed to roll back an event source: {text}");
                 self.rollback_errors.push(error);

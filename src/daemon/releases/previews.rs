@@ -35,6 +35,13 @@ fn is_due(preview: &Preview) -> bool {
     preview.is_terminating || preview.expires <= Clock::wall()
 }
 
+fn terminate(preview: Preview) -> Edit {
+    if !preview.is_terminating {
+        tracing::info!(project = %preview.name, "removing the preview, because it has expired");
+    }
+    previews::terminate(preview)
+}
+
 impl Controller for PreviewController {
     const NAME: &str = "previews";
     type Key = ProjectName;
@@ -75,7 +82,7 @@ impl Controller for PreviewController {
                 return self.apply(vec![previews::remove(preview)]).await;
             }
 
-            let mut edits = vec![previews::terminate(preview)];
+            let mut edits = vec![terminate(preview)];
             if let Removal::Apply(edit) = removal::next(&self.0, name)? {
                 edits.push(edit);
             }
@@ -83,7 +90,7 @@ impl Controller for PreviewController {
         }
 
         if !preview.is_terminating {
-            return self.apply(vec![previews::terminate(preview)]).await;
+            return self.apply(vec![terminate(preview)]).await;
         }
 
         // Docker would recreate a volume for an instance that is still starting.
@@ -174,6 +181,10 @@ impl PreviewController {
                 })?;
             }
         }
+        tracing::info!(
+            volume,
+            "deleted the volume, because its preview was removed"
+        );
 
         let mut edits = vec![
             snapshots::update([name()], |_, history, _| {

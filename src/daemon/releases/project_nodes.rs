@@ -79,6 +79,15 @@ impl ProjectNodeController {
         let to = relocate(&choice, kept, &live).filter(|node| Some(*node) != current)?;
         drop(status);
         let name = self.0.node_bindings().name(to);
+        if survey.is_some() {
+            let reason = match kept {
+                _ if members.iter().any(|it| it.anchors_project()) => "its data is on another node",
+                None => "it has no node",
+                Some(node) if !live.contains(&node) => "its node is down",
+                Some(_) => "its node is draining, or can no longer run it",
+            };
+            tracing::info!(%project, reason, "the project needs another node");
+        }
         Some(project_nodes::relocate(project.clone(), current, to, name))
     }
 }
