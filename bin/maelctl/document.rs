@@ -165,7 +165,7 @@ impl Document {
                 as_object(field, None).extend(pairs);
             }
             Some(_) if let Some((_, name)) = MERGE_KEYS.iter().find(|(list, _)| *list == path) => {
-                add(field, value, *name);
+                merge_list(field, value, *name);
             }
             _ => *field = value,
         }
@@ -215,7 +215,7 @@ impl Document {
 }
 
 /// Merges `items` into a list, replacing elements with the same key.
-fn add(list: &mut Value, items: Value, name: MergeKeyFn) {
+fn merge_list(list: &mut Value, items: Value, name: MergeKeyFn) {
     let before = match list.take() {
         Value::Array(before) => before,
         Value::Null => Vec::new(),

@@ -66,7 +66,7 @@ impl Node {
         Client::new([target], None).context("cannot create the admin API client")
     }
 
-    fn end(&mut self) {
+    fn terminate(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
             // Fails harmlessly if the process has already exited.
             let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
@@ -133,12 +133,12 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
     }
 
     for node in nodes.iter_mut() {
-        ready(node).await?;
+        wait_until_ready(node).await?;
     }
     let binary =
         std::env::current_exe().context("cannot determine the path of the current executable")?;
     set_up(nodes, &binary).await?;
-    tour(nodes, &binary);
+    print_tour(nodes, &binary);
 
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -158,7 +158,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
                 Some(0) => {
                     node.child = start(flags, &node.name, node.http, node.api, &node.dir)?;
                     node.restart_in = None;
-                    ready(node).await?;
+                    wait_until_ready(node).await?;
                     println!("{} restarted with PID {}", node.name, node.child.id());
                 }
                 Some(polls) => node.restart_in = Some(polls - 1),
@@ -218,7 +218,7 @@ fn start(
         .with_context(|| format!("cannot start {name}"))
 }
 
-async fn ready(node: &mut Node) -> anyhow::Result<()> {
+async fn wait_until_ready(node: &mut Node) -> anyhow::Result<()> {
     let client = node.client()?;
     let wait = async {
         while client.version().await.is_err() {
@@ -243,9 +243,9 @@ async fn stop(nodes: &mut [Node], flags: &Demo, dir: &Path) -> anyhow::Result<()
     for node in nodes.iter_mut() {
         if node.child.try_wait()?.is_some() {
             node.child = start(flags, &node.name, node.http, node.api, &node.dir)?;
-            ready(node).await?;
+            wait_until_ready(node).await?;
         }
-        node.end();
+        node.terminate();
     }
 
     for node in nodes.iter_mut() {
@@ -290,7 +290,7 @@ async fn set_up(nodes: &[Node], binary: &Path) -> anyhow::Result<()> {
         .context("the demo nodes failed to form a cluster")
 }
 
-fn tour(nodes: &[Node], binary: &Path) {
+fn print_tour(nodes: &[Node], binary: &Path) {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return;
     };

@@ -118,7 +118,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     let status = response.status;
     let timing = response.timing;
     if context.format.is_for_scripts() {
-        structured(response, context).await?;
+        print_for_scripts(response, context).await?;
     } else {
         let mut body = response.body;
         let mut last = None;
@@ -132,7 +132,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     }
 
     if args.show_timing {
-        context.print_status(&shown(&timing));
+        context.print_status(&describe_timing(&timing));
     }
     if status.is_client_error() || status.is_server_error() {
         let problem = format!("component {} returned {status}", args.name);
@@ -166,7 +166,7 @@ fn headers(pairs: &[(String, String)]) -> Result<HeaderMap, Failure> {
 }
 
 /// Prints the whole response for scripts. Invalid UTF-8 in the body is replaced.
-async fn structured(mut response: InvokeResponse, context: &Context) -> Result<(), Failure> {
+async fn print_for_scripts(mut response: InvokeResponse, context: &Context) -> Result<(), Failure> {
     let mut whole = BytesMut::new();
     while let Some(part) = response.body.next().await? {
         whole.extend_from_slice(&part);
@@ -198,7 +198,7 @@ async fn structured(mut response: InvokeResponse, context: &Context) -> Result<(
     context.show(&value, "", "")
 }
 
-fn shown(timing: &InvokeTiming) -> String {
+fn describe_timing(timing: &InvokeTiming) -> String {
     let phases = [
         ("queue", timing.queue_ms),
         ("pull", timing.pull_ms),

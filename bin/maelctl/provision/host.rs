@@ -181,7 +181,7 @@ async fn run(
         .position(|window| window == MARKER.as_bytes());
     match marker {
         Some(at) if output.status.success() => Ok(output.stdout.split_off(at + MARKER.len())),
-        _ => Err(explain(target, action, &output, marker.is_some())),
+        _ => Err(step_failure(target, action, &output, marker.is_some())),
     }
 }
 
@@ -201,7 +201,7 @@ async fn communicate(mut command: Command, script: &str, input: &[u8]) -> io::Re
     output
 }
 
-fn explain(target: &Target, action: &str, output: &Output, has_started: bool) -> Failure {
+fn step_failure(target: &Target, action: &str, output: &Output, has_started: bool) -> Failure {
     let (exit, problem, hint) = match (output.status.code(), has_started) {
         (Some(EXIT_SSH_FAILED), false) => (
             Exit::Unreachable,

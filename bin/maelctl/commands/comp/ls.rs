@@ -37,7 +37,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .wide("PROBLEM", problem);
     let empty = "no components; create one with `maelctl comp put NAME --image IMAGE`";
     context.list(&list, &table, empty)?;
-    recent.name_missing(context);
+    recent.warn_missing_nodes(context);
 
     let exposed = list
         .items
@@ -102,7 +102,7 @@ impl RecentMetrics {
         })
     }
 
-    fn name_missing(&self, context: &Context) {
+    fn warn_missing_nodes(&self, context: &Context) {
         if !self.0.missing.is_empty() && !self.0.rates.is_empty() {
             context.print_status(&format!(
                 "request metrics from node {} are unavailable",
@@ -115,7 +115,7 @@ impl RecentMetrics {
 /// The state of a component in one word.
 pub(super) fn state(component: &ComponentView) -> &'static str {
     use maelstrom_model::instance::InstanceState as State;
-    let some = |state: State| {
+    let has_any = |state: State| {
         component
             .instances
             .get(&state.into())
@@ -134,11 +134,11 @@ pub(super) fn state(component: &ComponentView) -> &'static str {
         "failing"
     } else if missing(component) > 0 {
         "pending"
-    } else if some(State::Ready) {
+    } else if has_any(State::Ready) {
         "ready"
-    } else if some(State::Pulling) || some(State::Starting) {
+    } else if has_any(State::Pulling) || has_any(State::Starting) {
         "starting"
-    } else if some(State::Frozen) {
+    } else if has_any(State::Frozen) {
         "frozen"
     } else {
         "idle"

@@ -64,7 +64,7 @@ pub(super) fn outside(plan: &ProjectPlan) -> BTreeSet<Permission> {
     plan.outside.iter().map(permission).collect()
 }
 
-async fn deployed(name: &str, context: &Context) -> Result<Vec<Permission>, Failure> {
+async fn deployed_permissions(name: &str, context: &Context) -> Result<Vec<Permission>, Failure> {
     let mut doc = match context.client.component(name).await {
         // A component is outside a token's scope until it has joined the project.
         Err(ClientError::Api(error))
@@ -113,7 +113,9 @@ pub(super) async fn obtain(
         .map(|permission| &permission.component)
         .collect::<BTreeSet<_>>()
     {
-        consent.granted.extend(deployed(name, context).await?);
+        consent
+            .granted
+            .extend(deployed_permissions(name, context).await?);
     }
     missing.retain(|permission| !consent.covers(permission));
     if missing.is_empty() {

@@ -25,7 +25,7 @@ pub(super) async fn attach(
         return Ok(None);
     }
 
-    let deployed = deployed(name, context).await?;
+    let deployed = deployed_seeds(name, context).await?;
     // A file that this checkout lacks stays a file.
     let mut absent_files = project.folders.clone();
     absent_files.retain(|volume, tree| {
@@ -104,7 +104,7 @@ pub(super) async fn attach(
 }
 
 /// The current seed of each of a project's volumes, and whether it is a single file.
-async fn deployed(
+async fn deployed_seeds(
     name: &str,
     context: &Context,
 ) -> Result<BTreeMap<String, (Seed, bool)>, Failure> {

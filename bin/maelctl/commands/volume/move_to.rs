@@ -105,7 +105,7 @@ async fn watch(
     context: &Context,
 ) -> Result<VolumeMoveView, Failure> {
     let mut shown = String::new();
-    let mut requests = 0;
+    let mut copy_polls = 0;
     let label = format!("copying to node {}", sanitized(&view.to));
     let bar = transfer_bar(None).with_message(label.clone());
 
@@ -119,9 +119,9 @@ async fn watch(
                 String::new()
             }
             Open::Known(MoveState::Copying) => {
-                requests += 1;
+                copy_polls += 1;
                 match view.bytes {
-                    Some(bytes) if requests % PROGRESS_EVERY == 1 => {
+                    Some(bytes) if copy_polls % PROGRESS_EVERY == 1 => {
                         format!("{label}: {}", round_bytes(bytes))
                     }
                     _ => String::new(),
