@@ -46,6 +46,10 @@ impl ReleaseLog {
                 reasons.push(format!("{name}: its bake time is not over"));
             }
         }
+        if let Some(ReleaseAction::Probe(_)) = actions.last() {
+            reasons.push("the probes of its routes have not finished".to_owned());
+        }
+
         for reason in reasons {
             if self.waits.insert(reason.clone()) {
                 tracing::info!(reason, "the release is waiting");
