@@ -61,9 +61,10 @@ pub(crate) struct PutFlags {
 
 impl PutFlags {
     pub(crate) fn document(&self) -> Result<Document, Failure> {
-        self.file
-            .as_deref()
-            .map_or_else(|| Ok(Document::default()), Document::read)
+        match &self.file {
+            Some(path) => Document::read(path),
+            None => Ok(Document::default()),
+        }
     }
 
     pub(crate) fn reads_stdin(&self) -> bool {

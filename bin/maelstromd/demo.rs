@@ -100,6 +100,23 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<()> {
 
 /// Starts the nodes, prints example commands to try, and restarts any node that exits.
 async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
+    start_cluster(flags, dir, nodes).await?;
+
+    let binary =
+        std::env::current_exe().context("cannot determine the path of the current executable")?;
+    set_up(nodes, &binary).await?;
+    print_tour(nodes, &binary);
+
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        for node in nodes.iter_mut() {
+            restart_if_exited(node, flags).await?;
+        }
+    }
+}
+
+/// Adds each node to `nodes` as it starts, so that the caller can stop it even after an error.
+async fn start_cluster(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
     let place = |base: SocketAddr, index: u16| {
         let port = base
             .port()
@@ -135,36 +152,31 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
     for node in nodes.iter_mut() {
         wait_until_ready(node).await?;
     }
-    let binary =
-        std::env::current_exe().context("cannot determine the path of the current executable")?;
-    set_up(nodes, &binary).await?;
-    print_tour(nodes, &binary);
+    Ok(())
+}
 
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        for node in nodes.iter_mut() {
-            match node.restart_in {
-                None => {
-                    if let Some(status) = node.child.try_wait()? {
-                        println!(
-                            "{} exited ({status}); restarting in {} s",
-                            node.name,
-                            RESTART_DELAY.as_secs()
-                        );
-                        node.restart_in =
-                            Some(RESTART_DELAY.as_millis() / POLL_INTERVAL.as_millis());
-                    }
-                }
-                Some(0) => {
-                    node.child = start(flags, &node.name, node.http, node.api, &node.dir)?;
-                    node.restart_in = None;
-                    wait_until_ready(node).await?;
-                    println!("{} restarted with PID {}", node.name, node.child.id());
-                }
-                Some(polls) => node.restart_in = Some(polls - 1),
+/// Restarts a node [`RESTART_DELAY`] after it has exited. Must be called once per [`POLL_INTERVAL`].
+async fn restart_if_exited(node: &mut Node, flags: &Demo) -> anyhow::Result<()> {
+    match node.restart_in {
+        None => {
+            if let Some(status) = node.child.try_wait()? {
+                println!(
+                    "{} exited ({status}); restarting in {} s",
+                    node.name,
+                    RESTART_DELAY.as_secs()
+                );
+                node.restart_in = Some(RESTART_DELAY.as_millis() / POLL_INTERVAL.as_millis());
             }
         }
+        Some(0) => {
+            node.child = start(flags, &node.name, node.http, node.api, &node.dir)?;
+            node.restart_in = None;
+            wait_until_ready(node).await?;
+            println!("{} restarted with PID {}", node.name, node.child.id());
+        }
+        Some(polls) => node.restart_in = Some(polls - 1),
     }
+    Ok(())
 }
 
 fn start(

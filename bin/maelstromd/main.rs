@@ -68,29 +68,7 @@ fn main() -> ExitCode {
             println!("maelstromd {}", env!("CARGO_PKG_VERSION"));
             return ExitCode::SUCCESS;
         }
-        Command::Serve(serve) => {
-            let config = serve
-                .settings
-                .resolve(serve.config.as_deref())
-                .unwrap_or_else(|error| error.exit());
-            if serve.end_with_parent {
-                end_with_parent();
-            }
-
-            // Without this thread, an idle node keeps its freed memory. It is not enabled at build
-            // time, because this binary must be single-threaded when it acts as a supervisor.
-            #[cfg(feature = "jemalloc")]
-            if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
-                eprintln!("warning: cannot start jemalloc's background thread: {error}");
-            }
-
-            let done = if serve.check {
-                maelstrom_daemon::check(&config)
-            } else {
-                maelstrom_daemon::serve(config)
-            };
-            done.map_err(anyhow::Error::from)
-        }
+        Command::Serve(flags) => serve(flags).map_err(anyhow::Error::from),
         Command::StartDetached { words } => maelstrom_daemon::start_detached(&words)
             .map(|id| println!("{id}"))
             .context("cannot execute the new maelstromd binary"),
@@ -108,18 +86,45 @@ fn main() -> ExitCode {
 
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {}", format_error_chain(&error));
-            let is_clone = matches!(
-                error.downcast_ref(),
-                Some(ServeError::Daemon(DaemonError::ClonedDataDir { .. }))
-            );
-            if is_clone {
-                EXIT_CLONED_DATA_DIR.into()
-            } else {
-                ExitCode::FAILURE
-            }
-        }
+        Err(error) => report(&error),
+    }
+}
+
+fn serve(flags: cli::Serve) -> Result<(), ServeError> {
+    let config = flags
+        .settings
+        .resolve(flags.config.as_deref())
+        .unwrap_or_else(|error| error.exit());
+    if flags.end_with_parent {
+        end_with_parent();
+    }
+
+    // Without this thread, an idle node keeps its freed memory. It is not enabled at build
+    // time, because this binary must be single-threaded when it acts as a supervisor.
+    #[cfg(feature = "jemalloc")]
+    if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
+        eprintln!("warning: cannot start jemalloc's background thread: {error}");
+    }
+
+    if flags.check {
+        maelstrom_daemon::check(&config)
+    } else {
+        maelstrom_daemon::serve(config)
+    }
+}
+
+/// Prints an error, and returns its exit code.
+fn report(error: &anyhow::Error) -> ExitCode {
+    eprintln!("error: {}", format_error_chain(error));
+
+    let is_clone = matches!(
+        error.downcast_ref(),
+        Some(ServeError::Daemon(DaemonError::ClonedDataDir { .. }))
+    );
+    if is_clone {
+        EXIT_CLONED_DATA_DIR.into()
+    } else {
+        ExitCode::FAILURE
     }
 }
 

@@ -70,7 +70,10 @@ pub(crate) async fn run(command: CertCommand, context: &Context) -> Result<(), F
                     .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             };
             let chain = read(&cert)?;
-            let key = key.map_or_else(|| Ok(chain.clone()), |path| read(&path))?;
+            let key = match key {
+                Some(path) => read(&path)?,
+                None => chain.clone(),
+            };
             let response = context
                 .client
                 .put_certificate(&name, &CertificateSpec { chain, key })

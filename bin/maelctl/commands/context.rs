@@ -122,9 +122,10 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         }
         Command::Rm { name, confirm } => {
             context.confirm_removal("context", &[&name], confirm.yes)?;
-            all.contexts
-                .remove(&name)
-                .map_or_else(|| all.nodes(Some(&name)).map(drop), |_| Ok(()))?;
+            if all.contexts.remove(&name).is_none() {
+                // Fails with the error for an unknown context.
+                all.nodes(Some(&name))?;
+            }
             all.tokens.remove(&name);
             all.current.take_if(|current| *current == name);
             (name, "removed".to_owned())
@@ -143,18 +144,17 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
 async fn check(nodes: &[Target], context: &Context) -> Result<(), Failure> {
     let mut failures = Vec::new();
     for node in nodes {
-        failures.extend(
-            Client::new([node.clone()], context.token.as_deref())?
-                .version()
-                .await
-                .err()
-                .map(Failure::from),
-        );
+        let client = Client::new([node.clone()], context.token.as_deref())?;
+        if let Err(error) = client.version().await {
+            failures.push(Failure::from(error));
+        }
     }
 
-    let last = (failures.len() == nodes.len())
-        .then(|| failures.pop())
-        .flatten();
+    let last = if failures.len() == nodes.len() {
+        failures.pop()
+    } else {
+        None
+    };
     for failure in failures {
         context.print_status(&format!("warning: {}", failure.message()));
     }

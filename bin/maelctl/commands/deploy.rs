@@ -453,10 +453,9 @@ pub(super) fn report_diagnostics<T>(
     diagnostics: &Diagnostics,
     context: &Context,
 ) -> Result<T, Failure> {
-    diagnostics
-        .take()
-        .iter()
-        .for_each(|diagnostic| context.print_status(&diagnostic.to_string()));
+    for diagnostic in diagnostics.take() {
+        context.print_status(&diagnostic.to_string());
+    }
     result.ok_or_else(|| Failure::other("nothing was changed; fix the errors above"))
 }
 

@@ -133,9 +133,12 @@ impl Scope {
     ) -> Result<Named, Failure> {
         let (given, name) = split_kind(name);
         if let Some(kind) = given {
-            let problem = || Failure::usage(format!("this command cannot act on a {kind}"));
-            let named = kinds.contains(&kind).then(|| Named::new(kind, name));
-            return named.ok_or_else(problem);
+            if !kinds.contains(&kind) {
+                return Err(Failure::usage(format!(
+                    "this command cannot act on a {kind}"
+                )));
+            }
+            return Ok(Named::new(kind, name));
         }
 
         let mut found = self.matches(name, sources);

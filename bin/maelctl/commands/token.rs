@@ -84,80 +84,84 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
             addresses,
         } => {
             let valid_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX);
-            let view = context
-                .client
-                .create_token(
-                    &name,
-                    &TokenSpec {
-                        role,
-                        only,
-                        privileged,
-                        valid_ms,
-                        addresses,
-                    },
-                )
-                .await?;
-            let token = view.token.clone().unwrap_or_default();
-            if token.parse::<ApiToken>()?.addresses.is_empty() {
-                context.print_status(
-                    "warning: the token contains no node address, because no node exposes the \
-                     admin API. Start a node with `--api '[::]:8374'`, then recreate the token or \
-                     pass `--node ADDRESS` when you use it",
-                );
-            }
-            context.print_status(&format!(
-                "token {name} is valid until {} and will not be shown again; to use the token, set the MAEL_TOKEN environment variable",
-                view.expires_at
-            ));
-            context.show(&view, &name, token)
+            let spec = TokenSpec {
+                role,
+                only,
+                privileged,
+                valid_ms,
+                addresses,
+            };
+            create(&name, &spec, context).await
         }
-        Token::Ls => {
-            let list = context.client.tokens().await?;
-            let table = context
-                .table(&list.items, |entry| &entry.name)
-                .column("NAME", |entry| &entry.name)
-                .column("ROLE", |entry| {
-                    let suffix = if entry.privileged {
-                        " (privileged)"
-                    } else {
-                        ""
-                    };
-                    format!("{}{suffix}", entry.role)
-                })
-                .column("ONLY", |entry| entry.only.join(","))
-                .column("EXPIRES", |entry| {
-                    if entry.expired {
-                        "expired".to_owned()
-                    } else {
-                        context.until(&entry.expires_at)
-                    }
-                })
-                .column("AGE", |entry| context.ago(&entry.created_at))
-                .column("CREATED BY", |entry| &entry.created_by);
-            context.list(&list, &table, "no tokens")
-        }
+        Token::Ls => list(context).await,
         Token::Rm { names, confirm } => {
             context.confirm_removal("token", &names, confirm.yes)?;
-            let revoke = async |name: &String| {
-                let view = context.client.revoke_token(name).await?;
-                let others = view.iter().flat_map(|it| &it.also_revoked).map(|other| {
-                    format!("\ntoken {other} revoked: it was created with token {name}")
-                });
-                context.show(
-                    &view,
-                    name,
-                    format!("token {name} revoked{}", others.collect::<String>()),
-                )?;
-                if view.is_none_or(|it| it.role == Role::Admin) {
-                    context.print_status(
-                        "note: the holder of this admin token may have copied the cluster \
-                        key or created join tokens, which still grant access; \
-                        run `maelctl cluster rotate` to invalidate both",
-                    );
-                }
-                Ok(())
-            };
-            context.each(&names, revoke).await
+            context
+                .each(&names, async |name| revoke(name, context).await)
+                .await
         }
     }
+}
+
+async fn create(name: &str, spec: &TokenSpec, context: &Context) -> Result<(), Failure> {
+    let view = context.client.create_token(name, spec).await?;
+    let token = view.token.clone().unwrap_or_default();
+    if token.parse::<ApiToken>()?.addresses.is_empty() {
+        context.print_status(
+            "warning: the token contains no node address, because no node exposes the \
+             admin API. Start a node with `--api '[::]:8374'`, then recreate the token or \
+             pass `--node ADDRESS` when you use it",
+        );
+    }
+
+    context.print_status(&format!(
+        "token {name} is valid until {} and will not be shown again; to use the token, set the MAEL_TOKEN environment variable",
+        view.expires_at
+    ));
+    context.show(&view, name, token)
+}
+
+async fn list(context: &Context) -> Result<(), Failure> {
+    let list = context.client.tokens().await?;
+    let table = context
+        .table(&list.items, |entry| &entry.name)
+        .column("NAME", |entry| &entry.name)
+        .column("ROLE", |entry| {
+            let suffix = if entry.privileged {
+                " (privileged)"
+            } else {
+                ""
+            };
+            format!("{}{suffix}", entry.role)
+        })
+        .column("ONLY", |entry| entry.only.join(","))
+        .column("EXPIRES", |entry| {
+            if entry.expired {
+                "expired".to_owned()
+            } else {
+                context.until(&entry.expires_at)
+            }
+        })
+        .column("AGE", |entry| context.ago(&entry.created_at))
+        .column("CREATED BY", |entry| &entry.created_by);
+    context.list(&list, &table, "no tokens")
+}
+
+async fn revoke(name: &str, context: &Context) -> Result<(), Failure> {
+    let view = context.client.revoke_token(name).await?;
+
+    let mut text = format!("token {name} revoked");
+    for other in view.iter().flat_map(|it| &it.also_revoked) {
+        text += &format!("\ntoken {other} revoked: it was created with token {name}");
+    }
+    context.show(&view, name, text)?;
+
+    if view.is_none_or(|it| it.role == Role::Admin) {
+        context.print_status(
+            "note: the holder of this admin token may have copied the cluster \
+            key or created join tokens, which still grant access; \
+            run `maelctl cluster rotate` to invalidate both",
+        );
+    }
+    Ok(())
 }

@@ -293,10 +293,10 @@ impl ServiceArgs {
         } else if path.join("Dockerfile").is_file() && !names_image {
             json!({"build": "."})
         } else if let Some(handler) = &self.handler {
-            let runtime = self
-                .runtime
-                .clone()
-                .map_or_else(|| Runtime::of_handler(path, handler), Ok)?;
+            let runtime = match &self.runtime {
+                Some(runtime) => runtime.clone(),
+                None => Runtime::of_handler(path, handler)?,
+            };
             let image = self.base_image.clone().unwrap_or_else(|| runtime.image());
             let dockerfile = if self.no_install {
                 None

@@ -297,13 +297,20 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
 
 fn document(mut args: Args) -> Result<Document, Failure> {
     let mut doc = args.put.document()?;
-    if let Some(component) = args.component {
+    if let Some(component) = args.component.take() {
         doc.set("component", component);
     }
     if args.disabled {
         doc.set("enabled", false);
     }
 
+    set_trigger(&mut doc, &mut args)?;
+    set_shared_flags(&mut doc, args)?;
+    Ok(doc)
+}
+
+/// Applies the flags that belong to one kind of trigger.
+fn set_trigger(doc: &mut Document, args: &mut Args) -> Result<(), Failure> {
     // `--allow` applies to both routes and TCP ports.
     let mut tcp = given(&args.tcp);
     let is_route = args.http.http_host.is_some() || args.http.http_path.is_some();
@@ -341,7 +348,11 @@ fn document(mut args: Args) -> Result<Document, Failure> {
         }
         doc.set_all(kind, &flags);
     }
+    Ok(())
+}
 
+/// Applies the flags that several kinds of trigger share, to the kind that `doc` has.
+fn set_shared_flags(doc: &mut Document, args: Args) -> Result<(), Failure> {
     if let Some(port) = args.port {
         let section = ["http", "tcp"]
             .into_iter()
@@ -369,7 +380,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
         };
         doc.set(&format!("{section}.{field}"), value);
     }
-    Ok(doc)
+    Ok(())
 }
 
 #[cfg(test)]
