@@ -92,38 +92,6 @@ fn describe_binding(component: &ComponentView, binding: &NodeBindingView) -> Str
     format!("{node} ({id}): {reason}{removed}")
 }
 
-/// Adds the current problem, the recent events and any conflicting versions.
-fn describe_incidents(details: &mut DetailView, component: &ComponentView, context: &Context) {
-    if let Some(problem) = &component.problem {
-        let phase = &problem.phase;
-        let at = context.ago(&problem.at);
-        let text = format!("{} (phase {phase}, {at} ago)", problem.message);
-        details.field("problem", text);
-        details.field("last output", problem.log.join("\n"));
-    }
-
-    let events = component.events.iter().map(|event| {
-        let at = context.ago(&event.at);
-        let subject = events::subject(event);
-        format!(
-            "{at} ago on {}: {subject} {}: {}",
-            event.node, event.kind, event.text
-        )
-    });
-    details.field("events", events.collect::<Vec<_>>().join("\n"));
-
-    if let Some(conflict) = &component.conflict {
-        let mut others = String::new();
-        for (other, definition) in conflict.others.iter().zip(&conflict.definitions) {
-            others += &format!("\n{other}");
-            if !definition.is_null() {
-                others += &format!(": {definition}");
-            }
-        }
-        details.conflict("definition", &format!("Conflicting version:{others}"));
-    }
-}
-
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     targets::expand([&mut args.name], context).await?;
     let component = context.client.component(&args.name).await?;
@@ -159,7 +127,34 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             ),
         );
 
-    describe_incidents(&mut details, &component, context);
+    if let Some(problem) = &component.problem {
+        let phase = &problem.phase;
+        let at = context.ago(&problem.at);
+        let text = format!("{} (phase {phase}, {at} ago)", problem.message);
+        details.field("problem", text);
+        details.field("last output", problem.log.join("\n"));
+    }
+
+    let events = component.events.iter().map(|event| {
+        let at = context.ago(&event.at);
+        let subject = events::subject(event);
+        format!(
+            "{at} ago on {}: {subject} {}: {}",
+            event.node, event.kind, event.text
+        )
+    });
+    details.field("events", events.collect::<Vec<_>>().join("\n"));
+
+    if let Some(conflict) = &component.conflict {
+        let mut others = String::new();
+        for (other, definition) in conflict.others.iter().zip(&conflict.definitions) {
+            others += &format!("\n{other}");
+            if !definition.is_null() {
+                others += &format!(": {definition}");
+            }
+        }
+        details.conflict("definition", &format!("Conflicting version:{others}"));
+    }
     details.definition(&component.definition);
 
     let shown = ComponentView {

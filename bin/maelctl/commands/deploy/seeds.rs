@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use maelstrom_admin::ErrorCode;
-use maelstrom_admin::api::{BlobList, ProjectSpec};
+use maelstrom_admin::api::BlobList;
 use maelstrom_admin::client::ClientError;
 use maelstrom_compose::{LOCAL_SUFFIX, Project};
 use maelstrom_model::component::SINGLE_FILE;
@@ -90,23 +90,17 @@ pub(super) async fn attach(
             }
         };
 
-        let is_single_file = absent_files.contains_key(volume);
-        set_seed(&mut project.spec, volume, seed, is_single_file);
-    }
-    Ok(modified)
-}
-
-/// Adds `seed` to every mount of `volume`.
-fn set_seed(spec: &mut ProjectSpec, volume: &str, seed: Seed, is_single_file: bool) {
-    let components = spec.components.values_mut();
-    let mounts =
-        components.filter_map(|component| component.definition.get_mut("volumes")?.as_array_mut());
-    for mount in mounts.flatten().filter(|mount| mount["source"] == volume) {
-        mount["seed"] = seed.to_string().into();
-        if is_single_file {
-            mount["options"] = SINGLE_FILE.into();
+        let components = project.spec.components.values_mut();
+        let mounts = components
+            .filter_map(|component| component.definition.get_mut("volumes")?.as_array_mut());
+        for mount in mounts.flatten().filter(|mount| mount["source"] == *volume) {
+            mount["seed"] = seed.to_string().into();
+            if absent_files.contains_key(volume) {
+                mount["options"] = SINGLE_FILE.into();
+            }
         }
     }
+    Ok(modified)
 }
 
 /// The current seed of each of a project's volumes, and whether it is a single file.
