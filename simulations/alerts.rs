@@ -140,6 +140,7 @@ impl Simulation {
         let node = &self.nodes[to];
         let register = from.registry.register(&key());
         let update = register.filter(|incoming| Some(*incoming) != node.registry.register(&key()));
+
         if let Some(register) = update
             .filter(|_| is_reached && node.full_until <= self.tick)
             .cloned()
@@ -174,6 +175,7 @@ impl Simulation {
             mono: Mono(tick * 1_000_000_000),
             wall: Wall(1_790_000_000_000 + tick * 1000),
         };
+
         let seems_alive = |other: &Node| {
             other.side == self.nodes[at].side
                 && !(other.down.start + DETECTION_TICKS..other.down.end).contains(&tick)
@@ -184,6 +186,7 @@ impl Simulation {
             ..Candidate::new(node.registry.node())
         });
         let is_owner = leader(&election_key(), candidates) == Some(self.nodes[at].registry.node());
+
         let node = &mut self.nodes[at];
         for delivery in node
             .delivery
@@ -197,12 +200,14 @@ impl Simulation {
                     .push(mark.is_open());
             }
         }
+
         if let Some(delivery) = node
             .delivery
             .take_if(|pending| pending.completes_at == tick)
         {
             node.notifier.handle_sent(delivery.result, now);
         }
+
         let open = self.open.iter().map(|(key, since)| Problem {
             key: key.clone(),
             kind: ProblemKind::Crash,
@@ -214,6 +219,7 @@ impl Simulation {
         });
         node.notifier
             .handle_tick(open.collect(), node.stored.clone(), is_owner, now);
+
         if let Some(save) = node.notifier.poll_save(now.mono) {
             let has_disk_space = node.full_until <= tick;
             if has_disk_space {
@@ -228,6 +234,7 @@ impl Simulation {
             }
             node.notifier.handle_saved(has_disk_space, now.mono);
         }
+
         if let Some(message) = node.notifier.poll_send(now.mono) {
             self.nodes[at].delivery = Some(self.deliver(message.marks));
         }
@@ -242,16 +249,19 @@ impl Simulation {
                 .get(key)
                 .filter(|received| received.contains(&true));
             let received = received.ok_or("the receiver hears of every problem")?;
+
             if received.first() != Some(&true) {
                 return Err("the receiver hears of no end without a beginning");
             } else if received.last() != Some(&self.open.contains_key(key)) {
                 return Err("what the receiver has heard last is true");
             }
+
             duplicates += received
                 .windows(2)
                 .filter(|pair| pair[0] == pair[1])
                 .count() as u64;
         }
+
         if duplicates > 0 && self.faults == FaultMode::None {
             Err("nothing is told twice without a fault")
         } else {
@@ -269,6 +279,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
         FaultMode::Crashes,
         FaultMode::FullDisks,
     ][rng.below(4) as usize];
+
     // Sort the ids in election order, so that the node that never crashes is the last to lead.
     let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
     let nodes = ids.into_iter().map(|id| Node {
@@ -280,6 +291,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
         down: 0..0,
         full_until: 0,
     });
+
     let mut sim = Simulation {
         nodes: nodes.collect(),
         rng,
@@ -290,6 +302,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
         ever_opened: BTreeSet::new(),
         received: BTreeMap::new(),
     };
+
     while sim.tick < TICKS {
         sim.tick += 1;
         if sim.tick >= FAULTY_TICKS {
@@ -300,6 +313,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 sim.fault();
             }
         }
+
         for at in 0..sim.nodes.len() {
             if !sim.nodes[at].down.contains(&sim.tick) {
                 sim.sync(at);
@@ -307,5 +321,6 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
             }
         }
     }
+
     sim.check_properties()
 }

@@ -30,6 +30,7 @@ fn ownership_overlaps_and_gaps_are_bounded_by_view_staleness() {
         HandoverStats::add,
     )
     .hold();
+
     for fault in FAULTS {
         assert!(
             all.faults.contains_key(&fault),
@@ -40,6 +41,7 @@ fn ownership_overlaps_and_gaps_are_bounded_by_view_staleness() {
         !all.overlaps.is_empty() && !all.gaps.is_empty(),
         "nothing was ever held twice, or by nobody"
     );
+
     println!(
         "{} worlds, {} partitions taken, bound {HANDOVER_BOUND:?}, faults {:?}",
         count(),
@@ -66,6 +68,7 @@ fn the_cost_of_a_handover_is_measured_for_each_fault() {
             )
         };
         let all = seed_runner::run_seeds(count() / 4, run, HandoverStats::add).hold();
+
         let count = all.faults.values().sum::<u64>();
         assert!(count > 0, "{fault:?} never struck");
         let overlap = median_and_max(all.overlaps);
@@ -74,6 +77,7 @@ fn the_cost_of_a_handover_is_measured_for_each_fault() {
             "{:<10} {count:>7} {overlap:>22} {gap:>22}",
             format!("{fault:?}")
         );
+
         assert!(
             fault != Fault::Crash || gap != "-",
             "a crash leaves a partition without a holder until it is seen"
@@ -95,6 +99,7 @@ fn one_seed_can_be_run_again() {
         .ok()
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(7);
+
     let trace =
         |seed| Simulation::run(seed, &FAULTS, MEAN_FAULT_INTERVAL, None).map(|(trace, _)| trace);
     assert_eq!(trace(seed), trace(seed));

@@ -96,6 +96,7 @@ impl Node {
             .flat_map(|register| register.siblings());
         let siblings = siblings
             .filter_map(|sibling| serde_json::from_slice(&sibling.row.as_ref()?.bytes).ok());
+
         self.records.remove(name);
         self.records.extend(
             siblings
@@ -110,6 +111,7 @@ impl Simulation {
         let at = self.rng.below(self.nodes.len() as u64) as usize;
         let until = self.tick + 1 + self.rng.below(40);
         let is_working = self.nodes[at].work.is_some();
+
         match self.rng.below(if is_working { 8 } else { 200 }) {
             // The last node never crashes, so every order survives on a live node.
             0..=3 if at + 1 < self.nodes.len() => {
@@ -146,6 +148,7 @@ impl Simulation {
             let key = key(name);
             let is_reached = from.side == node.side && !from.down.contains(&self.tick);
             let update = from.registry.register(&key);
+
             if let Some(update) = update
                 .filter(|incoming| is_reached && Some(*incoming) != node.registry.register(&key))
                 .cloned()
@@ -166,6 +169,7 @@ impl Simulation {
         if tick < self.ca_down_until {
             return Some(no_response);
         }
+
         let outcome = match self.order_of(step) {
             None => {
                 self.orders.push(Order {
@@ -197,6 +201,7 @@ impl Simulation {
                 None
             }
         };
+
         let is_lost = tick < FAULTY_TICKS && self.rng.below(10) == 0;
         if is_lost { Some(no_response) } else { outcome }
     }
@@ -204,6 +209,7 @@ impl Simulation {
     fn step_node(&mut self, at: usize, wanted: &BTreeSet<String>) {
         let tick = self.tick;
         let now = wall(self.tick);
+
         let seems_alive = |other: &Node| {
             other.side == self.nodes[at].side
                 && !(other.down.start + DETECTION_TICKS..other.down.end).contains(&tick)
@@ -217,10 +223,12 @@ impl Simulation {
                 .map(|node| Candidate::new(node.registry.node()))
                 .collect(),
         };
+
         let node = &mut self.nodes[at];
         let scope = Scope::Leader(election_key());
         let mono = Mono(tick * 1_000_000_000);
         let is_leader = node.queue.poll(&(), &scope, &view, mono).is_some();
+
         let Some((name, step, before)) = node.work.clone() else {
             // A tenant has a new name at all times, whose order fails and takes the whole tick.
             let mut wanted = wanted.clone();
@@ -234,6 +242,7 @@ impl Simulation {
             if DOMAINS.iter().all(is_valid) {
                 wanted.insert(FLOOD.to_owned());
             }
+
             let next = certificates::next(&wanted, &node.records, ca, |_, _| false, now);
             if next.as_ref().is_some_and(|(name, _)| name == FLOOD) {
                 wanted.remove(FLOOD);
@@ -241,14 +250,17 @@ impl Simulation {
                     certificates::next(&wanted, &node.records, ca, |_, _| false, now).is_some();
                 return;
             }
+
             let next = next.filter(|_| is_leader);
             node.work =
                 next.map(|(name, step)| (name.clone(), step, node.records.get(&name).cloned()));
             return;
         };
+
         let Some(outcome) = self.call(self.nodes[at].ca, &name, &step) else {
             return;
         };
+
         let node = &mut self.nodes[at];
         node.work = None;
         if node.records.get(&name) == before.as_ref() {
@@ -274,6 +286,7 @@ impl Simulation {
         if self.is_starved {
             return Err("new names never delay a renewal");
         }
+
         for name in DOMAINS {
             let end = |node: &Node| Some(node.records.get(name)?.certificate.as_ref()?.not_after);
             if self
@@ -283,10 +296,12 @@ impl Simulation {
             {
                 return Err("in the end every node has a valid certificate for every name");
             }
+
             let issuer = |node: &Node| node.records.get(name)?.certificate.as_ref()?.ca;
             if self.nodes.iter().any(|node| issuer(node) != Some(node.ca)) {
                 return Err("in the end every certificate is from the configured CA");
             }
+
             let orders = self.orders.iter().filter(|order| order.name == name);
             let mut issued: Vec<_> = orders
                 .filter_map(|order| Some((order.issued?, order.ca)))
@@ -302,6 +317,7 @@ impl Simulation {
                 );
             }
         }
+
         Ok(self.crashes)
     }
 }
@@ -309,6 +325,7 @@ impl Simulation {
 /// Runs one scenario. Returns the number of controller crashes per phase.
 pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
     let mut rng = Rng::from_seed(seed);
+
     // Sort the ids in election order, so that the node that never crashes is the last to lead.
     let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
     let nodes = ids.into_iter().map(|id| Node {
@@ -320,6 +337,7 @@ pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
         side: 0,
         down: 0..0,
     });
+
     let mut sim = Simulation {
         nodes: nodes.collect(),
         has_partitions: rng.below(3) == 0,
@@ -330,6 +348,7 @@ pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
         ca_down_until: 0,
         crashes: [0; 4],
     };
+
     let wanted = certificates::wanted(DOMAINS.into_iter(), &BTreeMap::new());
     while sim.tick < TICKS {
         sim.tick += 1;
@@ -338,6 +357,7 @@ pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
         } else {
             sim.nodes.iter_mut().for_each(|node| node.side = 0);
         }
+
         for at in 0..sim.nodes.len() {
             if sim.tick == CA_CHANGE_TICK + 5 * at as u64 {
                 sim.nodes[at].ca = CaId::of("production");
@@ -349,5 +369,6 @@ pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
             }
         }
     }
+
     sim.check_properties()
 }

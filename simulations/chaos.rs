@@ -253,10 +253,12 @@ fn read(world: &str, nodes: NodeRange) -> anyhow::Result<Script> {
         check_node_count(nodes.most())?;
         return Ok(Script::draw(seed, nodes.bounds()));
     }
+
     let text =
         std::fs::read_to_string(world).map_err(|error| anyhow::anyhow!("{world}: {error}"))?;
     let script: Script = serde_json::from_str(&text)
         .map_err(|error| anyhow::anyhow!("{world} is no world: {error}"))?;
+
     check_node_count(script.hosts)?;
     script
         .check()

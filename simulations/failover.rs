@@ -91,6 +91,7 @@ impl World {
             _ => Weather::Storm,
         };
         let count = [3, 3, 4, 5][rng.below(4) as usize];
+
         let mut world = Self {
             sleeps: rng.below(2) == 0,
             rng,
@@ -107,6 +108,7 @@ impl World {
             coverage: Coverage::new(),
             is_verbose,
         };
+
         world.add_host(None);
         world.hosts[0].deploy();
         for _ in 1..count {
@@ -170,6 +172,7 @@ impl World {
         if self.sleeps && self.below(LEASE / 2) == 0 {
             self.is_used = !self.is_used;
         }
+
         let count = self.hosts.len();
         let first = self.below(count as u64) as usize;
         for host in (first..count).chain(0..first) {
@@ -179,6 +182,7 @@ impl World {
                 self.run_daemon(host);
             }
         }
+
         match self.running()[..] {
             [] => {}
             [host] => self.write(host),
@@ -207,6 +211,7 @@ impl World {
         if lost > data.may_lose {
             self.fail(BOUNDED_LOSS, &format!("host {host} lacks {lost} writes"));
         }
+
         self.writes += 1;
         self.hosts[host].data = Data {
             writes: self.writes,
@@ -234,6 +239,7 @@ pub fn search(from: u64, count: u64) -> bool {
             }
         }
     }
+
     for (what, times) in coverage {
         println!("{times:>9}  {what}");
     }

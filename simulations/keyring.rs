@@ -97,6 +97,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
     let count = 3 + rng.below(4);
     let has_late_node = rng.below(3) == 0;
     let is_rotated_alone = has_late_node && seed % 2 == 1;
+
     let mut nodes: Vec<_> = (0..count)
         .map(|index| {
             let from = rng.below(FAULTY_TICKS);
@@ -111,6 +112,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
             }
         })
         .collect();
+
     // The isolated node is forced to rotate as well, which forks the keyring.
     let is_forked = has_late_node && seed % 4 == 2;
     for _ in 0..if is_forked { 1 + rng.below(4) } else { 0 } {
@@ -119,9 +121,11 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
         let rotated = nodes[0].keyring.clone().rotated(secret, Wall(0), grace);
         nodes[0].write(rotated.all(), Wall(0));
     }
+
     let mut late = 0;
     for tick in 1..TICKS {
         let now = Wall(tick * 1000);
+
         if tick == FAULTY_TICKS || (tick < FAULTY_TICKS && rng.below(30) == 0) {
             let index = 1 + rng.below(count - 1) as usize;
             let node = &mut nodes[if is_rotated_alone { 0 } else { index }];
@@ -132,6 +136,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 .rotated(secret, now, Duration::from_secs(GRACE));
             node.write(rotated.all(), now);
         }
+
         if has_late_node && tick == nodes[0].isolated.end {
             if nodes[1..].iter().any(|node| node.accepts(&nodes[0])) {
                 return Err("after the deadline the old secret lets nobody in");
@@ -142,11 +147,13 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
             if is_rotated_alone {
                 return Ok(0);
             }
+
             let all_are_shown = nodes[1].keyring.ended().len() + 1 == nodes[1].keyring.all().len();
             let can_verify = nodes[0].keyring.live()[0].secret == FIRST_SECRET;
             if all_are_shown && can_verify && !nodes[0].stops(&nodes) {
                 return Err("a node that has missed the rotation stops");
             }
+
             // Simulate `maelstromd join`, which gives the node the newest secret.
             nodes[0].join_secret = nodes[1].keyring.newest().secret;
             late = 1;
@@ -154,6 +161,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 nodes[0].write(&row, now);
             }
         }
+
         for at in 0..nodes.len() {
             let reaches = |other: &Node| {
                 let is_connected = |node: &Node| !node.isolated.contains(&tick);
@@ -168,6 +176,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 .collect();
             let peer = Some(&nodes[rng.below(count) as usize]).filter(|peer| reaches(peer));
             let register = peer.and_then(|peer| peer.registry.register(&key()).cloned());
+
             let node = &mut nodes[at];
             if let Some(completed) = node.keyring.completed(&holders, now) {
                 node.write(completed.all(), now);
@@ -178,6 +187,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
             }
         }
     }
+
     let newest = nodes[1].keyring.newest().secret;
     if late == 1 && newest != nodes[0].join_secret {
         return Err("a node that rejoins does not change the secret of the cluster");

@@ -173,6 +173,7 @@ impl<M: Clone> Net<M> {
         if self.is_cut(from, to) || self.rng.below(1000) < self.conditions.loss {
             return;
         }
+
         if self.rng.below(1000) < self.conditions.twice {
             let at = self.arrival(from, to);
             self.put(
@@ -184,6 +185,7 @@ impl<M: Clone> Net<M> {
                 },
             );
         }
+
         let at = self.arrival(from, to);
         self.put(at, NetEvent::Deliver { from, to, message });
     }
@@ -195,6 +197,7 @@ impl<M: Clone> Net<M> {
         if self.is_cut(from, to) {
             return;
         }
+
         let mut at = self.arrival(from, to);
         while self.rng.below(1000) < self.conditions.loss {
             at = at.after(self.conditions.slowest * 2);
@@ -214,8 +217,10 @@ impl<M: Clone> Net<M> {
             self.now = self.now.max(end);
             return None;
         }
+
         let ScheduledEvent { at, event, .. } = self.queue.pop()?;
         self.now = at;
+
         let kind = match &event {
             NetEvent::Deliver { from, to, .. } => (*from as u64) << 32 | (*to as u64) << 2,
             NetEvent::Wake(host) => (*host as u64) << 2 | 1,

@@ -43,6 +43,7 @@ impl Simulation {
             tickets: 0,
             rejected: 0,
         };
+
         sim.define(
             "busy",
             json!({"kind": kind, "min": min, "memory": "100MiB"}),
@@ -54,6 +55,7 @@ impl Simulation {
             ..NodeTarget::default()
         };
         sim.input("busy", ActivationInput::SetTarget(target));
+
         (0..30).for_each(|_| sim.request("busy"));
         assert_eq!(sim.serving("busy"), 4);
         sim

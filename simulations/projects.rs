@@ -120,6 +120,7 @@ fn plan(before: &Versions, target: &Versions) -> Plan {
         });
         all.collect()
     };
+
     let facts = Facts {
         deployed: services(before),
         ..Facts::default()
@@ -183,6 +184,7 @@ impl Node {
             }),
             expect: WritePrecondition::Any,
         };
+
         let components = versions
             .iter()
             .map(|(name, version)| write(Kind::COMPONENT, name.as_str(), (*version).into()));
@@ -239,6 +241,7 @@ impl Simulation {
         {
             return;
         }
+
         let id = self.rng.next_u64();
         let mut target = before.clone();
         target
@@ -247,12 +250,14 @@ impl Simulation {
             .for_each(|version| *version = self.tick + 1);
         let plan = plan(&before, &target);
         self.contents.insert(id, (target, before, plan));
+
         let mut release = Release::new(project.as_ref(), id, Wall(0), node.registry.node());
         if self.has_volume {
             release
                 .snapshots
                 .insert(VOLUME.to_owned(), SnapshotState::Pending);
         }
+
         let project = Project::begin(
             project.as_ref(),
             release,
@@ -298,6 +303,7 @@ impl Simulation {
     fn drive(&mut self, at: usize) -> Result<(), Violation> {
         let tick = self.tick;
         let now = Mono(0).after(TICK * self.tick as u32);
+
         let candidate = |id: NodeId| Candidate {
             lacks_disk: tick < self.nodes[id.0 as usize].full_until,
             ..Candidate::new(id)
@@ -307,6 +313,7 @@ impl Simulation {
             is_stale: false,
             candidates: self.reached(at).into_iter().map(candidate).collect(),
         };
+
         let is_locking = self.nodes[at]
             .project()
             .is_some_and(|project| project.release.is_open() && !project.release.is_locked);
@@ -317,6 +324,7 @@ impl Simulation {
         let holders: Vec<_> = voters
             .map(|node| self.nodes[node.id.0 as usize].lock_holder())
             .collect();
+
         let node = &mut self.nodes[at];
         let open = node.project().filter(|project| project.release.is_open());
         let key = |project: &Project| (project.release.id, project.release.stage != Stage::Rolling);
@@ -324,6 +332,7 @@ impl Simulation {
         let Some(mut project) = open else {
             return Ok(());
         };
+
         let key = key(&project);
         let (id, is_going_back) = key;
         let versions = node.versions();
@@ -335,6 +344,7 @@ impl Simulation {
         ) else {
             return Ok(());
         };
+
         if tick < node.full_until {
             node.queue.handle_failure(&key, now, self.rng.next_u64());
             return Ok(());
@@ -344,12 +354,14 @@ impl Simulation {
             node.write(&project, Versions::new(), tick);
             return Ok(());
         }
+
         let (target, before, plan) = &self.contents[&id];
         let goal = if is_going_back { before } else { target };
         if is_going_back {
             self.jobs.remove(&id);
         }
         let runs = plan.jobs().next().is_some();
+
         let observe = |(component, _): &(&str, Option<&str>)| {
             let is_job = *component == JOB;
             let component = name(component);
@@ -375,6 +387,7 @@ impl Simulation {
             (component, observed)
         };
         let observations = PROJECT.iter().map(observe).collect();
+
         let mut writes = Vec::new();
         for step in project.release.next(plan, &observations, driver, now) {
             let release = &mut project.release;
@@ -418,6 +431,7 @@ impl Simulation {
             release.generation += u64::from(!written.is_empty());
             writes.push((project.clone(), written));
         }
+
         for (project, written) in writes {
             node.write(&project, written, tick);
         }
@@ -432,6 +446,7 @@ impl Simulation {
             let Some(Project { release, .. }) = node.project() else {
                 continue;
             };
+
             let (target, before, _) = &self.contents[&release.id];
             let is_done = release.stage == Stage::Done;
             if release.is_open() {
@@ -466,6 +481,7 @@ fn simulate_replication(rng: &mut Rng) -> Result<(), Violation> {
                 .nth(rng.below(all.len() as u64) as usize)
                 .expect("one")
         };
+
         let drained = pick(rng, &nodes);
         let full = pick(rng, &nodes);
         nodes.remove(&drained);
@@ -477,12 +493,14 @@ fn simulate_replication(rng: &mut Rng) -> Result<(), Violation> {
                 .filter(|node| *node != full)
                 .take(missing.count),
         );
+
         let lost = pick(rng, &nodes);
         nodes.remove(&lost);
         holders.retain(|node| nodes.contains(node));
         if holders.is_empty() {
             return Err("the loss of one node loses no blob");
         }
+
         nodes.extend([NodeId(added), NodeId(added + 100)]);
     }
     Ok(())
@@ -492,6 +510,7 @@ fn simulate_replication(rng: &mut Rng) -> Result<(), Violation> {
 pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
     let mut rng = Rng::from_seed(seed);
     simulate_replication(&mut rng)?;
+
     let node = |index| Node {
         registry: Registry::restore(NodeId(index), Hlc::default(), []),
         parsed: RefCell::default(),
@@ -501,6 +520,7 @@ pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
         queue: WorkQueue::new(DEFAULT_BACKOFF),
     };
     let nodes = (0..2 + rng.below(4)).map(node).collect();
+
     let mut sim = Simulation {
         rng,
         tick: 0,
@@ -511,6 +531,7 @@ pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
         has_volume: seed.is_multiple_of(3),
         jobs: BTreeMap::new(),
     };
+
     while sim.tick < TICKS {
         sim.tick += 1;
         if sim.tick < FAULTY_TICKS {
@@ -518,6 +539,7 @@ pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
         } else {
             sim.nodes.iter_mut().for_each(|node| node.side = 0)
         }
+
         for at in 0..sim.nodes.len() {
             if sim.nodes[at].down_until <= sim.tick {
                 sim.sync(at);
@@ -525,5 +547,6 @@ pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
             }
         }
     }
+
     sim.check_properties()
 }

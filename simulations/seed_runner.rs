@@ -58,6 +58,7 @@ pub fn run_seeds<T: PartialEq, S: Default + Send>(
             failed: Vec::new(),
             seen: S::default(),
         };
+
         for seed in (first..seed_count).step_by(usize::try_from(step).expect("few threads")) {
             match run(seed) {
                 Ok((trace, seen)) => {
@@ -73,11 +74,13 @@ pub fn run_seeds<T: PartialEq, S: Default + Send>(
         }
         results
     };
+
     let threads = thread::available_parallelism().map_or(2, usize::from) as u64;
     thread::scope(|scope| {
         let parts: Vec<_> = (0..threads)
             .map(|first| scope.spawn(move || part(first, threads)))
             .collect();
+
         let mut all = SeedResults {
             seed_count,
             failed: Vec::new(),

@@ -207,6 +207,7 @@ impl Simulation {
             log: Vec::new(),
             seen: Seen::new(),
         };
+
         let doc = json!({
             "command": "app", "max": 1, "memory": format!("{OTHER_MIB}MiB"), "idle": {"stop": "5s"},
         });
@@ -235,6 +236,7 @@ impl Simulation {
         self.note(format!("p{project}: sleeps={sleeps}"));
         let state = &mut self.projects[project];
         (state.sleeps, state.last_use) = (sleeps, self.now);
+
         let memory = format!("{}MiB", state.mib / 2);
         let mut doc = json!({"command": "app", "min": 1, "max": 1, "memory": memory});
         if sleeps {
@@ -242,6 +244,7 @@ impl Simulation {
             doc["project"] = json!(project_name(project));
             doc["sleep_after"] = json!(after);
         }
+
         for service in SERVICES {
             let name = member(project, service);
             let mut component = Component::parse(&name, &doc).expect("a component");
@@ -284,6 +287,7 @@ impl Simulation {
         self.count += 1;
         let ticket = self.count;
         self.note(format!("{component}: {purpose:?} for {takes_ms} ms"));
+
         let endpoints = self.endpoints.get(&component);
         let request = Request {
             component: component.clone(),
@@ -291,6 +295,7 @@ impl Simulation {
             project_use: purpose.begin(&endpoints),
             permit: None,
         };
+
         let is_stopped = self.definitions.rows().components[&component]
             .overrides
             .is_stopped;
@@ -299,6 +304,7 @@ impl Simulation {
             self.ask(project);
         }
         self.requests.insert(ticket, request);
+
         let is_admitted = purpose.is_admitted(&endpoints);
         if let Some(permit) = is_admitted.then(|| endpoints.try_acquire(0)).flatten() {
             self.grant(ticket, permit);
@@ -317,6 +323,7 @@ impl Simulation {
             };
             self.input(&component, ActivationInput::Wait(waiter));
         }
+
         self.settle();
         ticket
     }
@@ -355,8 +362,10 @@ impl Simulation {
             &self.endpoints,
             self.now,
         );
+
         let names: Vec<_> = self.definitions.rows().components.keys().cloned().collect();
         self.node.handle_changed(names, at(self.now));
+
         let found = self.instances.keys().map(|id| {
             let input = ActivationInput::Found {
                 id: id.clone(),
@@ -369,6 +378,7 @@ impl Simulation {
             };
             (id.clone(), input)
         });
+
         self.node.adopt(found.collect(), at(self.now));
         self.settle();
     }
@@ -399,10 +409,12 @@ impl Simulation {
             let next = event
                 .into_iter()
                 .fold(timer.max(self.now.after(MS)), Mono::min);
+
             self.now = next.min(end);
             if next > end {
                 return wakeups;
             }
+
             if event == Some(next)
                 && let Some((_, event)) = self.events.pop_first()
             {
@@ -448,6 +460,7 @@ impl Simulation {
                     self.report(&name, kind, text);
                 }
             }
+
             for project in std::mem::take(&mut self.slept) {
                 self.check_sleep(project);
             }
@@ -456,6 +469,7 @@ impl Simulation {
                     self.check_failed_wake(project);
                 }
             }
+
             if is_quiet {
                 return;
             }
@@ -476,11 +490,13 @@ impl Simulation {
                     is_stopping: false,
                 };
                 self.instances.insert(id.clone(), instance);
+
                 let reserved: u64 = self.instances.values().map(|it| it.mib).sum();
                 assert!(reserved <= self.capacity_mib, "{self}: {id} overcommits");
                 let is_asked = |it: &Project| it.is_awake || it.asked.is_some();
                 let project = project_of(name).map(|project| &self.projects[project]);
                 assert!(project.is_none_or(is_asked), "{self}: nothing woke {id}");
+
                 let address = ([127, 0, 0, 1], 1).into();
                 self.input(
                     name,
@@ -589,6 +605,7 @@ impl Simulation {
         if self.now.since(own.last_use) >= own.idle {
             return;
         }
+
         let mut wanted = self.wanted_mib() + own.size();
         if self.now.since(own.last_use) >= Duration::from_secs(60) {
             // It also makes room for a wake that may come.
@@ -599,10 +616,12 @@ impl Simulation {
                 .unwrap_or(0)
                 .min(self.capacity_mib / 3);
         }
+
         assert!(
             wanted > self.capacity_mib,
             "{self}: p{project} sleeps needlessly"
         );
+
         let idle = self.idle().map(|it| &self.projects[it]);
         let older: u64 = idle
             .filter(|it| it.last_use < own.last_use)
@@ -612,6 +631,7 @@ impl Simulation {
             wanted - older > self.capacity_mib,
             "{self}: p{project} sleeps instead of projects that have been idle for longer"
         );
+
         *self.seen.entry("slept for memory").or_default() += 1;
     }
 
@@ -631,15 +651,19 @@ impl Simulation {
         let Some(asked) = self.projects[project].asked else {
             return;
         };
+
         let waited = self.now.since(asked);
         let is_timely = (MEMORY_TIMEOUT..=MEMORY_TIMEOUT + TICK).contains(&waited);
         assert!(is_timely, "{self}: p{project} fails after {waited:?}");
+
         let mut waiting = self.requests.values().filter(|it| it.permit.is_none());
         let is_left = waiting.any(|it| project_of(&it.component) == Some(project));
         assert!(!is_left, "{self}: a request still waits for p{project}");
+
         let idle: u64 = self.idle().map(|it| self.projects[it].mib).sum();
         let is_short = self.wanted_mib() - idle > self.capacity_mib;
         assert!(is_short, "{self}: p{project} would have fitted");
+
         self.projects[project].asked = None;
         *self.seen.entry("failed to wake").or_default() += 1;
     }
@@ -663,10 +687,12 @@ impl Simulation {
             "{self}"
         );
         assert_eq!(self.node.instances().totals().reserved, 0, "{self}");
+
         let status = self.node.view().status();
         assert!(status.loads.is_empty(), "{self}: {:?}", status.loads);
         assert!(status.desired.is_empty(), "{self}: {:?}", status.desired);
         drop(status);
+
         let minute = Duration::from_secs(60);
         let mut empty = Self::new(self.seed, self.capacity_mib, &[]);
         empty.pass(minute);
@@ -729,6 +755,7 @@ fn simulate(seed: u64) -> Simulation {
     let draw = |_| (40 * (1 + rng.below(4)), [2, 8, 30][rng.below(3) as usize]);
     let projects: Vec<_> = (0..5).map(draw).collect();
     let mut sim = Simulation::new(seed, 200 + 40 * rng.below(5), &projects);
+
     let mut must_succeed = Vec::new();
     for _ in 0..60 {
         let project = rng.below(projects.len() as u64) as usize;
@@ -736,6 +763,7 @@ fn simulate(seed: u64) -> Simulation {
         let longest = [100, 100, 1_000, 12_000][rng.below(4) as usize];
         let takes_ms = 1 + rng.below(longest) as u32;
         let sleeps = sim.projects[project].sleeps;
+
         match rng.below(12) {
             _ if !sleeps => sim.set_sleep(project, true),
             0 if sim.idle().any(|it| it == project) => {
@@ -759,12 +787,14 @@ fn simulate(seed: u64) -> Simulation {
         }
         sim.pass(MS * rng.below(2_500) as u32);
     }
+
     for project in 0..projects.len() {
         if !sim.projects[project].sleeps {
             sim.set_sleep(project, true);
         }
     }
     sim.pass(3 * WAKE_TIMEOUT);
+
     assert!(sim.requests.is_empty(), "{sim}: {:?}", sim.requests);
     for ticket in must_succeed {
         let result = &sim.results[&ticket];

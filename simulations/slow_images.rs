@@ -105,6 +105,7 @@ impl Simulation {
         while self.now < end {
             self.now += Duration::from_secs(1);
             self.handle_input(ActivationInput::Tick);
+
             self.tickets += 1;
             let since = Mono(0).after(self.now);
             let waiter = Waiter {
@@ -119,6 +120,7 @@ impl Simulation {
                 purpose: Purpose::Own,
                 instance: None,
             };
+
             self.handle_input(ActivationInput::Wait(waiter));
             assert_eq!(
                 self.granted, self.tickets,

@@ -102,16 +102,20 @@ impl Simulation {
             calls: BTreeMap::new(),
             busy: None,
         };
+
         (0..size).for_each(|host| sim.join(host));
         sim.run(5_000);
+
         let now = sim.now();
         for node in &mut sim.nodes {
             node.handle_changed([api()], now);
         }
         sim.run(2_000);
+
         // Serve one request before measuring, because a revision's first response triggers a status
         // broadcast to all nodes.
         sim.serve(1);
+
         assert!(sim.owner() > 1);
         sim.calls.clear();
         sim
@@ -138,6 +142,7 @@ impl Simulation {
             endpoint_sets: Arc::clone(&self.endpoints[host]),
             rng: Rng::from_seed(host as u64),
         };
+
         let mut node = Node::new(start, self.now());
         let log = Row {
             format: 1,
@@ -147,6 +152,7 @@ impl Simulation {
         if host > 0 {
             node.handle_connected(peer(0), self.now());
         }
+
         self.nodes.push(node);
         self.run(50);
     }
@@ -219,6 +225,7 @@ impl Simulation {
                 node.settle(now);
             }
         }
+
         let soon = now.mono.after(Duration::from_micros(1));
         if let Some(due) = node.poll_timeout().map(|due| due.max(soon))
             && self.wakes.insert((host, due))

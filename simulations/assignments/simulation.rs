@@ -137,6 +137,7 @@ impl Simulation {
             .collect();
         let drawn = Duration::from_millis([0, 50, 3_000, 40_000][rng.below(4) as usize]);
         let slowest = slowest.unwrap_or(drawn);
+
         let mut sim = Self {
             rng,
             now: Duration::ZERO,
@@ -156,6 +157,7 @@ impl Simulation {
             trace: Hash64::default(),
             stats: HandoverStats::default(),
         };
+
         let count = 2 + sim.rng.below(6);
         (0..count).for_each(|id| sim.start(id));
         sim
@@ -176,6 +178,7 @@ impl Simulation {
         let warm_up = OBSERVATION_PERIOD + HANDOVER_BOUND;
         let mut next = warm_up + every;
         let end = Duration::from_secs(120);
+
         while sim.now < end {
             if sim.now >= next && !faults.is_empty() {
                 let fault = faults[sim.rng.below(faults.len() as u64) as usize];
@@ -184,6 +187,7 @@ impl Simulation {
             }
             sim.step()?;
         }
+
         sim.heal();
         // Allow for two handovers: a leaving node may finish its work, return and be re-elected,
         // and the interim owner must then finish too.
@@ -195,6 +199,7 @@ impl Simulation {
         while sim.now < rest {
             sim.step()?;
         }
+
         sim.check_converged()?;
         Ok((sim.trace.finish(), sim.stats))
     }
@@ -226,6 +231,7 @@ impl Simulation {
             is_leave_announced: false,
             is_ready: false,
         };
+
         // Peers detect the restart and drop the claims of the node's previous process.
         for (other, known) in &mut self.up {
             known.peer_views.remove(&id);
@@ -236,9 +242,11 @@ impl Simulation {
                 .for_each(|of| drop(of.remove(&NodeId(id))));
             self.has_new_claims.insert(*other);
         }
+
         self.left.remove(&id);
         self.up.insert(id, machine);
         self.received_claims.insert(id, BTreeMap::new());
+
         // Partitions may be unowned while eligible nodes are in their startup listen period.
         self.extend_grace(OBSERVATION_PERIOD);
     }
@@ -292,6 +300,7 @@ impl Simulation {
             }
             Fault::Crash | Fault::Leave | Fault::Partition | Fault::Drain | Fault::Join => return,
         }
+
         *self.stats.faults.entry(fault).or_default() += 1;
         // Restart the allowed ownership gap at each fault, because the next elected owner may also
         // be down without having been detected yet.
@@ -318,10 +327,12 @@ impl Simulation {
     fn step(&mut self) -> Result<(), String> {
         self.now += STEP;
         let now = self.now;
+
         if self.partitioned_until.is_some_and(|until| until <= now) {
             self.partitioned_until = None;
             self.up.values_mut().for_each(|machine| machine.side = 0);
         }
+
         let expired: Vec<u64> = self
             .drained_until
             .iter()
@@ -335,6 +346,7 @@ impl Simulation {
                 .into_iter()
                 .for_each(|machine| machine.mode = NodeMode::Active);
         }
+
         let back: Vec<u64> = self
             .down_until
             .iter()
@@ -345,6 +357,7 @@ impl Simulation {
             self.down_until.remove(&id);
             self.start(id);
         }
+
         self.deliver_claims();
         let ids: Vec<u64> = self.up.keys().copied().collect();
         for id in ids {
@@ -359,6 +372,7 @@ impl Simulation {
         if self.in_transit.iter().all(|(at, ..)| *at > now) {
             return;
         }
+
         // Status deltas are acknowledged and delivered in order. An undeliverable delta is held
         // until the two nodes reconnect, and blocks later deltas on the same link.
         let mut blocked_links = BTreeSet::new();
@@ -368,6 +382,7 @@ impl Simulation {
                 self.in_transit.push((at, by, to, source, claim));
                 continue;
             }
+
             self.has_new_claims.insert(to);
             let received_claims = self
                 .received_claims
@@ -408,6 +423,7 @@ impl Simulation {
                     alive: false,
                     converges_at: None,
                 });
+
             let converges_at = match (view.alive == is_reachable, view.converges_at) {
                 (true, _) => None,
                 (false, Some(converges_at)) => Some(converges_at),
@@ -418,6 +434,7 @@ impl Simulation {
                     Some(self.now + self.between(Duration::from_millis(100), DETECTION_DELAY))
                 }
             };
+
             let mut view = LivenessView {
                 converges_at,
                 ..view
@@ -440,12 +457,14 @@ impl Simulation {
                         .for_each(|of| drop(of.remove(&NodeId(other))));
                 }
             }
+
             self.up
                 .get_mut(&id)
                 .expect("a node")
                 .peer_views
                 .insert(other, view);
         }
+
         // A node that was declared down exchanges all claims with each peer that becomes reachable
         // again.
         for other in reconnected {
@@ -456,6 +475,7 @@ impl Simulation {
                 }
             }
         }
+
         let has_changed = !self
             .membership_view(id)
             .eq(self.up[&id].membership_view.iter().copied());
@@ -467,6 +487,7 @@ impl Simulation {
             .has_new_claims
             .remove(&id)
             .then(|| self.received_claims[&id].clone());
+
         let machine = self.up.get_mut(&id).expect("a node");
         let done: Vec<_> = machine
             .finishing
@@ -478,6 +499,7 @@ impl Simulation {
             machine.finishing.remove(&(source.clone(), partition));
             machine.assignments.stopped(&source, partition, mono);
         }
+
         if let Some(membership_view) = membership_view {
             machine.assignments.handle_nodes(
                 membership_view
@@ -490,6 +512,7 @@ impl Simulation {
         if let Some(received_claims) = received_claims {
             machine.assignments.handle_claims(&received_claims);
         }
+
         machine.assignments.settle(mono);
         while let Some(output) = self
             .up
@@ -500,6 +523,7 @@ impl Simulation {
         {
             self.apply_output(id, output);
         }
+
         let machine = &self.up[&id];
         if machine.stopping && machine.is_leave_announced && machine.assignments.is_idle() {
             let back = self.between(Duration::from_millis(100), Duration::from_secs(10));
@@ -517,6 +541,7 @@ impl Simulation {
         let is_right = |other: u64, view: &LivenessView| {
             view.converges_at.is_none() && view.alive == self.reach(id, other)
         };
+
         let known = me
             .peer_views
             .iter()
@@ -527,6 +552,7 @@ impl Simulation {
             .keys()
             .copied()
             .filter(|other| *other != id && !me.peer_views.contains_key(other));
+
         let mut stale_peers: Vec<u64> = known.chain(new).collect();
         stale_peers.sort_unstable();
         stale_peers
@@ -543,6 +569,7 @@ impl Simulation {
             None if self.left.contains(&id) => NodeMode::Draining,
             None => NodeMode::Active,
         };
+
         let peer_views = self.up[&id].peer_views.iter();
         let others = peer_views.map(move |(other, view)| {
             (
@@ -562,6 +589,7 @@ impl Simulation {
         self.trace
             .word(u64::try_from(self.now.as_millis()).unwrap_or(0));
         self.trace.word(id);
+
         match output {
             Output::Ready => self.up.get_mut(&id).expect("a node").is_ready = true,
             Output::Start(source, partition) => {
@@ -572,6 +600,7 @@ impl Simulation {
                     .expect("a node")
                     .held
                     .insert((source.clone(), partition));
+
                 if partition == 0 && self.rng.below(3) == 0 {
                     let partition_count = u32::try_from(1 + self.rng.below(5)).expect("few");
                     self.up
@@ -587,6 +616,7 @@ impl Simulation {
                     .between(Duration::ZERO, self.slowest + STEP)
                     .min(HANDOVER_TIMEOUT);
                 self.extend_grace(stop_time);
+
                 let machine = self.up.get_mut(&id).expect("a node");
                 machine.held.remove(&(source.clone(), partition));
                 machine
@@ -599,6 +629,7 @@ impl Simulation {
                     Some(claim) => drop(machine.claims.insert(source.clone(), claim.clone())),
                     None => drop(machine.claims.remove(&source)),
                 }
+
                 let others: Vec<u64> = self
                     .up
                     .keys()
@@ -640,6 +671,7 @@ impl Simulation {
                     .extend(both.map(|(source, partition)| (**a, **b, source.clone(), *partition)));
             }
         }
+
         let expired: Vec<_> = self
             .overlap_since
             .keys()
@@ -650,6 +682,7 @@ impl Simulation {
             let since = self.overlap_since.remove(&key).expect("just listed");
             self.stats.overlaps.push(millis(self.now - since));
         }
+
         for key in overlapping {
             let since = *self.overlap_since.entry(key.clone()).or_insert(self.now);
             if self.now - since > HANDOVER_BOUND {
@@ -660,11 +693,13 @@ impl Simulation {
                 ));
             }
         }
+
         // Check partition 0 of each source cluster-wide, provided an eligible node exists.
         let has_eligible_node = self.up.values().any(Self::can_work);
         if !has_eligible_node {
             self.extend_grace(HANDOVER_BOUND);
         }
+
         for source in &self.sources {
             let holds = |machine: &SimNode| {
                 machine
@@ -676,6 +711,7 @@ impl Simulation {
             if is_held && self.empty_since.is_empty() {
                 continue;
             }
+
             let key = (source.clone(), 0);
             if is_held {
                 // Ignore the time before the first assignment.
@@ -688,6 +724,7 @@ impl Simulation {
                 }
                 continue;
             }
+
             let since = *self.empty_since.entry(key.clone()).or_insert(self.now);
             if self.now > since.max(self.grace_until) + HANDOVER_BOUND {
                 return Err(format!(
@@ -713,6 +750,7 @@ impl Simulation {
                         .and_then(|claim| claim.partitions)
                 })
                 .max();
+
             for partition in 0..partition_count.unwrap_or(1) {
                 let key = (source.clone(), partition);
                 let holders: Vec<u64> = self
@@ -726,6 +764,7 @@ impl Simulation {
                 }
             }
         }
+
         let beyond = self
             .up
             .values()

@@ -27,6 +27,7 @@ pub fn run(hosts: usize) {
          | renewals | datagrams/node/s | B/node/s |\n|{}",
         " ---: |".repeat(9)
     );
+
     for (loss, has_stalls) in [(0, false), (100, false), (200, false), (100, true)] {
         let conditions = LinkConditions {
             loss,
@@ -34,6 +35,7 @@ pub fn run(hosts: usize) {
         };
         let count = steady_state(hosts, conditions, has_stalls).count;
         let mut false_downs = count.false_downs;
+
         let [silent, crash] = [Simulation::lose_host, Simulation::kill_watched].map(|fail| {
             if has_stalls {
                 return String::new();
@@ -42,6 +44,7 @@ pub fn run(hosts: usize) {
             let percentile = |p: usize| times[(times.len() * p).div_ceil(100) - 1].as_millis();
             format!("{} / {}", percentile(50), percentile(99))
         });
+
         let rate = |total: u64| total as f64 / f64::from(NODE_HOURS * 3600);
         println!(
             "| {hosts} | {} %{} | {silent} | {crash} | {NODE_HOURS} | {false_downs} | {} | {:.1} | {:.0} |",
@@ -59,6 +62,7 @@ pub fn run(hosts: usize) {
 fn steady_state(hosts: usize, conditions: LinkConditions, has_stalls: bool) -> Simulation {
     let mut rng = Rng::from_seed(conditions.loss);
     let mut sim = Simulation::preloaded(rng.next_u64(), hosts, conditions);
+
     for _ in 0..NODE_HOURS as usize * 3600 / hosts {
         for host in 0..hosts {
             if has_stalls && rng.below(80) == 0 {
@@ -80,6 +84,7 @@ fn detection_times(
 ) -> Vec<Duration> {
     let mut rng = Rng::from_seed(conditions.loss);
     let mut times = Vec::new();
+
     while times.len() < SAMPLES {
         let mut sim = Simulation::preloaded(rng.next_u64(), hosts, conditions);
         // Fail only a tenth of the hosts, so that the cluster keeps roughly its size.
@@ -93,6 +98,7 @@ fn detection_times(
         }
         *false_downs += sim.count.false_downs;
     }
+
     times.sort();
     times
 }

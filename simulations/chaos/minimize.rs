@@ -16,12 +16,14 @@ pub fn run(script: &Script, out: &Path) -> std::io::Result<u8> {
         println!("nothing fails in this world");
         return Ok(0);
     };
+
     let is_same = |(other, message): (&str, String)| {
         other == property && failure_signature(&message) == failure_signature(&text)
     };
     let small = minimize(script.clone(), &|script| {
         simulate(script, false).failure.is_some_and(is_same)
     });
+
     let text = simulate(&small, false)
         .failure
         .map(|(_, text)| text)
@@ -37,6 +39,7 @@ pub fn run(script: &Script, out: &Path) -> std::io::Result<u8> {
         .steps
         .iter()
         .for_each(|step| println!("{:>9.3} s  {:?}", step.at_ms as f64 / 1e3, step.act));
+
     std::fs::write(out, serde_json::to_string_pretty(&small)?)?;
     println!("replay: cargo chaos replay {}", out.display());
     Ok(code::VIOLATION)
@@ -69,17 +72,20 @@ pub fn minimize(mut script: Script, fails: &dyn Fn(&Script) -> bool) -> Script {
                 at += size;
             }
         }
+
         match (size, is_smaller) {
             (1, false) => break,
             (1, true) => {}
             _ => size = size.div_ceil(2),
         }
     }
+
     for candidate in simpler(&script) {
         if fails(&candidate) {
             script = candidate;
         }
     }
+
     while script.hosts > 2 {
         let candidate = Script {
             hosts: script.hosts - 1,

@@ -48,6 +48,7 @@ pub fn run(only: &[Mutant]) -> u8 {
     } else {
         only
     };
+
     let mut caught = 0;
     for &mutant in mutants {
         match check(mutant) {
@@ -58,6 +59,7 @@ pub fn run(only: &[Mutant]) -> u8 {
             Err(error) => println!("FAIL    {mutant:<22} {error:#}"),
         }
     }
+
     println!("\nmutants.total={}", mutants.len());
     println!("mutants.caught={caught}");
     if caught == mutants.len() {
@@ -76,12 +78,14 @@ fn check(mutant: Mutant) -> anyhow::Result<&'static str> {
         ensure!(is_caught, "survived");
         return Ok(property);
     }
+
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("chaos/mutants/{mutant}.json"));
     let scenario = MutantScenario::load(&path)
         .with_context(|| format!("cannot load the scenario {}", path.display()))?;
     if let Some((property, evidence)) = scenario.run(None) {
         bail!("the scenario fails unmutated: {property}: {evidence}");
     }
+
     let (property, evidence) = scenario.run(Some(mutant)).context("survived")?;
     ensure!(
         property == scenario.violates,

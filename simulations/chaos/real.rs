@@ -108,6 +108,7 @@ impl Options {
             ..
         } = self;
         let mut flags = format!("--seed {seed} --nodes {nodes} --minutes {minutes} --rate {rate}");
+
         let only: Vec<_> = only
             .iter()
             .filter_map(|kind| Some(kind.to_possible_value()?.get_name().to_owned()))
@@ -131,12 +132,15 @@ pub fn run(options: &Options) -> anyhow::Result<bool> {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let seed = options.seed.unwrap_or(since.as_millis() as u64 % 1_000_000);
+
     clock::install_signal_handlers()?;
     std::fs::create_dir_all(&options.out)
         .with_context(|| format!("making {}", options.out.display()))?;
+
     // Use a dedicated thread: it enters another network namespace, which its children inherit.
     let history = std::thread::scope(|scope| scope.spawn(|| record(options, seed)).join());
     let history = history.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+
     ensure!(
         !clock::is_interrupted(),
         "interrupted: nothing can be said of this run"
@@ -150,12 +154,14 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         "seed {seed}, {} nodes, {} minutes",
         options.nodes, options.minutes
     ));
+
     let testbed = Testbed::build(options, clock, seed)?;
     clock.print_status("the cluster stands");
     ensure!(
         !supported_faults(&testbed, &options.only).is_empty(),
         "none of the faults of --only can be made on this machine"
     );
+
     // Stop flags for the registry writers, the queue message sender and the cluster watcher, in
     // shutdown order.
     let stop_writers = AtomicBool::new(false);
@@ -166,6 +172,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
     std::thread::scope(|scope| -> anyhow::Result<()> {
         // Stops the threads on every exit path.
         let _end = ShutdownGuard([&stop_writers, &should_stop, &stop_watcher]);
+
         let load = requests::LoadGenerator::start(&testbed, options.rate);
         let sender = match &testbed.queues {
             Some(server) => {
@@ -186,12 +193,14 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
             }
             None => None,
         };
+
         for writer in 0..WRITERS {
             let testbed = &testbed;
             let stop_writers = &stop_writers;
             scope.spawn(move || writers::write(testbed, writer, seed, || is_stopped(stop_writers)));
         }
         scope.spawn(|| volume::move_repeatedly(&testbed, || is_stopped(&stop_writers)));
+
         let notifications = monitoring::deploy(&testbed)?;
         {
             let testbed = &testbed;
@@ -201,6 +210,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
                 monitoring::run(testbed, &notifications, period, || is_stopped(should_stop))
             });
         }
+
         let entrances = load.entrances();
         let watcher = {
             let testbed = &testbed;
@@ -211,13 +221,16 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
             };
             scope.spawn(move || watch::watch(testbed, should_stop))
         };
+
         clock::wait(WARM_UP);
         inject_faults(options, &testbed, seed);
+
         testbed.network.heal();
         testbed.history().calm_from_ms = clock.ms();
         stop_writers.store(true, Ordering::Relaxed);
         clock.print_status("all is healed: the cluster is left alone");
         clock::wait(RECOVERY_PERIOD);
+
         let requests = load.end(&clock);
         paused = clock.began + clock.ms();
         inspect::pause_schedules(&testbed);
@@ -227,11 +240,13 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         }
+
         stop_watcher.store(true, Ordering::Relaxed);
         let _ = watcher.join();
         testbed.history().requests = requests;
         Ok(())
     })?;
+
     clock.print_status("looking at what is left");
     let sample = watch::take_sample(&testbed);
     {
@@ -244,10 +259,12 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
             .collect();
         history.wanted = Some(inspect::wanted(&testbed));
     }
+
     inspect::orphans(&testbed);
     testbed.history().length_ms = clock.ms();
     inspect::end(&testbed);
     keep_logs(&testbed, &options.out);
+
     let mut history = std::mem::take(&mut *testbed.history());
     let records = std::fs::read_to_string(testbed.record_dir.notes()).unwrap_or_default();
     event_records::enter(&mut history, &records, &clock, paused);
@@ -262,6 +279,7 @@ fn inject_faults(options: &Options, testbed: &Testbed, seed: u64) {
             .iter()
             .any(|node| node.state().binary != testbed.binary)
     };
+
     for episode in FaultPlan::new(
         seed,
         testbed.nodes.len(),
@@ -270,6 +288,7 @@ fn inject_faults(options: &Options, testbed: &Testbed, seed: u64) {
         if clock::is_interrupted() || testbed.clock.ms() >= end {
             break;
         }
+
         if is_old() && testbed.clock.ms() >= end / 2 {
             nemesis::run_episode(testbed, &plan::upgrade(testbed.nodes.len()));
         }
@@ -320,6 +339,7 @@ fn write_report(out: &Path, history: &History) -> anyhow::Result<bool> {
         let path = out.join(name);
         std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
     }
+
     let History {
         seed,
         faults,
@@ -339,6 +359,7 @@ fn write_report(out: &Path, history: &History) -> anyhow::Result<bool> {
         check::outages(history).len(),
         violations.len()
     );
+
     violations
         .iter()
         .take(PRINTED_VIOLATIONS_MAX)
@@ -349,6 +370,7 @@ fn write_report(out: &Path, history: &History) -> anyhow::Result<bool> {
             violations.len() - PRINTED_VIOLATIONS_MAX
         );
     }
+
     parts
         .iter()
         .for_each(|(name, _)| println!("{}", out.join(name).display()));

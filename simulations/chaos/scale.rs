@@ -52,13 +52,16 @@ pub struct Report {
 pub fn measure(nodes: usize, rate: u64, seconds: u64) -> Result<Report, Violation> {
     let mut sim = boot(nodes);
     converge(&mut sim)?;
+
     let idle = run(&mut sim, 0, seconds)?;
     run(&mut sim, rate, WARM_UP_SECONDS)?;
     let loaded = run(&mut sim, rate, seconds)?;
+
     let deadline = sim.net.now().after(CLIENT_TIMEOUT);
     while !sim.oracle.open.is_empty() && sim.net.now() < deadline {
         advance(&mut sim, SERVICE_TIME)?;
     }
+
     let requests = nodes as u64 * rate * (WARM_UP_SECONDS + seconds);
     let succeeded = sim.oracle.coverage.0.get("answered").copied().unwrap_or(0);
     Ok(Report {
@@ -88,6 +91,7 @@ fn script(nodes: usize) -> Script {
         sleep_tier: None,
         start_ms: 0,
     };
+
     Script {
         seed: 0,
         hosts: nodes,
@@ -113,11 +117,13 @@ fn boot(nodes: usize) -> Simulation {
     let mut sim = Simulation::new(&script(nodes), false);
     sim.is_fault_free = true;
     sim.deferred_ticks = Some(BTreeSet::new());
+
     let ids: BTreeSet<_> = sim.at.keys().copied().collect();
     for machine in &mut sim.machines {
         machine.disk.known.voters.clone_from(&ids);
         machine.learned_addresses = (0..nodes).map(|host| (host, 0)).collect();
     }
+
     sim.boot(0);
     for index in 0..sim.script.mix.components.len() {
         sim.put(0, index, None);
@@ -126,11 +132,13 @@ fn boot(nodes: usize) -> Simulation {
         sim.machines[host].disk.rows = sim.machines[0].disk.rows.clone();
         sim.boot(host);
     }
+
     let processes = sim.machines.iter().flat_map(|machine| &machine.process);
     let mut peers: Vec<Peer> = processes
         .map(|process| *process.node.membership().me())
         .collect();
     peers.sort_by_key(|peer| peer.node);
+
     for host in 0..nodes {
         let now = sim.now(host);
         let process = sim.process(host).expect("a booted node");
@@ -162,6 +170,7 @@ fn converge(sim: &mut Simulation) -> Result<(), Violation> {
                 sim.tick(host);
             }
         }
+
         let is_quiet = sim.traffic.take().unwrap_or_default().status.messages == 0;
         let machines = &sim.machines;
         let instances: usize = machines.iter().map(|machine| machine.instances.len()).sum();
@@ -175,6 +184,7 @@ fn converge(sim: &mut Simulation) -> Result<(), Violation> {
             return Ok(());
         }
     }
+
     Err((
         "an idle cluster converges",
         format!("not within {STARTUP_SECONDS_MAX} s"),
@@ -202,6 +212,7 @@ fn run(sim: &mut Simulation, rate: u64, seconds: u64) -> Result<Traffic, Violati
         }
         advance(sim, SECOND)?;
     }
+
     Ok(sim.traffic.replace(Traffic::default()).unwrap_or_default())
 }
 
@@ -241,11 +252,13 @@ impl fmt::Display for Report {
             let messages = counter.messages as f64 / node_seconds;
             format!("{messages:.1} | {:.0}", counter.bytes as f64 / node_seconds)
         };
+
         let components = nodes / REPLICAS;
         writeln!(
             f,
             "### {nodes} nodes, {components} components, {rate} requests/s per node\n"
         )?;
+
         writeln!(
             f,
             "| per node | idle, messages/s | idle, B/s | loaded, messages/s | loaded, B/s |"
@@ -260,6 +273,7 @@ impl fmt::Display for Report {
         ] {
             writeln!(f, "| {name} | {} | {} |", cells(idle), cells(loaded))?;
         }
+
         let added = loaded.total().bytes.saturating_sub(idle.total().bytes);
         let per_request = added as f64 / node_seconds / *rate as f64;
         writeln!(f, "\n- Bytes per request above idle: {per_request:.0}")?;

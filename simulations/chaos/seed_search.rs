@@ -60,6 +60,7 @@ impl FromStr for NodeRange {
                 None => (number(min)?, number(max)?.saturating_sub(1)),
             },
         };
+
         if min < 2 || max < min {
             return Err("allowed are ranges of at least 2 nodes, such as 5..9 or 5..=9".to_owned());
         }
@@ -149,10 +150,12 @@ impl SeedSearch {
         let until = self
             .seconds
             .map(|seconds| started_at + Duration::from_secs(seconds));
+
         let next = AtomicU64::new(0);
         let over = AtomicBool::new(false);
         let results = Mutex::new(SearchResults::default());
         let threads = thread::available_parallelism().map_or(2, usize::from);
+
         thread::scope(|scope| {
             for _ in 0..threads {
                 scope.spawn(|| {
@@ -161,17 +164,20 @@ impl SeedSearch {
                         if nth >= self.seeds {
                             return;
                         }
+
                         let seed = self.from + nth;
                         let script = Script::draw(seed, self.nodes.bounds());
                         let result = match seed % DETERMINISM_CHECK_EVERY {
                             0 => run_twice(&script).map(|(first, rerun)| (first, Some(rerun))),
                             _ => run_once(&script).map(|first| (first, None)),
                         };
+
                         results
                             .lock()
                             .expect("no world panics with it")
                             .add(seed, result)
                             .print_progress();
+
                         #[expect(clippy::disallowed_methods, reason = "as above")]
                         let is_late = until.is_some_and(|until| Instant::now() >= until);
                         over.fetch_or(is_late, Ordering::Relaxed);
@@ -179,6 +185,7 @@ impl SeedSearch {
                 });
             }
         });
+
         self.report(
             results.into_inner().expect("no world panics with it"),
             started_at.elapsed(),
@@ -202,6 +209,7 @@ impl SeedSearch {
         for seed in &results.nondeterministic {
             println!("FAIL seed={seed}: two runs differ");
         }
+
         println!("\nwhat happened, in {} worlds:", results.runs);
         for point in COVERAGE_POINTS {
             println!(
@@ -209,6 +217,7 @@ impl SeedSearch {
                 results.coverage.0.get(point).copied().unwrap_or(0)
             );
         }
+
         let seconds = elapsed.as_secs_f64();
         let uncovered = results.coverage.uncovered();
         let virtual_time = results.virtual_time.as_secs_f64();
@@ -226,9 +235,11 @@ impl SeedSearch {
             "sim.seeds_per_minute={:.0}",
             results.runs as f64 * 60.0 / seconds
         );
+
         if !uncovered.is_empty() {
             println!("never came: {}", uncovered.join(", "));
         }
+
         match results {
             SearchResults { ref failed, .. } if !failed.is_empty() => code::VIOLATION,
             SearchResults {
@@ -265,6 +276,7 @@ impl SearchResults {
                 return self;
             }
         };
+
         // Combine trace hashes commutatively, so that the result is independent of completion
         // order.
         self.trace = self.trace.wrapping_add(first.trace.wrapping_mul(seed | 1));
@@ -274,6 +286,7 @@ impl SearchResults {
                 self.nondeterministic.push(seed);
             }
         }
+
         self.coverage.add(&first.coverage);
         self.virtual_time += first.virtual_time;
         if let Some((property, text)) = first.failure {
@@ -293,6 +306,7 @@ pub fn replay(script: &Script, lines: usize) -> u8 {
         script.steps.len(),
         script.mix
     );
+
     for (host, log) in outcome.log.iter().enumerate() {
         println!(
             "\n==== node {host}, the last {} lines",
@@ -302,6 +316,7 @@ pub fn replay(script: &Script, lines: usize) -> u8 {
             .skip(log.len().saturating_sub(lines))
             .for_each(|line| println!("{line}"));
     }
+
     println!("\ntrace {:016x}", outcome.trace);
     match outcome.failure {
         Some((property, text)) => {

@@ -72,6 +72,7 @@ impl World {
         if machine.daemon.is_some() || machine.is_destroyed {
             return;
         }
+
         machine.daemon = Some(Daemon {
             failover: Failover::new(machine.id, machine.lease.clone()),
             heard: BTreeMap::new(),
@@ -96,6 +97,7 @@ impl World {
         self.check_standby(host);
         self.run_move(host);
         self.run_restore(host);
+
         for _ in 0..ACTIONS_MAX {
             if !self.act(host) {
                 break;
@@ -122,6 +124,7 @@ impl World {
             .failover
             .point()
             .is_some_and(|point| !self.points[&point.id].1.is_disjoint(&facts.live));
+
         if daemon.is_stopping || !is_majority(&daemon.synced, &facts.members) {
             facts.obstacle = Some("its node is starting or stopping".to_owned());
         }
@@ -142,6 +145,7 @@ impl World {
         let Some(action) = self.daemon(host).failover.poll(&facts, now) else {
             return false;
         };
+
         self.trace(host, || format!("{action:?}"));
         match action {
             Action::Enforce(Some(_)) if self.hosts[host].is_disk_full => {
@@ -184,6 +188,7 @@ impl World {
     fn run_instances(&mut self, host: usize) {
         let now = self.hosts[host].now(self.tick);
         let machine = &mut self.hosts[host];
+
         let definition = &machine
             .definitions
             .component(&component())
@@ -195,6 +200,7 @@ impl World {
             .is_some_and(|it| it.node == machine.id);
         let is_wanted =
             self.is_used && is_home && definition.access(machine.id) == VolumeAccess::Open;
+
         let members = &machine.members - &machine.definitions.nodes.removed();
         let daemon = machine.daemon.as_mut().expect("a daemon");
         let has_lease = machine
@@ -202,9 +208,11 @@ impl World {
             .as_ref()
             .is_none_or(|it| it.allows_running(now.mono));
         let may_start = machine.is_running || is_majority(&daemon.synced, &members);
+
         if !machine.is_docker_down {
             machine.is_running = is_wanted && has_lease && may_start;
         }
+
         daemon.sleep = if self.is_used || machine.is_running {
             None
         } else {
@@ -245,11 +253,13 @@ impl World {
             };
             self.daemon(host).failover.handle_snapshot(result, now);
         }
+
         let daemon = self.daemon(host);
         // A restore holds the lock of the volumes.
         if daemon.upload.is_some() || daemon.restore.as_ref().is_some_and(|it| it.data.is_some()) {
             return;
         }
+
         let facts = self.facts(host);
         if self.daemon(host).failover.poll_snapshot(&facts, now) {
             let upload = Upload {
@@ -290,6 +300,7 @@ impl World {
         let terms = &claim.offer.as_ref().expect("an offer").terms;
         let (point, lease) = terms.offered().expect("a point");
         let ticks = lease.as_secs() / TICK.as_secs();
+
         let data = self.points[point].0;
         let data = Data {
             // The snapshot of a restored copy that has not run yet inherits its loss.
@@ -300,6 +311,7 @@ impl World {
             }),
             ..data
         };
+
         let live: Vec<_> = facts.eligible.iter().copied().map(index).collect();
         let target = live[self.below(live.len() as u64) as usize];
         let is_restoring = |peer: &usize| {
@@ -327,6 +339,7 @@ impl World {
         let Some(owners) = self.owners(host) else {
             return;
         };
+
         let own = failovers::vote(&self.hosts[host].definitions, &project(), &volumes());
         let (protocol, proposal) = match &claim {
             Some(claim) => {
@@ -342,10 +355,12 @@ impl World {
                 (protocol, proposal)
             }
         };
+
         let steps = match data {
             Some(_) => [protocol.steps_before_swap(), protocol.steps_after_swap()].concat(),
             None => vec![Step::Confirm, Step::Commit],
         };
+
         self.trace(host, || format!("proposes {:x}", protocol.epoch()));
         self.hosts[host].edit(proposal);
         self.daemon(host).restore = Some(Restore {
@@ -377,9 +392,11 @@ impl World {
             }
             Step::Commit => return self.commit(host, restore),
         };
+
         let Some(is_complete) = is_complete else {
             return self.note(host, "restore given up");
         };
+
         if is_complete {
             restore.steps.remove(0);
             // The download, or a disk that hangs just before the commit.
@@ -413,6 +430,7 @@ impl World {
                 restore.protocol.handle_poll(&epochs, &members, is_late)
             }
         };
+
         restore.protocol.check_owners(&self.owners(host)?).ok()?;
         result.ok()
     }
@@ -424,6 +442,7 @@ impl World {
         {
             self.hosts[host].enforce(Some(lease));
         }
+
         let node = id(host);
         let edit = volume_restores::commit(
             &restore.protocol,
@@ -434,9 +453,11 @@ impl World {
         if !self.hosts[host].edit(edit) {
             return;
         }
+
         if let Some(data) = restore.data {
             self.hosts[host].data = data;
         }
+
         let offer = restore.claim.map(|claim| claim.offer.map(|it| it.terms));
         let what = match offer {
             None if is_in_place => "restored in place",
@@ -446,6 +467,7 @@ impl World {
             Some(Some(_)) => "timed takeover",
         };
         self.note(host, what);
+
         if !is_in_place && self.weather == Weather::Ordinary {
             self.fail(NO_STOP, &format!("host {host} has taken it over"));
         }
@@ -468,6 +490,7 @@ impl World {
         let daemon = self.daemon(host);
         daemon.moving.take_if(|(_, until)| *until < tick);
         let is_restoring = daemon.restore.is_some();
+
         let Some((to, _)) = daemon.moving else {
             let node = id(host);
             let definitions = &self.hosts[host].definitions;
@@ -477,12 +500,14 @@ impl World {
             }
             return;
         };
+
         let rows = |host: usize| -> Vec<_> {
             let moves = &self.hosts[host].definitions.volume_moves;
             volumes().iter().map(|it| moves.get(it).cloned()).collect()
         };
         let own = rows(host);
         let last = own.iter().flatten().next().expect("a move").clone();
+
         let source = &self.hosts[host];
         let is_due = match last.stage {
             Stage::Preparing => source.lease.is_none(),
@@ -493,6 +518,7 @@ impl World {
         if !is_due || !is_followed || self.daemon(to).restore.is_some() {
             return;
         }
+
         let numbers = volumes().into_iter().zip(own);
         let numbers = numbers.filter_map(|(volume, last)| Some((volume, last?.number)));
         let advance = volume_moves::advance(numbers.collect(), last.stage, id(to).to_string());

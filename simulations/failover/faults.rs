@@ -36,6 +36,7 @@ impl World {
             }
             self.weather = weather;
         }
+
         if self.weather == Weather::Loss {
             self.lose_home();
         }
@@ -68,6 +69,7 @@ impl World {
         let machine = &mut self.hosts[host];
         machine.daemon = None;
         machine.is_running = false;
+
         let mut lease = machine.lease.clone();
         if let Some(lease) = &mut lease {
             lease.expires = Mono(0);
@@ -121,6 +123,7 @@ impl World {
         let home = self.home();
         let other = self.any_host();
         let long = self.below(3 * LEASE);
+
         match self.below(12) {
             0 => {
                 self.stop_daemon(home);
@@ -175,6 +178,7 @@ impl World {
             }
             _ => self.add_host(Some(other)),
         }
+
         for host in 0..self.hosts.len() {
             self.boot(host);
         }
@@ -185,6 +189,7 @@ impl World {
         let other = self.any_host();
         let host = if self.below(3) > 0 { home } else { other };
         let is_up = self.hosts[host].is_responsive(self.tick);
+
         match self.below(27) {
             0 => self.kill_daemon(host),
             1 => self.power_off(host),
@@ -246,12 +251,14 @@ impl World {
             let mut daemons = world.hosts.iter().map(|host| host.daemon.as_ref());
             daemons.position(|it| it.is_some_and(Daemon::is_about_to_commit))
         };
+
         self.reconnect();
         self.isolate(home);
         self.run_until(3 * LEASE, |world| committing(world).is_some());
         let Some(host) = committing(self) else {
             return;
         };
+
         self.stall(host, LEASE);
         self.reconnect();
         self.isolate(host);
@@ -302,6 +309,7 @@ impl World {
             let first = offers.next().flatten();
             first.is_some() && offers.all(|offer| offer == first)
         };
+
         let pause = self.below(LEASE);
         self.run_for(pause);
         if !self.run_until(5 * LEASE, is_ready) {
@@ -311,6 +319,7 @@ impl World {
         let home = self.home();
         let offer = self.hosts[home].definitions.failovers.get(&project()).offer;
         let is_sealed = offer.is_some_and(|it| matches!(it.terms, Terms::Sealed { .. }));
+
         let fault = self.below(6);
         match fault {
             0 => self.power_off(home),
@@ -318,6 +327,7 @@ impl World {
             2 => self.lose_docker(home, false),
             _ => self.isolate(home),
         }
+
         self.sleeps = false;
         self.is_used = self.below(2) == 0;
 
@@ -336,6 +346,7 @@ impl World {
         if is_sealed && self.is_used && !self.run_until(SEALED_TAKEOVER, has_moved) {
             self.fail(MOVES_ON_USE, "no other host runs it");
         }
+
         self.run_for(LEASE);
         self.is_used = true;
         if !self.run_until(LEASE, has_moved) {
@@ -355,11 +366,14 @@ impl World {
         self.upload_max = Some(3);
         self.sleeps = false;
         self.is_used = true;
+
         // Stalled daemons and restores come to an end.
         self.run_for(3 * LEASE);
+
         // After two rival takeovers, the binding can name the loser until the winner corrects it.
         let is_target = |it: &usize| !self.hosts[*it].is_destroyed && self.home_seen_by(*it) != *it;
         let target = (0..self.hosts.len()).find(is_target);
+
         for _ in 0..4 {
             if self.run_until(2 * LEASE, |world| !world.running().is_empty()) {
                 return;
@@ -374,6 +388,7 @@ impl World {
                 self.restore_by_hand(target);
             }
         }
+
         self.fail(RECOVERS, "no host runs it");
     }
 }

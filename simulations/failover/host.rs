@@ -141,6 +141,7 @@ impl Host {
             is_serving: true,
             reason: ChangeReason::Put,
         };
+
         let claims = volumes().into_iter().map(|it| (it, VolumeState::Marked));
         assert!(self.edit(put.into()));
         assert!(self.edit(volume_claims::claim(self.id, claims.collect())));
@@ -166,10 +167,12 @@ impl Host {
                 ..ProjectResources::default()
             },
         };
+
         let target = ProjectState {
             failover_lease: lease.map(|ticks| TICK * ticks as u32),
             ..ProjectState::default()
         };
+
         let owner = ReleaseOwner::Project(project());
         let name = ReleaseSide::Target.row_name(&owner, number);
         self.write(vec![
@@ -201,6 +204,7 @@ impl World {
             is_destroyed: false,
             daemon: None,
         });
+
         self.boot(host);
         if let Some(seed) = seed {
             // The new host is on its seed's side of a partition.
@@ -226,6 +230,7 @@ impl World {
                 let members = self.hosts[peer].members.clone();
                 self.hosts[host].members.extend(members);
             }
+
             let is_synced =
                 peer == host || (!self.congested.contains(&peer) && self.fetch(host, peer));
             let is_unable = self.hosts[peer].is_unable();
@@ -237,6 +242,7 @@ impl World {
             }
             daemon.synced.extend(is_synced.then_some(id(peer)));
         }
+
         let daemon = self.hosts[host].daemon.as_mut().expect("a daemon");
         daemon.heard.retain(|_, at| tick - *at <= DETECTION);
     }
@@ -247,12 +253,14 @@ impl World {
         if self.hosts[host].merged.get(&peer) == Some(&version) {
             return true;
         }
+
         let own = &self.hosts[host].registry;
         let rows = self.hosts[peer].registry.registers();
         let different: Vec<_> = rows
             .filter(|(key, register)| own.register(key) != Some(register))
             .map(|(key, register)| (key.clone(), register.clone()))
             .collect();
+
         let mut is_complete = true;
         for (key, register) in different {
             if self.misfortune(4) {
@@ -266,6 +274,7 @@ impl World {
                 host.define(&key);
             }
         }
+
         if is_complete {
             self.hosts[host].merged.insert(peer, version);
         }

@@ -30,10 +30,12 @@ pub fn run(seed: u64, counts: &mut FaultCounts) -> Result<u64, String> {
         UNRELIABLE_NETWORK
     };
     let mut sim = Simulation::joined(seed, hosts, conditions);
+
     for _ in 0..4 + rng.below(5) {
         inject_fault(&mut sim, &mut rng, counts);
         sim.run(Duration::from_millis(200 + rng.below(4000)));
     }
+
     sim.heal();
     sim.set_link_conditions(LinkConditions::CALM);
     // Restart stopped hosts as a service manager would. Each joins through a running host, because
@@ -43,6 +45,7 @@ pub fn run(seed: u64, counts: &mut FaultCounts) -> Result<u64, String> {
             sim.start(host, other(&sim, host, &mut rng));
         }
     }
+
     if sim.wait(Duration::from_secs(60), Simulation::is_converged) {
         Ok(sim.trace_hash())
     } else {
@@ -62,6 +65,7 @@ fn inject_fault(sim: &mut Simulation, rng: &mut Rng, counts: &mut FaultCounts) {
     let kind = rng.below(8) as usize;
     // Keep some members running, because a cluster without members cannot be joined.
     let few = sim.running().count() <= 2;
+
     match kind {
         0 if sim.is_running(host) && !few => sim.lose_host(host),
         1 if sim.is_running(host) && !few => sim.kill(host),
@@ -75,5 +79,6 @@ fn inject_fault(sim: &mut Simulation, rng: &mut Rng, counts: &mut FaultCounts) {
         7 => sim.heal(),
         _ => return,
     }
+
     counts.0[kind] += 1;
 }

@@ -115,6 +115,7 @@ impl Simulation {
             wake: None,
             healthy_since: None,
         };
+
         Self {
             net,
             host_states: (0..hosts).map(host_state).collect(),
@@ -140,6 +141,7 @@ impl Simulation {
     pub fn preloaded(seed: u64, hosts: usize, conditions: LinkConditions) -> Self {
         let mut sim = Self::empty(seed, hosts, conditions);
         sim.keeps_events = false;
+
         let now = sim.now();
         let peers: Vec<Peer> = (0..hosts)
             .map(|host| Peer {
@@ -158,6 +160,7 @@ impl Simulation {
             })
             .collect();
         members.sort_by_key(|member| member.peer.node);
+
         for (host, me) in peers.iter().enumerate() {
             let rng = sim.rng.child("member");
             // Stagger the members' starts, or their probe rounds would stay in lockstep forever.
@@ -207,6 +210,7 @@ impl Simulation {
         host_state.stalled = None;
         host_state.healthy_since = Some(self.net.now());
         host_state.inbox.clear();
+
         let me = Peer {
             node: node(host),
             address: address(host),
@@ -216,6 +220,7 @@ impl Simulation {
         let rng = self.rng.child("member");
         let now = self.net.now();
         let mut membership = Membership::new(me, rng, now);
+
         if let Some(seed) = seed.filter(|seed| *seed != host) {
             // The transport knows the seed's identity from the handshake.
             let start = self.host_states[seed].start.max(1);
@@ -234,6 +239,7 @@ impl Simulation {
                 now,
             );
         }
+
         self.host_states[host].membership = Some(membership);
         self.drain_outputs(host);
     }
@@ -249,6 +255,7 @@ impl Simulation {
         };
         let now = self.net.now();
         let mut membership = Membership::new(me, self.rng.child("copy"), now);
+
         membership.join(
             Peer {
                 node: node(seed),
@@ -258,6 +265,7 @@ impl Simulation {
             },
             now,
         );
+
         self.host_states[at].membership = Some(membership);
         self.host_states[at].start = start;
         self.drain_outputs(at);
@@ -344,6 +352,7 @@ impl Simulation {
                 }
             }
         }
+
         self.host_states
             .iter_mut()
             .for_each(|host_state| host_state.healthy_since = None);
@@ -414,12 +423,14 @@ impl Simulation {
             }
             return;
         }
+
         if host_state.stalled.is_some() {
             if host_state.inbox.len() < SOCKET_BUFFER_CAPACITY {
                 host_state.inbox.push((from, message));
             }
             return;
         }
+
         if let (Some((cost, idle_at)), Message::Datagram(bytes)) =
             (&mut host_state.service, &message)
         {
@@ -431,6 +442,7 @@ impl Simulation {
             }
             return;
         }
+
         self.handle_message(from, to, message);
         self.drain_outputs(to);
     }
@@ -441,6 +453,7 @@ impl Simulation {
             .membership
             .as_ref()
             .map_or_else(|| node(from), |membership| membership.me().node);
+
         let Some(membership) = &mut self.host_states[to].membership else {
             return;
         };
@@ -465,9 +478,11 @@ impl Simulation {
             if until > now {
                 return;
             }
+
             self.host_states[host].stalled = None;
             self.host_states[host].healthy_since = (!self.is_partitioned).then_some(now);
             let inbox = std::mem::take(&mut self.host_states[host].inbox);
+
             // Randomize whether the process handles its timeout or its messages first.
             if self.rng.below(2) == 0 {
                 self.timeout(host, now);
@@ -475,6 +490,7 @@ impl Simulation {
             for (from, message) in inbox {
                 self.handle_message(from, host, message);
             }
+
             self.timeout(host, now);
             self.host_states[host].wake = None;
             self.drain_outputs(host);
@@ -506,6 +522,7 @@ impl Simulation {
                     self.count.packets += 1;
                     self.count.bytes += bytes.len() as u64;
                     assert!(bytes.len() <= 1162, "longer than a datagram");
+
                     let SocketAddr::V4(address) = to.address else {
                         panic!("no such address")
                     };
@@ -518,6 +535,7 @@ impl Simulation {
                 Output::Event(event) => self.note(from, event, now),
             }
         }
+
         let due = self.host_states[from]
             .membership
             .as_ref()
@@ -553,6 +571,7 @@ impl Simulation {
             | Event::DuplicateNodeId { .. }
             | Event::Frozen(_) => {}
         }
+
         if self.keeps_events {
             self.events.push((now, by, event));
         }

@@ -23,21 +23,25 @@ impl Disk {
         let changes = &commit.changes;
         let forgotten = &commit.forgotten;
         let hlc = commit.hlc;
+
         if self.fails_writes {
             return Ok(false);
         }
         if hlc < self.hlc {
             return Err("the clock went back".to_owned());
         }
+
         self.hlc = hlc;
         if let Some(saved) = &commit.saved {
             self.sync_state = saved.encode();
         }
+
         for key in forgotten {
             if let Some(old) = self.rows.remove(key) {
                 self.bury(key, &old, None);
             }
         }
+
         for Change { key, encoded } in changes {
             let register = Register::decode(encoded)
                 .map_err(|error| format!("{key} was committed as {error}"))?;
@@ -47,6 +51,7 @@ impl Disk {
             if let Some(back) = back {
                 return Err(format!("{key} {:?} came back on a disk", back.dot));
             }
+
             if let Some(old) = self.rows.insert(key.clone(), register.clone()) {
                 self.bury(key, &old, Some(&register));
             }

@@ -42,6 +42,7 @@ pub fn edit(writer: &mut Writer, writes: Vec<Write>, now: Now) -> Result<(), Wri
         .iter()
         .filter_map(|Write { key, .. }| Some((key.clone(), registry.register(key)?.clone())))
         .collect();
+
     let receipt = |written: &WriteReceipt, replica: &Replica| {
         // Exclude cron run history rows: they change too often for the reference model and are
         // checked separately.
@@ -61,6 +62,7 @@ pub fn edit(writer: &mut Writer, writes: Vec<Write>, now: Now) -> Result<(), Wri
         });
         pending.collect()
     };
+
     writer.write(writes, now, receipt).map(drop)
 }
 
@@ -94,12 +96,14 @@ impl Model {
         let dot = pending.dot;
         let is_put = pending.is_put;
         let seen = self.seen(key, pending.before.as_ref());
+
         // A node restored from an old disk copy has lost its own later writes. A new write may
         // supersede them or become their sibling, depending on their causal history, so they become
         // indeterminate.
         for (earlier, write) in self.0.get_mut(key).into_iter().flatten() {
             write.is_certain &= earlier.by != dot.by || seen.contains(earlier);
         }
+
         let write = DurableWrite {
             seen,
             is_put,
@@ -127,6 +131,7 @@ impl Model {
                 .register(key)
                 .map(Register::siblings)
                 .unwrap_or_default();
+
             for value in values.iter().filter(|value| value.row.is_some()) {
                 if !writes.contains_key(&value.dot) {
                     return Err(format!("{key}: nobody wrote {:?}", value.dot));
@@ -146,6 +151,7 @@ impl Model {
                     ));
                 }
             }
+
             for (dot, write) in writes
                 .iter()
                 .filter(|(_, write)| write.is_certain && write.is_put)

@@ -100,9 +100,11 @@ impl Simulation {
         let conditions = Self::weather(&mut root.child("weather"));
         let net = Net::new(root.child("net"), conditions);
         let mut rng = root.child("script");
+
         let count = 3 + rng.below(3) * rng.below(3);
         let keys = (0..2 + rng.below(4))
             .map(|n| Key::new(Kind(1 + n as u16 % 3), &n.to_string()).expect("a key"));
+
         let options = Options {
             anti_entropy_min_interval: Duration::from_millis(300),
             anti_entropy_max_interval: Duration::from_millis(1500),
@@ -120,6 +122,7 @@ impl Simulation {
             collect,
             ..Options::default()
         };
+
         let mut sim = Self {
             net,
             machines: Vec::new(),
@@ -133,6 +136,7 @@ impl Simulation {
             coverage: Coverage::default(),
             rng,
         };
+
         for _ in 0..count.min(7) {
             let id = sim.new_id();
             let skew = sim.rng.below(400) as i64;
@@ -182,6 +186,7 @@ impl Simulation {
         let now = self.now(host);
         let seed = self.rng.next_u64();
         let machine = &mut self.machines[host];
+
         let rows = machine
             .disk
             .rows
@@ -192,6 +197,7 @@ impl Simulation {
         let options = self.options.clone();
         let rng = Rng::from_seed(seed);
         let replica = Replica::new(registry, machine.id, saved, options, rng, now);
+
         machine.writer = Some(Writer::new(replica, true, now.mono));
         machine.wakes_at = None;
     }
@@ -208,6 +214,7 @@ impl Simulation {
         self.coverage.count("fetches given up", stats.stalled);
         self.coverage.count("deletes forgotten", stats.collected);
         self.coverage.count("rows taken", stats.rows_taken);
+
         let now = START_WALL_MS + self.net.now().0 / 1_000_000;
         let ahead = replica
             .registry()
@@ -236,6 +243,7 @@ impl Simulation {
                 .filter(|(other, _)| reaches(*other))
                 .map(|(_, m)| m.id)
                 .collect();
+
             if let Some(writer) = &mut self.machines[host].writer {
                 let known = known.clone();
                 writer.handle_peer(PeerChange::Members { alive, known });
@@ -270,6 +278,7 @@ impl Simulation {
                     if is_durable {
                         self.model.commit(&commit)?;
                     }
+
                     self.coverage.count("commits refused", (!is_durable).into());
                     self.coverage.count("shared commits", (edits > 1).into());
                     match crash_point {
@@ -288,6 +297,7 @@ impl Simulation {
                 Output::Merged(_) => {}
             }
         }
+
         let machine = &mut self.machines[host];
         if let Some(due) = machine.writer.as_ref().and_then(Writer::poll_timeout) {
             let is_sooner = machine
@@ -306,6 +316,7 @@ impl Simulation {
         let Some(other) = self.machines.iter().position(|machine| machine.id == to) else {
             return;
         };
+
         // Lossy scenarios send unreliable datagrams; all others use streams, as the daemon does.
         if self.is_lossy {
             self.net.send(host, other, Message { from, to, bytes });
@@ -313,6 +324,7 @@ impl Simulation {
             self.net
                 .send_stream(host, other, Message { from, to, bytes });
         }
+
         if self.net.is_cut(host, other)
             && self.rng.below(2) == 0
             && let Some(writer) = &mut self.machines[host].writer
@@ -331,10 +343,12 @@ impl Simulation {
                     let cut = self.rng.below(bytes.len() as u64) as usize;
                     bytes.truncate(cut);
                 }
+
                 let machine = &mut self.machines[to];
                 if let Some(writer) = machine.writer.as_mut().filter(|_| machine.id == message.to) {
                     writer.handle_frame(message.from, bytes.into());
                 }
+
                 // Occasionally make a local edit concurrently with the incoming message.
                 if !self.is_quiet && self.rng.below(100) == 0 {
                     self.edit(to)?;
@@ -366,10 +380,12 @@ impl Simulation {
             self.start(host);
         }
         self.update_members(true);
+
         for _ in 0..40 + self.rng.below(60) {
             let delay =
                 Duration::from_micros(self.rng.below(2 * MEAN_STEP_INTERVAL.as_micros() as u64));
             self.run_for(delay)?;
+
             match self.rng.below(100) {
                 0..60 => self.write()?,
                 60..66 => self.partition(),
@@ -383,6 +399,7 @@ impl Simulation {
                 95..97 => self.run_for(Duration::from_secs(5))?,
                 _ => self.net.set_link_conditions(Self::weather(&mut self.rng)),
             }
+
             for host in 0..self.machines.len() {
                 let heals = self.rng.below(4) == 0;
                 self.machines[host].disk.fails_writes &= !heals;
@@ -410,6 +427,7 @@ impl Simulation {
             format: 1,
             bytes: bytes.into(),
         });
+
         let now = self.now(host);
         let writer = self.machines[host].writer.as_mut();
         match writer.map(|writer| model::edit(writer, vec![model::opaque_write(key, row)], now)) {
@@ -429,6 +447,7 @@ impl Simulation {
                 self.net.cut(a, b);
             }
         }
+
         self.coverage.count("partitions", 1);
         // In half of the cases, membership detects the partition immediately.
         if self.rng.below(2) == 0 {
@@ -496,14 +515,17 @@ impl Simulation {
         if !std::mem::replace(&mut self.may_wipe, false) {
             return;
         }
+
         let host = self.any_host();
         self.stop(host);
         let id = self.new_id();
         self.machines[host].disk = Disk::default();
         self.machines[host].id = id;
+
         let machines = &self.machines;
         self.model
             .lost_disk(|key, dot| machines.iter().any(|machine| machine.disk.knows(key, dot)));
+
         self.start(host);
         self.update_members(false);
         self.coverage.count("wiped disks", 1);
@@ -539,6 +561,7 @@ impl Simulation {
         self.is_quiet = true;
         self.net.set_link_conditions(LinkConditions::CALM);
         self.net.heal();
+
         for host in 0..self.machines.len() {
             self.machines[host].skew = host as i64;
             self.machines[host].disk.fails_writes = false;
@@ -546,18 +569,22 @@ impl Simulation {
                 self.start(host);
             }
         }
+
         self.update_members(true);
         self.connect_all();
         for host in 0..self.machines.len() {
             self.drain(host)?;
         }
+
         self.converge()?;
         self.check()?;
+
         // Tombstone GC now runs and must not resurrect values. A node that has only just synced
         // with every member advances its own version vector entry, which must propagate.
         self.run_for(Duration::from_secs(4))?;
         self.converge()?;
         self.check()?;
+
         for machine in &self.machines {
             let root = machine.replica().map(|replica| replica.registry().root());
             self.net.trace(root.unwrap_or(0));
@@ -571,10 +598,12 @@ impl Simulation {
             let Some(replica) = machine.replica() else {
                 continue;
             };
+
             let registry = replica.registry();
             self.model
                 .check(registry)
                 .map_err(|reason| format!("host {host}: {reason}"))?;
+
             let first = first.get_or_insert(registry);
             if !registry.registers().eq(first.registers()) {
                 return Err("equal roots, other rows".to_owned());
@@ -595,6 +624,7 @@ impl Simulation {
             let Some(replica) = machine.replica() else {
                 continue;
             };
+
             let registry = replica.registry();
             let rows: Vec<_> = registry
                 .registers()

@@ -94,6 +94,7 @@ pub fn is_interrupted() -> bool {
 /// Makes Ctrl-C and SIGTERM abort the run gracefully.
 pub fn install_signal_handlers() -> std::io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -104,6 +105,7 @@ pub fn install_signal_handlers() -> std::io::Result<()> {
             signal(SignalKind::terminate())?,
         )
     };
+
     std::thread::spawn(move || {
         runtime.block_on(async {
             tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {} }

@@ -51,6 +51,7 @@ impl<'a> EventRecord<'a> {
 /// before `paused` (Unix milliseconds) is expected to have fired.
 pub fn enter(history: &mut History, records: &str, clock: &Clock, paused: u64) {
     let records: Vec<EventRecord<'_>> = records.lines().filter_map(EventRecord::read).collect();
+
     let mut requests = BTreeMap::<u64, u32>::new();
     let mut messages = BTreeMap::<&str, Vec<(u64, bool)>>::new();
     for record in &records {
@@ -69,12 +70,14 @@ pub fn enter(history: &mut History, records: &str, clock: &Clock, paused: u64) {
             *requests.entry(id).or_default() += 1;
         }
     }
+
     for request in &mut history.requests {
         request.handled = requests.get(&request.id).copied().unwrap_or_default();
     }
     for message in &mut history.messages {
         message.handled = messages.remove(message.id.as_str()).unwrap_or_default();
     }
+
     for (source, _, seconds, at_most_once) in SCHEDULES {
         let fired: BTreeSet<u64> = history
             .fires
@@ -88,6 +91,7 @@ pub fn enter(history: &mut History, records: &str, clock: &Clock, paused: u64) {
                 .push(format!("the schedule {source} never fired"));
             continue;
         };
+
         let step = seconds * 1000;
         let mut planned = first;
         while planned < paused {

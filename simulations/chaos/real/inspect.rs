@@ -36,10 +36,12 @@ pub fn pause_schedules(testbed: &Testbed) {
                 .iter()
                 .any(|node| matches!(answer(node), Ok((200, _))))
         };
+
         if !clock::until(RUNS_TIMEOUT, disabled) && !clock::is_interrupted() {
             testbed.find(format!("the schedule {name} could not be paused"));
         }
     }
+
     let is_over = |run: &Value| run["status"] != "running" && run["status"] != "waiting";
     for (name, ..) in SCHEDULES {
         let runs = || testbed.nodes[0].list(&format!("/v1/sources/{name}/runs"), API_TIMEOUT);
@@ -67,6 +69,7 @@ pub fn registry_contents(node: &Node) -> Option<BTreeMap<String, String>> {
             mark.to_owned(),
         );
     }
+
     for item in node.list("/v1/cfg", API_TIMEOUT)? {
         let value = item["value"].as_str().unwrap_or_default();
         all.insert(
@@ -111,10 +114,12 @@ fn differences(testbed: &Testbed) -> Vec<String> {
             }
         }
     }
+
     let mut running: BTreeSet<String> = testbed.instances().iter().map(u32::to_string).collect();
     for engine in testbed.engines.iter().flatten() {
         running.extend(lock(engine).containers().unwrap_or_default());
     }
+
     let orphans = running.iter().filter(|handle| !known.contains_key(*handle));
     let ghosts = known
         .iter()
@@ -141,15 +146,18 @@ pub fn end(testbed: &Testbed) {
             });
         }
     });
+
     if clock::is_interrupted() {
         return;
     }
+
     if !clock::until(EXIT_TIMEOUT, || testbed.processes().is_empty()) {
         testbed.find(format!(
             "processes {:?} run on after all nodes were stopped in order",
             testbed.processes()
         ));
     }
+
     for engine in testbed.engines.iter().flatten() {
         let left = lock(engine).containers().unwrap_or_default();
         if !left.is_empty() {
@@ -158,6 +166,7 @@ pub fn end(testbed: &Testbed) {
             ));
         }
     }
+
     if let Some(id) = find_concurrent_instance(
         &std::fs::read_to_string(testbed.record_dir.witness()).unwrap_or_default(),
     ) {
@@ -165,6 +174,7 @@ pub fn end(testbed: &Testbed) {
             "the strict singleton {id} lived at the same time as another one"
         ));
     }
+
     for node in &testbed.nodes {
         let log = std::fs::read_to_string(&node.log).unwrap_or_default();
         let panics = log.lines().filter(|line| line.contains("panic"));

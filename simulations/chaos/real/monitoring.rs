@@ -29,6 +29,7 @@ pub fn deploy(testbed: &Testbed) -> anyhow::Result<RecordedRequests> {
         )?;
         testbed.put(&format!("sources/{name}"), &workload::http(name))?;
     }
+
     let (url, notifications) = webhook::receiver_on(testbed.network.shared(), 200);
     testbed.put("alerts/chaos", &json!({"url": url}))?;
     Ok(notifications)
@@ -47,6 +48,7 @@ pub fn run(
             Prober::start(&testbed.network.http(), name, Traffic::default()),
         )
     });
+
     let mut healthy = VICTIMS.into_iter();
     let mut next_outage = Instant::now() + WARM_UP;
     for node in testbed.nodes.iter().cycle().take_while(|_| !is_over()) {
@@ -61,6 +63,7 @@ pub fn run(
                 testbed.find(format!("cannot break {name}: {error}"));
             }
         }
+
         wait(Duration::from_secs(1));
         let overview = node.get_json_within("/v1/overview", OVERVIEW_TIMEOUT);
         record(
@@ -69,6 +72,7 @@ pub fn run(
             &webhook::alerts(notifications),
         );
     }
+
     for (name, prober) in probers {
         let results = prober.results().into_iter();
         let probes = results.map(|(sent, is_success)| Probe {
@@ -84,6 +88,7 @@ pub fn run(
 fn record(testbed: &Testbed, overview: &Value, alerts: &[Value]) {
     let at_ms = testbed.clock.ms();
     let mut history = testbed.history();
+
     let problems = overview["problems"].as_object().into_iter().flatten();
     let components: BTreeSet<&str> = problems
         .filter(|(_, problem)| problem["until"].is_null())
@@ -96,6 +101,7 @@ fn record(testbed: &Testbed, overview: &Value, alerts: &[Value]) {
             .or_default()
             .push(at_ms);
     }
+
     let alerts = alerts.iter().filter_map(|alert| {
         Some(Alert {
             at_ms,

@@ -53,6 +53,7 @@ pub fn supported_faults(testbed: &Testbed, only: &[FaultKind]) -> Vec<(FaultKind
         .copied()
         .filter(|index| testbed.engines[*index].is_none())
         .collect();
+
     let places = |kind: FaultKind| match kind {
         FaultKind::Delay => testbed.network.behind_relays(),
         FaultKind::Disk => testbed.disks.clone(),
@@ -67,6 +68,7 @@ pub fn supported_faults(testbed: &Testbed, only: &[FaultKind]) -> Vec<(FaultKind
         FaultKind::Clock if faketime().is_none() => Vec::new(),
         _ => all.clone(),
     };
+
     let kinds = FaultKind::value_variants().iter().filter(wanted);
     kinds
         .map(|kind| (*kind, places(*kind)))
@@ -90,12 +92,14 @@ fn run_fault(testbed: &Testbed, fault: &PlannedFault) {
         .map(|index| &testbed.nodes[*index])
         .collect();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+
     testbed.clock.print_status(&format!(
         "{} of {} for {:.1} s",
         fault.kind.name(),
         names.join(", "),
         fault.duration.as_secs_f64()
     ));
+
     let from_ms = testbed.clock.ms();
     if let Err(error) = inject(testbed, fault, &nodes) {
         testbed.find(format!(
@@ -107,6 +111,7 @@ fn run_fault(testbed: &Testbed, fault: &PlannedFault) {
     if !matches!(fault.kind, FaultKind::Upgrade | FaultKind::Rotate) {
         testbed.fault(fault.kind.name(), &fault.nodes, from_ms);
     }
+
     testbed.clock.print_status(&format!(
         "{} of {} is over",
         fault.kind.name(),
@@ -119,6 +124,7 @@ fn inject(testbed: &Testbed, fault: &PlannedFault, nodes: &[&Node]) -> anyhow::R
         .filter(|index| !fault.nodes.contains(index))
         .collect();
     let network = &testbed.network;
+
     match fault.kind {
         FaultKind::Halves | FaultKind::Isolate => network.split(&fault.nodes, &others),
         FaultKind::Bridge => network.split(&fault.nodes[1..], &others),
@@ -155,6 +161,7 @@ fn inject(testbed: &Testbed, fault: &PlannedFault, nodes: &[&Node]) -> anyhow::R
         }
         FaultKind::Upgrade => return rolling_restart(testbed, fault.duration),
     }
+
     wait(fault.duration);
     network.heal();
     Ok(())
@@ -172,6 +179,7 @@ fn inject_node_fault(
         FaultKind::Rotate => return rotate(testbed, fault, nodes),
         _ => {}
     }
+
     for node in nodes {
         match fault.kind {
             FaultKind::Crash => crash(testbed, node, fault),
@@ -196,6 +204,7 @@ fn inject_node_fault(
             _ => {}
         }
     }
+
     if matches!(
         fault.kind,
         FaultKind::Kill | FaultKind::Pause | FaultKind::Restart
@@ -203,6 +212,7 @@ fn inject_node_fault(
         wait(fault.duration);
         nodes.iter().for_each(|node| node.signal("CONT"));
     }
+
     nodes
         .iter()
         .try_for_each(|node| ensure_running(testbed, node))
@@ -243,6 +253,7 @@ fn fill(node: &Node, duration: Duration) -> anyhow::Result<()> {
     while file.write_all(&block).is_ok() {}
     // Fill the remaining disk space, which is less than one block, byte by byte.
     while file.write_all(&[1]).is_ok() {}
+
     wait(duration);
     drop(file);
     Ok(std::fs::remove_file(path)?)
@@ -255,10 +266,12 @@ fn wipe(testbed: &Testbed, node: &Node, duration: Duration) -> anyhow::Result<()
         .get_json("/v1/version")
         .and_then(|view| Some(view["node_id"].as_str()?.to_owned()));
     let id = id.context("it does not say who it is")?;
+
     node.spared.store(true, Ordering::Relaxed);
     wait(REPLICATION_DELAY);
     node.kill();
     testbed.clear(node, &id);
+
     for entry in std::fs::read_dir(&node.dir)? {
         let path = entry?.path();
         if path.is_dir() {
@@ -268,6 +281,7 @@ fn wipe(testbed: &Testbed, node: &Node, duration: Duration) -> anyhow::Result<()
         }
     }
     wait(duration);
+
     let other = &testbed.nodes[(node.index + 1) % testbed.nodes.len()];
     let removed = || {
         matches!(
@@ -276,10 +290,12 @@ fn wipe(testbed: &Testbed, node: &Node, duration: Duration) -> anyhow::Result<()
         )
     };
     let is_removed = clock::until(REJOIN_TIMEOUT, removed);
+
     // Fetch a new join token, because removing the node revoked the previous token.
     node.state().token = Some(other.token()?);
     node.start()?;
     node.spared.store(false, Ordering::Relaxed);
+
     ensure!(
         is_removed || clock::is_interrupted(),
         "{} would not remove the lost node {id}",
@@ -298,21 +314,25 @@ fn rotate(testbed: &Testbed, fault: &PlannedFault, nodes: &[&Node]) -> anyhow::R
     let (&[in_time, late], Some(other)) = (nodes, other) else {
         anyhow::bail!("it needs three nodes");
     };
+
     let from_ms = testbed.clock.ms();
     stop(testbed, in_time);
     stop(testbed, late);
     let spec =
         serde_json::json!({"grace_ms": ROTATION_GRACE.as_millis(), "force": true}).to_string();
     let response = other.call("POST", "/v1/rotation", &spec, API_TIMEOUT);
+
     wait(fault.duration);
     in_time.start()?;
     testbed.fault(FaultKind::Restart.name(), &[in_time.index], from_ms);
+
     let has_ended = |node: &Node| {
         node.get_json("/v1/rotation")
             .is_some_and(|view| view["deadline"].is_null())
     };
     let others = || testbed.nodes.iter().filter(|node| node.index != late.index);
     let is_complete = clock::until(ROTATION_GRACE + REJOIN_TIMEOUT, || others().all(has_ended));
+
     testbed
         .clock
         .print_status(&format!("{} starts with the old secret", late.name));
@@ -320,10 +340,12 @@ fn rotate(testbed: &Testbed, fault: &PlannedFault, nodes: &[&Node]) -> anyhow::R
         .start()
         .is_err_and(|error| error.to_string().contains("was rotated"));
     stop(testbed, late);
+
     late.join(&other.token()?)?;
     late.start()?;
     let is_back = clock::until(REJOIN_TIMEOUT, || testbed.all_see_all());
     testbed.fault(FaultKind::Restart.name(), &[late.index], from_ms);
+
     ensure!(
         matches!(response, Ok((200, _))),
         "the rotation was refused: {response:?}"
@@ -341,18 +363,21 @@ fn shift(testbed: &Testbed, node: &Node, fault: &PlannedFault) -> anyhow::Result
     testbed
         .clock
         .print_status(&format!("{}: its clock is {seconds:+} s off", node.name));
+
     let library = faketime().context("no libfaketime")?;
     let env = [
         ("LD_PRELOAD", library),
         ("FAKETIME", &format!("{seconds:+}")),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
+
     node.kill();
     node.state().env = env
         .iter()
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
         .collect();
     let started = node.start();
+
     wait(fault.duration);
     node.kill();
     node.state().env.clear();
@@ -365,6 +390,7 @@ fn rolling_restart(testbed: &Testbed, duration: Duration) -> anyhow::Result<()> 
         if clock::is_interrupted() {
             break;
         }
+
         let lifecycle_lock = lock(&node.lifecycle_lock);
         let from_ms = testbed.clock.ms();
         stop(testbed, node);
@@ -372,11 +398,13 @@ fn rolling_restart(testbed: &Testbed, duration: Duration) -> anyhow::Result<()> 
         wait(duration);
         node.start()?;
         drop(lifecycle_lock);
+
         ensure!(
             clock::until(REJOIN_TIMEOUT, || testbed.all_see_all()) || clock::is_interrupted(),
             "{} was not seen by all within {REJOIN_TIMEOUT:?} of its restart",
             node.name
         );
+
         // Record each restart as a fault of its own, because the other nodes must not be affected.
         testbed.fault(FaultKind::Upgrade.name(), &[node.index], from_ms);
         wait(RESTART_INTERVAL);

@@ -43,6 +43,7 @@ impl TestNetwork {
             .context("entering the network namespace of the switch")?;
         let sites = hosts.sites();
         let faults = Arc::default();
+
         // Put a UDP relay in front of every second node, because the kernel's netem is often
         // unavailable. A relay can delay packets and, like a NAT, hides that a port is closed.
         let relay = |(index, site): (usize, &NetworkLocation)| {
@@ -57,6 +58,7 @@ impl TestNetwork {
             .map(relay)
             .collect::<Result<_, _>>()
             .context("starting a relay")?;
+
         Ok(Self {
             hosts: Some(hosts),
             sites,

@@ -94,6 +94,7 @@ impl Node {
     pub fn start(&self) -> anyhow::Result<()> {
         // The log is outside the data directory, which faults fill and erase.
         let log = File::options().append(true).create(true).open(&self.log)?;
+
         let state = self.state();
         let dir = self.dir.clone();
         let site = self.site.clone();
@@ -109,11 +110,13 @@ impl Node {
                 .process_group(0);
         });
         drop(state);
+
         let mut daemon = launched.context("maelstromd does not start")?;
         let is_up = daemon.is_ready_within(START_TIMEOUT, || {
             clock::is_interrupted() || self.get_json("/v1/version").is_some()
         });
         self.state().daemon = Some(daemon);
+
         let name = &self.name;
         if let Some(exit) = self.has_ended() {
             bail!("{name} ended when it was started: {exit}");
@@ -193,6 +196,7 @@ impl Node {
             stream.set_write_timeout(Some(timeout))?;
             try_exchange(stream, &request(method, path, body))
         };
+
         match exchange() {
             Ok((0, _)) => Err(format!("no answer within {timeout:?}, or it broke off")),
             Ok(response) => Ok(response),

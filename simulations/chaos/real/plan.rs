@@ -202,10 +202,12 @@ impl FaultPlan {
             FaultKind::Kill | FaultKind::Pause if self.rng.below(4) == 0 => (self.nodes - 1) / 2,
             _ => 1,
         };
+
         let mut nodes = Vec::new();
         while nodes.len() < count && !free.is_empty() {
             nodes.push(free.swap_remove(self.rng.below(free.len() as u64) as usize));
         }
+
         let duration = Duration::from_millis(self.between(kind.duration_range_ms()));
         PlannedFault {
             kind,
@@ -223,9 +225,11 @@ impl Iterator for FaultPlan {
         if self.supported.is_empty() {
             return None;
         }
+
         let first = self.draw();
         let first = self.strike(first, &BTreeSet::new());
         let mut faults = vec![first];
+
         // One in three faults is combined with a second one.
         if self.rng.below(3) == 0 && !faults[0].kind.is_exclusive() {
             let second = self.draw();
@@ -235,6 +239,7 @@ impl Iterator for FaultPlan {
                 } else {
                     faults[0].nodes.iter().copied().collect()
                 };
+
             let is_free = !(second.0.is_network_fault() && faults[0].kind.is_network_fault());
             if is_free
                 && !second.0.is_exclusive()
@@ -245,6 +250,7 @@ impl Iterator for FaultPlan {
                 self.bag.push(second);
             }
         }
+
         let rest = Duration::from_millis(self.between(EPISODE_GAP_MS));
         Some(FaultEpisode { faults, rest })
     }

@@ -74,6 +74,7 @@ pub fn send(
     let runtime = runtime()?;
     runtime.block_on(async {
         let client = queue::clients(server).await.calls;
+
         let mut messages = Vec::new();
         let mut rng = Rng::from_seed(seed).child("messages");
         let mut sequences = BTreeMap::<String, u64>::new();
@@ -83,6 +84,7 @@ pub fn send(
             }
             tokio::time::sleep(Duration::from_secs(1) / RATE).await;
         }
+
         let mut seconds_left = DRAIN_TIMEOUT.as_secs();
         while seconds_left > 0
             && count(&client, queues).await > 0
@@ -91,6 +93,7 @@ pub fn send(
             tokio::time::sleep(Duration::from_secs(1)).await;
             seconds_left -= 1;
         }
+
         for queue in queues {
             for (url, name) in [
                 (&queue.url, queue.name.to_owned()),
@@ -103,6 +106,7 @@ pub fn send(
                 }
             }
         }
+
         testbed.history().messages = messages;
         Ok(())
     })
@@ -123,6 +127,7 @@ async fn send_one(
         .entry(group.clone().unwrap_or_default())
         .or_default();
     *sequence += 1;
+
     let fails = if rng.below(FAIL_ONE_IN) == 0 {
         " fails"
     } else {
@@ -133,11 +138,13 @@ async fn send_one(
         queue.name,
         group.as_deref().unwrap_or("all")
     );
+
     let sent_ms = testbed.clock.ms();
     queue::send(client, &queue.url, &[format!("{id}{fails}")], |_| {
         group.clone()
     })
     .await;
+
     let group = group.map(|group| (group, *sequence));
     Message {
         id,

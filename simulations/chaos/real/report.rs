@@ -46,6 +46,7 @@ fn verdict(out: &mut String, history: &History, violations: &[Violation]) {
             )
         }
     };
+
     let nodes = history.nodes.len();
     let faults = history.faults.len();
     let length = duration(history.length_ms);
@@ -74,6 +75,7 @@ fn found(out: &mut String, history: &History, violations: &[Violation]) {
     if violations.is_empty() {
         return;
     }
+
     let _ = writeln!(out, "## What was found\n");
     for (property, violations) in by_property(violations) {
         let times = if violations.len() == 1 {
@@ -82,6 +84,7 @@ fn found(out: &mut String, history: &History, violations: &[Violation]) {
             format!("{} times", violations.len())
         };
         let _ = writeln!(out, "**Not true: {property}** ({times})\n");
+
         for violation in violations.iter().take(LISTED_VIOLATIONS_MAX) {
             let _ = writeln!(
                 out,
@@ -115,6 +118,7 @@ fn around(history: &History, at_ms: u64) -> String {
         .iter()
         .filter(|fault| fault.to_ms < at_ms)
         .max_by_key(|fault| fault.to_ms);
+
     match (active.is_empty(), before) {
         (false, _) => format!("Around then: {}", active.join("; ")),
         (true, Some(last)) => format!(
@@ -159,6 +163,7 @@ fn workload_table(out: &mut String, history: &History) {
         .iter()
         .filter(|message| message.handled.iter().any(|(_, is_good)| *is_good))
         .count();
+
     let _ = writeln!(
         out,
         "## What was tried\n\n| | tried | went well |\n| --- | ---: | ---: |"
@@ -171,6 +176,7 @@ fn workload_table(out: &mut String, history: &History) {
     ] {
         let _ = writeln!(out, "| {what} | {all} | {good} |");
     }
+
     let succeeded = requests.iter().filter(|request| is_good(&request.answer));
     let Quantiles { p50, p99, longest } = Quantiles::of(succeeded);
     let _ = writeln!(
@@ -185,6 +191,7 @@ fn faults(out: &mut String, history: &History) {
     if history.faults.is_empty() {
         return;
     }
+
     let _ = writeln!(out, "## What each kind of fault cost\n");
     let _ = writeln!(
         out,
@@ -196,6 +203,7 @@ fn faults(out: &mut String, history: &History) {
         "things were broken at once, each of them is charged. *Felt* is from its beginning until the last"
     );
     let _ = writeln!(out, "request that failed.\n");
+
     let _ = writeln!(
         out,
         "| fault | times | requests | failed | p50 | p99 | longest | felt, median | felt, longest |"
@@ -204,6 +212,7 @@ fn faults(out: &mut String, history: &History) {
         out,
         "| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |"
     );
+
     for row in rows(history) {
         let Quantiles { p50, p99, longest } = &row.latency;
         let percent = row.failed as f64 * 100.0 / row.requests.max(1) as f64;
@@ -212,6 +221,7 @@ fn faults(out: &mut String, history: &History) {
         } else {
             format!("{} ({percent:.1} %)", row.failed)
         };
+
         let kind = escape_cell(&row.kind);
         let impact_median = &row.impact_median;
         let upper = &row.impact_max;
@@ -232,6 +242,7 @@ fn property_table(out: &mut String, history: &History, violations: &[Violation])
         out,
         "## What was judged\n\n| property | cases | |\n| --- | ---: | --- |"
     );
+
     for property in PROPERTIES {
         let cases = property.cases(history);
         let verdict = match (violated.get(property.name), cases) {

@@ -49,6 +49,7 @@ impl LoadGenerator {
         ]
         .into_iter()
         .filter(|(rate, _)| *rate > 0);
+
         let begin = |(rate, first): (u32, u64)| {
             let entrances = IngressPool::new(&testbed.network.http());
             let client = Client::balanced(&entrances, request);
@@ -56,6 +57,7 @@ impl LoadGenerator {
             (entrances, part)
         };
         let (entrances, parts) = parts.map(begin).unzip();
+
         Self {
             entrances,
             parts,
@@ -111,6 +113,7 @@ fn record(result: RequestResult, clock: &Clock, nodes: usize) -> Request {
         Ok(response) => ClientOutcome::Status(response.status, String::new()),
         Err(reason) => ClientOutcome::Broken(reason),
     };
+
     Request {
         id: result.id,
         due_ms: clock.at(result.planned),

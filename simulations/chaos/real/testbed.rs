@@ -57,6 +57,7 @@ impl Testbed {
         sweep_leftovers();
         let root = std::env::temp_dir().join(format!("{PREFIX}{}", std::process::id()));
         std::fs::create_dir_all(&root)?;
+
         let mut missing = Vec::new();
         let network = TestNetwork::build(count, &mut missing)?;
         let binary = options.daemon.clone().unwrap_or_else(daemon::binary);
@@ -65,6 +66,7 @@ impl Testbed {
             "{} is not there: build it, or say where it is by --daemon",
             binary.display()
         );
+
         let first = options.previous.as_ref().unwrap_or(&binary);
         let record_dir = RecordDir::new(&root)?;
         let mut testbed = Self {
@@ -79,6 +81,7 @@ impl Testbed {
             network,
             root,
         };
+
         testbed.start_engines(&mut missing);
         for index in 0..count {
             let node = testbed.node(index, first);
@@ -87,6 +90,7 @@ impl Testbed {
             }
             testbed.nodes.push(node);
         }
+
         if testbed.disks.is_empty() {
             missing.push(
                 "no file systems of their own (mounting needs root): no disk becomes full"
@@ -96,15 +100,18 @@ impl Testbed {
         if faketime().is_none() {
             missing.push("no libfaketime (Debian: faketime): no clock is shifted".to_owned());
         }
+
         if Kind::Fauxqs.is_installed() {
             testbed.queues = Some(Server::start_on(Kind::Fauxqs, testbed.network.shared()));
         } else {
             missing
                 .push("no SQS server (`scripts/tools fauxqs` installs it): no queues".to_owned());
         }
+
         for sentence in &missing {
             clock.print_status(&format!("!!!! MISSING: {sentence}"));
         }
+
         *testbed.history() = History {
             seed,
             options: options.again(seed),
@@ -114,6 +121,7 @@ impl Testbed {
             began: clock.began,
             ..History::default()
         };
+
         testbed.form()?;
         Ok(testbed)
     }
@@ -140,6 +148,7 @@ impl Testbed {
             }
             anyhow::Ok(())
         };
+
         if let Err(error) = start() {
             missing.push(format!(
                 "no Docker ({error:#}): components are processes only"
@@ -157,6 +166,7 @@ impl Testbed {
         } else {
             "process"
         };
+
         let mut flags = vec!["--label".to_owned(), format!("runtime={runtime}")];
         flags.extend([
             "--advertise".to_owned(),
@@ -170,6 +180,7 @@ impl Testbed {
                 format!("unix://{}", socket.display()),
             ]);
         }
+
         Node::new(
             index,
             self.network.sites[index].clone(),
@@ -195,6 +206,7 @@ impl Testbed {
         let first = self.nodes.first().context("no nodes")?;
         first.start()?;
         let token = first.token()?;
+
         for node in &self.nodes {
             let others = (0..self.nodes.len()).filter(|other| *other != node.index);
             let seeds = others
@@ -202,6 +214,7 @@ impl Testbed {
             node.state().join = seeds.collect();
             node.state().token = Some(token.clone());
         }
+
         for node in &self.nodes[1..] {
             node.start()?;
         }
@@ -218,6 +231,7 @@ impl Testbed {
         self.put("components/callee", &self.record_dir.callee())?;
         self.put("components/caller", &self.record_dir.caller())?;
         self.put("sources/caller", &workload::http(workload::CALLER))?;
+
         self.put("components/jobs", &self.record_dir.jobs())?;
         for (name, kind) in [(workload::TASK, "job"), (workload::FUNCTION, "function")] {
             let document = self.record_dir.event_program(name, kind);
@@ -225,11 +239,13 @@ impl Testbed {
         }
         self.put("components/single", &self.record_dir.single())?;
         self.put("sources/function", &workload::http(workload::FUNCTION))?;
+
         if self.has_docker() {
             self.put("components/box", &self.record_dir.container("b0"))?;
             self.put("sources/box", &workload::http(workload::BOX))?;
             self.put("components/keeper", &workload::volume_writer())?;
         }
+
         for (name, component, seconds, at_most_once) in workload::SCHEDULES {
             self.put(
                 &format!("sources/{name}"),
@@ -332,12 +348,14 @@ impl Testbed {
             line.trim().parse::<u32>().ok()
         };
         let is_root = |pid: &u32| parent(*pid).is_none_or(|parent| !all.contains(&parent));
+
         // Exclude socket holder processes, which look like root processes because they are not
         // children of their instance. `processes` still detects leaked holders.
         let is_socket_holder = |pid: &u32| {
             let command = std::fs::read(format!("/proc/{pid}/cmdline"));
             command.is_ok_and(|command| command.starts_with(b"maelstrom-keeper\0"))
         };
+
         let roots = all.iter().copied().filter(is_root);
         roots.filter(|pid| !is_socket_holder(pid)).collect()
     }
@@ -352,10 +370,12 @@ impl Drop for Testbed {
     fn drop(&mut self) {
         self.nodes.iter().for_each(|node| node.signal("CONT"));
         self.nodes.iter().for_each(Node::kill);
+
         // Kill the instances that the killed daemons left behind.
         self.processes()
             .into_iter()
             .for_each(|pid| send(pid, "KILL"));
+
         self.engines.clear();
         sweep(&self.root);
     }
@@ -397,6 +417,7 @@ fn sweep(root: &Path) {
             send(pid, "KILL");
         }
     }
+
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
     let below = mounts
         .lines()
@@ -406,6 +427,7 @@ fn sweep(root: &Path) {
     for at in below {
         let _ = Command::new("umount").args(["--lazy", at]).status();
     }
+
     let _ = std::fs::remove_dir_all(root);
 }
 

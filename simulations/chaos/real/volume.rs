@@ -20,6 +20,7 @@ pub fn move_repeatedly(testbed: &Testbed, is_over: impl Fn() -> bool) {
         Some((node, volumes.join(VOLUME).join("_data/lines")))
     });
     let places: Vec<_> = places.collect();
+
     let mut longest = Vec::new();
     let mut moves = 0;
     for (node, _) in places.iter().cycle().take_while(|_| !is_over()) {
@@ -32,6 +33,7 @@ pub fn move_repeatedly(testbed: &Testbed, is_over: impl Fn() -> bool) {
         moves += u32::from(matches!(removed, Ok((200, _))));
         let _ = node.call("POST", &format!("{path}/move?node={name}"), "", API_TIMEOUT);
         wait(MOVE_INTERVAL);
+
         for (node, file) in &places {
             let lines = std::fs::read(file).unwrap_or_default();
             if lines.starts_with(&longest) {
@@ -42,6 +44,7 @@ pub fn move_repeatedly(testbed: &Testbed, is_over: impl Fn() -> bool) {
             }
         }
     }
+
     let text = format!("{moves} old copies of the volume were removed after its moves");
     testbed.clock.print_status(&text);
 }

@@ -18,6 +18,7 @@ pub fn watch(testbed: &Testbed, is_over: impl Fn() -> bool) {
     while !is_over() {
         let sample = take_sample(testbed);
         testbed.history().samples.push(sample);
+
         for node in &testbed.nodes {
             // Skip a locked node: the thread that holds the lock will restart it.
             let Ok(_guard) = node.lifecycle_lock.try_lock() else {
@@ -27,6 +28,7 @@ pub fn watch(testbed: &Testbed, is_over: impl Fn() -> bool) {
                 testbed.find(format!("{error:#}"));
             }
         }
+
         wait(Duration::from_secs(1));
     }
 }
@@ -39,6 +41,7 @@ pub fn take_sample(testbed: &Testbed) -> Sample {
         Some((index, u32::try_from(seen).ok()?))
     };
     let alive: BTreeMap<usize, u32> = (0..testbed.nodes.len()).filter_map(seen).collect();
+
     let instances = alive
         .keys()
         .filter_map(|index| testbed.nodes[*index].list("/v1/instances", SAMPLE_TIMEOUT));
@@ -51,6 +54,7 @@ pub fn take_sample(testbed: &Testbed) -> Sample {
         })
         .max()
         .unwrap_or_default();
+
     Sample {
         at_ms,
         alive,

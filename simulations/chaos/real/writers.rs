@@ -33,6 +33,7 @@ pub fn write(testbed: &Testbed, writer: usize, seed: u64, is_over: impl Fn() -> 
         if is_over() {
             return;
         }
+
         let node = &testbed.nodes[rng.below(testbed.nodes.len() as u64) as usize];
         let mark = format!("{writer}-{number}");
         let write = draw(testbed, &mut rng, mark);
@@ -64,6 +65,7 @@ fn draw(testbed: &Testbed, rng: &mut Rng, mark: String) -> PlannedWrite {
             put,
         };
     }
+
     let number = rng.below(DUMMY_KEYS);
     let is_delete = rng.below(4) == 0;
     let put = |document: String| (!is_delete).then(|| (mark.clone(), document));
@@ -98,6 +100,7 @@ fn execute_write(testbed: &Testbed, node: &Node, PlannedWrite { key, path, put }
         &document.unwrap_or_default(),
         API_TIMEOUT,
     );
+
     let response = match response {
         Ok((status, _)) => ClientOutcome::Status(status, String::new()),
         Err(reason) => ClientOutcome::Broken(reason),

@@ -26,6 +26,7 @@ impl Simulation {
         if self.watched().map(component).as_ref() != Some(&request.component) {
             return false;
         }
+
         let is_erring = self.erring.as_ref() == Some(&meter.fingerprint);
         meter.record_outcome(outliers::Outcome::of(if is_erring { 500 } else { 200 }));
         is_erring
@@ -45,6 +46,7 @@ impl Simulation {
             _ if current.is_healthy() => "a rollout that is done stays done",
             Outcome::Errors { .. } | Outcome::Failed { .. } | Outcome::Healthy => return,
         };
+
         self.fail(
             property,
             format!(

@@ -112,12 +112,14 @@ impl Simulation {
         if now >= browser.until {
             return;
         }
+
         let name = browser.component.clone();
         let cookie = browser.cookie.clone();
         let mut websockets = self.machines.iter().flat_map(|machine| &machine.websockets);
         let opens_websocket = browser.has_websocket
             && now >= browser.connects_until
             && !websockets.any(|websocket| websocket.browser == index);
+
         let (caller, sender) = (browser.caller, browser.sender);
         let host = caller.unwrap_or_else(|| self.rng.below(self.machines.len() as u64) as Host);
         let next = now.after(Duration::from_millis(self.rng.below(browser.pause_ms)));
@@ -126,9 +128,11 @@ impl Simulation {
             next,
             Message::SimTask(None, SimTask::BrowserRequest(index).into()),
         );
+
         if self.machines[host].process.is_none() || self.machines[host].paused.is_some() {
             return;
         }
+
         if opens_websocket {
             self.browsers[index].connects_until = now.after(CLIENT_TIMEOUT);
         }
@@ -137,6 +141,7 @@ impl Simulation {
         } else {
             1 + self.rng.below(3)
         };
+
         for _ in 0..count {
             let duration = Duration::from_millis(1 + self.rng.below(200));
             let mut request = self.new_request(
@@ -147,6 +152,7 @@ impl Simulation {
             );
             request.sender = sender;
             request.dispatch = DispatchState::new(DispatchScope::Cluster, cookie.clone());
+
             let callee = self
                 .process(host)
                 .and_then(|process| process.components.component(&name));
@@ -154,6 +160,7 @@ impl Simulation {
                 request.dispatch = DispatchState::call(&callee);
                 request.may_wait = true;
             }
+
             request.visit = Some(BrowserRequestState {
                 browser: index,
                 opens_websocket,
@@ -162,6 +169,7 @@ impl Simulation {
                 has_waited: false,
                 expected: None,
             });
+
             self.oracle.record_request(&request);
             self.later(host, now, SimTask::RequestArrival(request));
         }
@@ -197,6 +205,7 @@ impl Simulation {
             process.state_of(id)?,
             InstanceState::Ready | InstanceState::Frozen
         );
+
         // A project stops in order, so an instance stays ready for its dependents alone.
         let activation = process.node.instances().get(&id.component())?;
         let is_leaving = activation.component().sleeps_with_project()
@@ -211,6 +220,7 @@ impl Simulation {
             return;
         };
         visit.has_arrived = true;
+
         if let (Some(cookie), Some(process)) = (&visit.cookie, &self.machines[host].process) {
             let status = process.node.view().status();
             let is_known = status
@@ -231,6 +241,7 @@ impl Simulation {
         else {
             return;
         };
+
         if cookie == got {
             return self.coverage.note(if host == request.ingress.0 {
                 "client returned to its instance"
@@ -238,6 +249,7 @@ impl Simulation {
                 "client returned through another node"
             });
         }
+
         self.coverage.note("client got another instance");
         let waited = CLIENT_TIMEOUT - request.deadline.since(self.net.now());
         if waited < AFFINITY_WAIT && expected.is_some() && *expected == self.serving_process(cookie)
@@ -256,6 +268,7 @@ impl Simulation {
         if self.browsers.is_empty() {
             return;
         }
+
         let is_new = request.dispatch.instance().is_none();
         match got
             .map(|permit| &permit.endpoint)
@@ -291,6 +304,7 @@ impl Simulation {
             permit.release(self.net.now());
             permit.is_connection = true;
         }
+
         self.note(host, || {
             format!(
                 "{}: a WebSocket to {}",
@@ -323,12 +337,14 @@ impl Simulation {
                 .grace
                 .is_over(&websocket.permit.endpoint, None, now);
             self.check_websocket(host, &mut websocket, is_over);
+
             if is_wanted && !is_over {
                 self.machines[host].websockets.push(websocket)
             } else {
                 closed.push(websocket)
             }
         }
+
         self.close_websockets(host, closed);
     }
 
@@ -341,6 +357,7 @@ impl Simulation {
             .and_then(|process| process.state_of(&endpoint.instance));
         let stays = state == Some(InstanceState::Ready);
         websocket.sweeps += u32::from(!stays);
+
         if is_over && stays {
             self.fail(
                 "a WebSocket stays open while its instance stays",
@@ -391,6 +408,7 @@ impl Simulation {
                 .machines
                 .iter()
                 .any(|machine| !machine.websockets.is_empty());
+
         if is_open {
             Err("pages are open".to_owned())
         } else {

@@ -86,6 +86,7 @@ impl ColdStartStats {
 /// Runs a script to completion.
 pub fn simulate(script: &Script, is_logged: bool) -> SimulationResult {
     let mut sim = Simulation::new(script, is_logged);
+
     for step in &script.steps {
         sim.run_until(Mono(step.at_ms * 1_000_000));
         sim.check_full();
@@ -96,6 +97,7 @@ pub fn simulate(script: &Script, is_logged: bool) -> SimulationResult {
         sim.act(&step.act);
         sim.check_partitions();
     }
+
     if sim.failure.is_none() {
         sim.heal_and_converge();
     }
@@ -115,10 +117,12 @@ impl Simulation {
         for host in 0..self.machines.len() {
             self.end_process(host);
         }
+
         let mut coverage = std::mem::take(&mut self.coverage);
         coverage.add(&self.oracle.coverage);
         coverage.count("message deleted", self.deleted_messages());
         self.net.trace(self.count);
+
         let log = self
             .log
             .take()
@@ -198,6 +202,7 @@ impl Simulation {
                 }
             }
         }
+
         if let Some(text) = found {
             self.fail("a partition has one holder where all see each other", text);
         }
@@ -211,6 +216,7 @@ impl Simulation {
             machine.healthy_since.is_some_and(is_long)
                 && machine.process.as_ref().is_some_and(is_active)
         };
+
         if !self.full_since.is_some_and(is_long)
             || self.air.loss > 100
             || self.oracle.has_clock_skew
@@ -218,12 +224,14 @@ impl Simulation {
         {
             return;
         }
+
         let Some(process) = &self.machines[0].process else {
             return;
         };
         if process.is_stopped(&component(0)) {
             return;
         }
+
         let names = process.sources.iter().filter(|(name, source)| {
             matches!(source.trigger, Trigger::Cron(_)) && !self.oracle.at_most_once.contains(*name)
         });
@@ -247,6 +255,7 @@ impl Simulation {
             now.since(since) > FREEZE_DEADLINE
                 && process.is_some_and(|process| process.node.membership().is_frozen())
         };
+
         if let Some(host) = self.machines.iter().position(waits) {
             let text = format!("host {host} still waits for lost nodes");
             self.fail("a mass failure is accepted after a minute", text);
@@ -263,6 +272,7 @@ impl Simulation {
     /// Heals all faults, waits for convergence and runs the final checks.
     fn heal_and_converge(&mut self) {
         self.calm();
+
         let mut end = self.net.now().after(CONVERGENCE_TIMEOUT);
         let mut reason;
         while self.failure.is_none() {
@@ -274,12 +284,14 @@ impl Simulation {
             if self.deleted_messages() > deleted {
                 end = end.max(next.after(BACKLOG_GRACE));
             }
+
             self.check_partitions();
             self.start_first();
             self.activate();
             self.remove_departed();
             self.repair_revision();
             self.visit_erring_revision();
+
             match self.check_converged() {
                 Ok(()) => break,
                 Err(text) => reason = text,
@@ -288,9 +300,11 @@ impl Simulation {
                 return self.fail("all comes to rest when the faults are over", reason);
             }
         }
+
         self.check_restores_hold();
         self.check_sleep_and_wake();
         self.probe();
+
         // Give the probe requests time to complete: a component whose starts failed during the
         // faults may still be in backoff. And the outcome of a rollout may have been written since
         // the cluster converged, and have yet to replicate.
@@ -304,6 +318,7 @@ impl Simulation {
             let next = self.net.now().after(Duration::from_millis(200));
             self.run_until(next);
         }
+
         if self.failure.is_none()
             && let Err((property, text)) = self.check_final_state()
         {
@@ -350,6 +365,7 @@ impl Simulation {
         self.healed_at = self.net.now();
         self.heal();
         self.set_conditions(NetworkProfile::CALM);
+
         let now = self.net.now();
         for host in 0..self.machines.len() {
             let machine = &mut self.machines[host];
@@ -360,7 +376,9 @@ impl Simulation {
             self.boot(host);
             self.later(host, now, SimTask::Retry);
         }
+
         self.queues.iter_mut().for_each(|queue| queue.calm(now));
+
         // Do what an operator would: set all nodes to active.
         let live_host = self.machines.iter().position(|machine| {
             machine
@@ -369,6 +387,7 @@ impl Simulation {
                 .is_some_and(|process| !process.stops)
         });
         let Some(live_host) = live_host else { return };
+
         let soon = now.after(Duration::from_secs(1));
         self.run_until(soon);
         for host in 0..self.machines.len() {
@@ -378,12 +397,14 @@ impl Simulation {
 
     fn check_converged(&self) -> Result<(), String> {
         self.check_members()?;
+
         let mut root_hashes = BTreeSet::new();
         let ids: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
         for (host, machine) in self.machines.iter().enumerate() {
             let Some(process) = &machine.process else {
                 return Err(format!("host {host} is not back"));
             };
+
             if process.stops {
                 return Err(format!("host {host} is stopping"));
             }
@@ -404,12 +425,14 @@ impl Simulation {
             if !is_active(process) {
                 return Err(format!("host {host} does not know yet that it is active"));
             }
+
             for id in ids.iter().filter(|id| **id != process.id) {
                 let Some(other) = &self.machines[self.at[id]].process else {
                     continue;
                 };
                 let mut sent = other.status_of(*id);
                 let mut received = process.status_of(*id);
+
                 if self.has_schedules {
                     // Exclude the first component from the comparison: it serves the event sources,
                     // so its load changes constantly.
@@ -419,6 +442,7 @@ impl Simulation {
                         status.desired.remove(&busy);
                     }
                 }
+
                 for name in sent.loads.keys() {
                     let [own, mut reported] = [other, process]
                         .map(|observer| observer.node.view().status().counters(name, *id));
@@ -433,17 +457,21 @@ impl Simulation {
                         ));
                     }
                 }
+
                 if sent != received {
                     return Err(format!(
                         "host {host} has heard of {id} {received:?}, and not {sent:?}"
                     ));
                 }
             }
+
             if process.node.membership().is_frozen() {
                 return Err(format!("host {host} still waits for lost nodes"));
             }
+
             let registry = process.writer.replica().registry();
             root_hashes.insert(registry.root());
+
             // Ignore requests for cron runs, which schedules keep producing indefinitely.
             let is_other =
                 |request: &super::request::Request| !matches!(request.kind, RequestKind::Run(..));
@@ -476,17 +504,20 @@ impl Simulation {
                 ));
             }
         }
+
         if root_hashes.len() > 1
             && let Some(text) = self.difference()
         {
             return Err(format!("the registry is not the same everywhere: {text}"));
         }
+
         self.check_revision()?;
         self.check_bake()?;
         self.check_visits()?;
         self.check_holds()?;
         self.check_instances()?;
         self.check_assignments()?;
+
         // A project cannot leave the node of its volume, so its messages wait if that is too small.
         let first = self.machines[0].process.as_ref();
         let consumer = first.and_then(|process| process.components.component(&component(0)));
@@ -501,6 +532,7 @@ impl Simulation {
                 ));
             }
         }
+
         self.check_runs()
     }
 
@@ -520,6 +552,7 @@ impl Simulation {
         let reach = |host, other| host == other || self.reaches(host, other);
         let all_reach = |host: Host| hosts.clone().all(|other| reach(host, other));
         let has_all_links = hosts.clone().all(all_reach);
+
         let rows = |host: Host| -> BTreeMap<_, _> {
             let process = self.machines[host].process.iter();
             process
@@ -527,6 +560,7 @@ impl Simulation {
                 .map(|(key, row)| (key.clone(), row))
                 .collect()
         };
+
         let first = rows(0);
         for host in 1..self.machines.len() {
             let other = rows(host);
@@ -545,6 +579,7 @@ impl Simulation {
                 ));
             }
         }
+
         has_all_links.then(|| "all rows are, but not what is known of nodes".to_owned())
     }
 
@@ -591,6 +626,7 @@ impl Simulation {
         let Some(process) = &self.machines[0].process else {
             return Ok(());
         };
+
         let is_scarce = self.is_memory_scarce();
         let components = process.components.all();
         let mut count = BTreeMap::new();
@@ -604,6 +640,7 @@ impl Simulation {
                 return Err(format!("{} belongs to no component", instance.id));
             }
         }
+
         // `check_sleep_and_wake` covers the members of a project that sleeps.
         let others = components
             .iter()
@@ -615,6 +652,7 @@ impl Simulation {
             } else {
                 component.min_instances
             };
+
             // Allow extra instances of the first component, which event sources keep busy. Allow
             // fewer than the minimum if memory is scarce.
             let is_busy = *name == self::component(0) && self.has_schedules;
@@ -629,6 +667,7 @@ impl Simulation {
                     views.join("\n  ")
                 ));
             }
+
             let is_old = |instance: &super::machine::Instance| {
                 instance.component == *name && instance.version != *version
             };
@@ -649,6 +688,7 @@ impl Simulation {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -672,6 +712,7 @@ impl Simulation {
         let Some(process) = &self.machines[0].process else {
             return Ok(());
         };
+
         // Check only runs scheduled at least six seconds ago, because later runs may still be in
         // progress.
         let last = Wall(START_WALL_MS + self.net.now().0 / 1_000_000 - 6_000);
@@ -685,6 +726,7 @@ impl Simulation {
         if last < from {
             return Err("a clock was wrong until a moment ago".to_owned());
         }
+
         for (name, source) in &process.sources {
             let Trigger::Cron(cron) = &source.trigger else {
                 continue;
@@ -694,6 +736,7 @@ impl Simulation {
             else {
                 continue;
             };
+
             let times = policy.times().following(from.max(history.since));
             let mut times = times.take_while(|at| *at <= last).peekable();
             while let Some(planned) = times.next() {
@@ -702,6 +745,7 @@ impl Simulation {
                     is_manual: false,
                 };
                 let run = (name.clone(), id);
+
                 // The latest scheduled time falls after the faults, so they do not excuse skipping
                 // it.
                 let is_newest = times.peek().is_none();
@@ -718,6 +762,7 @@ impl Simulation {
                 // than `CLOCK_RECOVERY` to process catch-up runs.
                 let has_overflowed = !is_newest && self.overflowed.contains(&run);
                 let is_excused = may_be_skipped || may_wait || has_overflowed;
+
                 if !self.oracle.fired.contains_key(&run) && !is_excused {
                     return Err(format!("{id} of {name} was not fired: {history:?}"));
                 }
@@ -734,6 +779,7 @@ impl Simulation {
             .iter()
             .flat_map(|machine| machine.instances.values());
         let running: BTreeSet<_> = running.map(|instance| instance.component.clone()).collect();
+
         // Select cold components for which one instance has enough permits for all probes.
         let slots = |name: &maelstrom_base::id::ComponentName| {
             self.shape(name).map_or(0, |profile| profile.slots as usize)
@@ -743,6 +789,7 @@ impl Simulation {
             .iter()
             .flat_map(|process| process.components.all().keys().cloned().collect::<Vec<_>>())
             .collect();
+
         // Check cold starts only if every machine can fit all components. Otherwise a new instance
         // may be displaced by other components starting at the same time.
         let profiles = self.script.mix.components.iter();
@@ -750,6 +797,7 @@ impl Simulation {
             .map(|profile| u64::from(profile.min.max(1)) * profile.memory_mib * MIB)
             .sum();
         let has_headroom = self.machines.iter().all(|machine| machine.memory >= all);
+
         let is_cold = |name: &maelstrom_base::id::ComponentName| {
             !running.contains(name) && slots(name) >= self.machines.len()
         };
@@ -757,6 +805,7 @@ impl Simulation {
             .into_iter()
             .filter(|name| has_headroom && is_cold(name));
         self.cold = cold.map(|name| (name, ColdStartStats::default())).collect();
+
         for host in 0..self.machines.len() {
             let names: Vec<_> = self
                 .process(host)
@@ -770,6 +819,7 @@ impl Simulation {
                 {
                     continue;
                 }
+
                 let request = self.new_request(
                     host,
                     name,
@@ -793,6 +843,7 @@ impl Simulation {
                 format!("{} of {name}", cold.starts),
             ));
         }
+
         let Some(first) = self.machines[0].process.as_ref() else {
             return Ok(());
         };
@@ -809,6 +860,7 @@ impl Simulation {
                 }
                 continue;
             }
+
             let wanted = wanted.map(|(_, version)| version);
             let is_right = matches!(end, RequestOutcome::Responded { is_good: true, version, .. } if Some(version) == wanted.as_ref());
             if !is_right && !self.lacks_capacity(name) {
@@ -819,6 +871,7 @@ impl Simulation {
                 ));
             }
         }
+
         for (index, queue) in self.queues.iter().enumerate() {
             if let Some(message) = queue.dead.first() {
                 let text = format!("message {message} of queue {index} was received too often");
@@ -835,6 +888,7 @@ impl Simulation {
                 ));
             }
         }
+
         for (host, machine) in self.machines.iter().enumerate() {
             let Some(process) = &machine.process else {
                 continue;
@@ -846,6 +900,7 @@ impl Simulation {
                     format!("host {host}: {reason}"),
                 )
             })?;
+
             if !machine
                 .disk
                 .rows
@@ -855,6 +910,7 @@ impl Simulation {
             {
                 return Err(("the disk has what the memory has", format!("host {host}")));
             }
+
             for (name, (component, _)) in first.components.all().iter() {
                 let needs = maelstrom_placement::scheduler::needs(component);
                 // Compare plans only between nodes with identical views: desired counts decrease
@@ -877,6 +933,7 @@ impl Simulation {
                             .first(name, &needs, &[], |_| true),
                     )
                 };
+
                 if plans(process) != plans(first) && view_of(process) == view_of(first) {
                     let text = format!(
                         "{name}: host 0 says {:?}, host {host} {:?}",
@@ -887,6 +944,7 @@ impl Simulation {
                 }
             }
         }
+
         if !self.machines[0].is_next_release {
             let later = first.writer.replica().registry().list(FUTURE_KIND).count();
             self.coverage
@@ -903,9 +961,11 @@ impl Simulation {
         let Some((component, _)) = process.components.component(name) else {
             return true;
         };
+
         if component.sleeps_with_project() {
             return self.lacks_memory_to_serve(&component);
         }
+
         let kept = |machine: &super::simulation::Machine| {
             machine
                 .instances

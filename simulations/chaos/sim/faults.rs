@@ -75,6 +75,7 @@ impl Simulation {
             self.last_fault_at = now;
         }
         self.note(host, || format!("---- {action:?}"));
+
         match *action {
             ScriptAction::Power { host, back_ms } => self.power_off(host, back_ms),
             ScriptAction::Tear {
@@ -407,6 +408,7 @@ impl Simulation {
         self.is_partitioned = false;
         self.mtu = 1_500;
         self.net.heal();
+
         let now = self.net.now();
         for machine in self
             .machines
@@ -423,10 +425,12 @@ impl Simulation {
         if self.machines[host].process.is_none() && self.machines[host].is_powered_off {
             return;
         }
+
         self.end_process(host);
         let machine = &mut self.machines[host];
         machine.is_powered_off = true;
         machine.instances.clear();
+
         let at = self.net.now().after(Duration::from_millis(back_ms));
         self.net
             .later(host, at, Message::SimTask(None, SimTask::Boot.into()));
@@ -441,6 +445,7 @@ impl Simulation {
         else {
             return false;
         };
+
         self.coverage.note(if is_written {
             "power failed after a write"
         } else {
@@ -455,6 +460,7 @@ impl Simulation {
         let Some(mut process) = self.machines[host].process.take() else {
             return;
         };
+
         self.note(host, || "the daemon is gone".to_owned());
         let stats = process.writer.replica().stats();
         self.coverage.count("fetch finished", stats.repairs);
@@ -463,11 +469,13 @@ impl Simulation {
             "conflict",
             process.writer.replica().registry().conflicts().count() as u64,
         );
+
         self.oracle.left(host);
         let machine = &mut self.machines[host];
         machine.healthy_since = None;
         machine.paused = None;
         machine.websockets.clear();
+
         let waiting = std::mem::take(&mut machine.waiting).into_values();
         let flights = std::mem::take(&mut machine.flights)
             .into_values()
@@ -480,6 +488,7 @@ impl Simulation {
         {
             self.oracle.gone(&request);
         }
+
         self.finish_jobs(host);
         if std::mem::take(&mut self.machines[host].is_retiring) {
             self.retire(host);
@@ -505,6 +514,7 @@ impl Simulation {
         let Some(process) = self.process(host).filter(|process| !process.stops) else {
             return;
         };
+
         process.stops = true;
         process.node.update_info(|info| info.draining = true);
         self.later(
@@ -522,9 +532,11 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         if !std::mem::replace(&mut process.is_draining, true) {
             process.node.drain(now);
         }
+
         let is_over = is_idle && process.node.is_without_sources() && process.forwarded.is_empty();
         if !is_over && now.mono < by {
             self.later(
@@ -534,12 +546,14 @@ impl Simulation {
             );
             return self.tick(host);
         }
+
         process.node.leave(now);
         let incarnation = (process.id, process.start);
         self.graceful_leaves.insert(incarnation, now.mono);
         self.machines[host].instances.clear();
         self.machines[host].websockets.clear();
         self.coverage.note("stopped in peace");
+
         self.later(
             host,
             now.mono.after(LEAVE_DELAY),
@@ -552,6 +566,7 @@ impl Simulation {
         if std::mem::replace(&mut self.has_wiped, true) {
             return;
         }
+
         self.coverage.note("disk replaced");
         self.end_process(host);
         self.discard_node(host);
@@ -581,9 +596,11 @@ impl Simulation {
             });
             other.id != machine.id && !other.is_retiring && !other.disk.known.is_joining && has_all
         };
+
         if machine.process.is_none() || !self.machines.iter().any(is_heir) {
             return;
         }
+
         self.machines[host].is_retiring = true;
         if is_graceful {
             self.stop(host, back_ms);
@@ -597,9 +614,11 @@ impl Simulation {
         self.discard_node(host);
         let machine = &mut self.machines[host];
         machine.is_powered_off = true;
+
         // Even on the first host, the new node does not create a cluster.
         machine.disk.known.is_joining = true;
         machine.disk.known.is_newcomer = true;
+
         self.coverage.note("node replaced");
         let hosts = self.removed.iter().map(|node| self.at[node]);
         if hosts.collect::<BTreeSet<_>>().len() == self.machines.len() {
@@ -618,12 +637,14 @@ impl Simulation {
         let Some(before) = self.machines[host].disk.before.take() else {
             return;
         };
+
         self.coverage.note("disk set back");
         self.end_process(host);
         let old = std::mem::replace(&mut self.machines[host].disk, *before);
         // Keep the list of known nodes. With an older list, the node would not wait for nodes that
         // joined after the copy was made.
         self.machines[host].disk.known = old.known;
+
         self.forget_writes();
         self.boot(host);
     }
@@ -638,10 +659,12 @@ impl Simulation {
                 .is_some_and(|since| now.since(since) > REJOIN_GRACE);
             is_settled && machine.paused.is_none() && machine.process.is_some()
         };
+
         let original = self.machines[of].id;
         if !is_healthy(&self.machines[of]) || self.is_partitioned || self.air.loss > 100 {
             return;
         }
+
         let copy = (self.now(host).wall.0, address(host, u8::MAX));
         let admits_clone = |machine: &Machine| {
             let process = machine.process.as_ref().filter(|_| is_healthy(machine));
@@ -652,6 +675,7 @@ impl Simulation {
                 !known.is_some_and(|known| is_different_process(known, copy))
             })
         };
+
         let mut others = (0..self.machines.len()).filter(|other| *other != of);
         match others.find(|other| admits_clone(&self.machines[*other])) {
             Some(other) => self.fail(
@@ -687,6 +711,7 @@ impl Simulation {
             (activation.component().kind == maelstrom_model::component::Kind::Service)
                 .then_some(instance.id)
         });
+
         if let Some(id) = found {
             self.instance_gone(host, &id);
             let input = maelstrom_activation::ActivationInput::Completed(id);
@@ -727,6 +752,7 @@ impl Simulation {
             // The default is longer than clients wait, so nothing would ever be shed.
             "queue_timeout": "15s",
         });
+
         if profile.kind == ComponentKind::Service && !profile.direct {
             doc["idle"]["freeze"] = "2s".into();
         }
@@ -741,6 +767,7 @@ impl Simulation {
         if profile.rolls_back {
             doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs()), "bake_time": format!("{}s", BAKE_TIME.as_secs())});
         }
+
         let name = component(index);
         if profile.direct {
             doc["project"] = json!(project());
@@ -750,6 +777,7 @@ impl Simulation {
             doc["constraints"] = json!([format!("node={}", host_name(home))]);
             doc["volumes"] = json!([format!("{name}:/data")]);
         }
+
         Component::parse(&name, &doc).expect("a component")
     }
 
@@ -759,6 +787,7 @@ impl Simulation {
         let version = put.component.fingerprint(None);
         self.put_at.insert(version.clone(), self.net.now());
         self.defects.extend(defect.map(|defect| (version, defect)));
+
         let name = component(index);
         if put.component.named_node().is_some() {
             match self.resolve_binding(host, &put.component) {
@@ -767,6 +796,7 @@ impl Simulation {
                 None => return,
             }
         }
+
         if put.component.locality().is_colocated() {
             self.create_project(host);
         }
@@ -775,6 +805,7 @@ impl Simulation {
         {
             put.is_serving = process.node.view().status().serves(&name, &current);
         }
+
         let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
         let has_conflict = |sim: &Self| {
             let process = sim.machines[host].process.as_ref();
@@ -783,6 +814,7 @@ impl Simulation {
                 .is_some_and(|register| register.siblings().len() > 1)
         };
         let had_conflict = has_conflict(self);
+
         if self.edit(host, put.into()) {
             self.coverage.count(
                 "conflict settled",
@@ -793,6 +825,7 @@ impl Simulation {
                 self.put_sources(host);
             }
         }
+
         self.tick(host);
     }
 
@@ -810,16 +843,19 @@ impl Simulation {
         let names = machines
             .map(|machine| (machine.id, host_name(machine.named)))
             .collect();
+
         let may_have_forgotten = self.has_disk_rollbacks && self.volumes.contains_key(name);
         let process = self.process(host)?;
         if process.volume_owner(name).is_some() {
             return Some(None);
         }
+
         // Skip the put if a disk rollback may have lost the node binding: while partitioned, the
         // node would unavoidably treat the component as new.
         if may_have_forgotten {
             return None;
         }
+
         let view = process.node.view();
         let directory = NodeDirectory {
             status: &view.status(),
@@ -840,6 +876,7 @@ impl Simulation {
     fn put_sources(&mut self, host: Host) {
         let now = self.now(host).wall;
         let mix = self.script.mix.clone();
+
         for (index, plan) in mix.schedules.iter().enumerate() {
             let name = format!("cron-{index}");
             let delivery = if plan.at_most_once {
@@ -858,6 +895,7 @@ impl Simulation {
             }
             self.has_schedules |= self.put_source(host, &name, &doc);
         }
+
         for index in 0..mix.queues.len() {
             let doc = json!({"component": component(0), "sqs": {"queue": "jobs", "path": "/"}});
             self.has_queues |= self.put_source(host, &format!("queue-{index}"), &doc);

@@ -100,6 +100,7 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         let definitions = &mut process.definitions;
         let registry = process.writer.replica().registry();
         for row in keys
@@ -108,6 +109,7 @@ impl Simulation {
         {
             definitions.set(row);
         }
+
         let changed = definitions.announce(keys);
         for name in &changed {
             let mut all = process.components.all();
@@ -117,6 +119,7 @@ impl Simulation {
                 all.insert(name.clone(), (Arc::clone(&entry.value), fingerprint));
             }
         }
+
         let of_kind = |kind| keys.iter().filter(move |key| key.kind() == kind);
         if of_kind(Kind::NODE).next().is_some() {
             process
@@ -131,6 +134,7 @@ impl Simulation {
                 process.node.set_mode(own.mode, own.keeps_bound);
             }
         }
+
         if !changed.is_empty() || of_kind(Kind::SOURCE).next().is_some() {
             let sources = definitions.sources.iter();
             process.sources = sources
@@ -139,6 +143,7 @@ impl Simulation {
             process.node.handle_changed(changed, now);
             process.update_sources();
         }
+
         let mut schedules = Vec::new();
         for name in of_kind(Kind::RUNS).filter_map(|key| key.name().parse::<SourceName>().ok()) {
             process.invalidate_run_history(name.clone());
@@ -180,6 +185,7 @@ impl Simulation {
         self.check_start(host, &instance.id);
         self.check_fencing(host, name);
         self.write_volume(host, name);
+
         if instance.strict {
             let others = self
                 .machines
@@ -194,6 +200,7 @@ impl Simulation {
                 return self.fail("there are never two of a strict singleton", text);
             }
         }
+
         let machine = &mut self.machines[host];
         machine.instances.insert(instance.id.clone(), instance);
         let used: u64 = machine
@@ -232,6 +239,7 @@ impl Simulation {
                 format!("{id} on host {host}"),
             );
         }
+
         if let Some(instance) = self.machines[host].instances.get_mut(id) {
             instance.is_frozen = is_frozen;
             instance.idle_thaws += u32::from(!is_frozen);
@@ -248,6 +256,7 @@ impl Simulation {
     pub fn stops(&mut self, host: Host, name: &ComponentName, id: &InstanceId) {
         let machine = &self.machines[host];
         let is_used = self.is_in_use(host, id);
+
         // Some instances may be stopped while in use: strict singletons, and jobs whose component
         // was deleted or that an operator terminated.
         let is_ended = |process: &Process| {
@@ -260,6 +269,7 @@ impl Simulation {
                 || instance.kind == ComponentKind::Job
                     && machine.process.as_ref().is_none_or(is_ended)
         }) || machine.process.as_ref().is_none_or(|process| process.stops);
+
         if is_used && !may_stop {
             self.fail(
                 "what is in use is not stopped",
@@ -292,10 +302,12 @@ impl Simulation {
         if let Some(job) = jobs.find(|job| is_present && job.instance == *id) {
             job.result = result;
         }
+
         if !is_success && let Some(instance) = self.machines[host].instances.get(id) {
             *self.crashes.entry(instance.version.clone()).or_default() += 1;
             self.maintenance.record_crash(id, self.net.now());
         }
+
         self.instance_gone(host, id);
         let input = ActivationInput::Exited {
             id: id.clone(),
@@ -349,6 +361,7 @@ impl Simulation {
             (instance.id.clone(), input)
         });
         let found: Vec<_> = found.collect();
+
         self.coverage.count("instances adopted", found.len() as u64);
         if let Some(process) = self.process(host) {
             found
@@ -365,6 +378,7 @@ impl Simulation {
         let now = self.net.now();
         self.last_down = now;
         let subject = self.at[&peer.node];
+
         // Skip duplicate down events from a recently resumed node: it replays those declared during
         // its pause, which were already checked.
         let has_resumed =
@@ -374,6 +388,7 @@ impl Simulation {
         } else if has_resumed {
             return;
         }
+
         let machine = &self.machines[subject];
         let is_healthy = machine
             .healthy_since
@@ -382,6 +397,7 @@ impl Simulation {
             .process
             .as_ref()
             .is_some_and(|process| *process.node.membership().me() == peer && !process.stops);
+
         // Failure detection must be accurate only without partitions, at up to 10 % loss and 20 ms
         // delay. `--scenario churn` measures worse networks.
         let is_checkable =
@@ -394,6 +410,7 @@ impl Simulation {
         let was_paused = machine
             .resumed
             .is_some_and(|at| now.since(at) < REJOIN_GRACE);
+
         // Two hosts behind NAT communicate only through a host that both can reach.
         let is_behind = |host: &Host| self.script.mix.behind_routers.contains(host);
         let both_behind_nat = is_behind(&by) && is_behind(&subject);
@@ -404,6 +421,7 @@ impl Simulation {
                     .is_some_and(|since| now.since(since) > REJOIN_GRACE);
                 !is_behind(&host) && third.paused.is_none() && is_healthy
             });
+
         if is_this
             && is_checkable
             && has_route
@@ -415,6 +433,7 @@ impl Simulation {
                 format!("host {subject} by host {by}"),
             );
         }
+
         let propagation_delay = if both_behind_nat {
             VIEW_SYNC_DELAY
         } else {
@@ -427,6 +446,7 @@ impl Simulation {
         let is_observer_healthy = self.machines[by]
             .healthy_since
             .is_some_and(|since| now.since(since) > REJOIN_GRACE);
+
         if left_gracefully
             && is_checkable
             && self.air.loss == 0
@@ -448,6 +468,7 @@ impl Simulation {
                 .healthy_since
                 .is_some_and(|since| now.since(since) > REJOIN_GRACE)
         };
+
         let leaves = |process: &Process| {
             // Exempt a node that has already left: after the drain timeout it leaves regardless of
             // in-flight work.
@@ -467,6 +488,7 @@ impl Simulation {
                     .get(source)
                     .is_some_and(|poller| poller.is_stopping)
         };
+
         let others = (0..self.machines.len()).filter(|other| *other != by && is_healthy(*other));
         let last = others
             .into_iter()

@@ -66,6 +66,7 @@ impl Oracle {
                 format!("{} got {} as well", instance.id, request.id),
             );
         }
+
         match &request.kind {
             RequestKind::Client { once: false } => {}
             RequestKind::Client { once: true } => {
@@ -88,6 +89,7 @@ impl Oracle {
                     );
                     self.fail("a planned time is decided once", text);
                 }
+
                 let times = self.fired.entry((source.clone(), run.id())).or_default();
                 *times += 1;
                 let text = format!("{} of {source} is handled {times} times", run.id());
@@ -104,6 +106,7 @@ impl Oracle {
                 let Some((queue, Some(group))) = self.deliveries.get(&request.id).cloned() else {
                     return;
                 };
+
                 let message = request.messages.first().copied().unwrap_or_default();
                 // An earlier message that was never handled successfully must not follow a later
                 // one of its group.
@@ -146,6 +149,7 @@ impl Oracle {
         } else {
             "a request failed"
         });
+
         match &request.kind {
             RequestKind::Client { .. } => {
                 if !self.open.remove(&request.id) {
@@ -199,6 +203,7 @@ impl Oracle {
         } else {
             _ = holders.remove(&host)
         }
+
         if holders.len() > 1 {
             self.coverage.note("partition held twice for a moment");
         }

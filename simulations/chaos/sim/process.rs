@@ -169,12 +169,14 @@ impl Process {
             mut rng,
             name,
         } = state;
+
         let components = Arc::new(ComponentCatalog {
             components: Mutex::default(),
             tiers,
         });
         let endpoint_sets = Arc::default();
         let initial_members = known.members(me.node).len();
+
         let start = NodeParams {
             me,
             info: NodeInfo {
@@ -191,6 +193,7 @@ impl Process {
             endpoint_sets: Arc::clone(&endpoint_sets),
             rng: rng.child("node"),
         };
+
         Self {
             id: me.node,
             start: me.start,
@@ -233,6 +236,7 @@ impl Process {
         self.losses.insert(node, now);
         self.losses
             .retain(|_, at| now.since(*at) <= Duration::from_secs(5));
+
         let membership = self.node.membership();
         let lost = self.losses.len();
         let left = membership.alive_count() + 1;
@@ -320,6 +324,7 @@ impl Process {
         let shown: Vec<_> = shown
             .map(|instance| (instance.id.to_string(), instance.state, instance.in_flight))
             .collect();
+
         let status = self.node.view().status();
         let owner = self.node.owner(name);
         let wanted = status.desired.get(name);
@@ -352,6 +357,7 @@ impl Process {
         if !request.purpose.is_admitted(&endpoints) {
             return None;
         }
+
         let limit = request
             .opens_websocket()
             .then(|| self.connection_limit(&request.component));
@@ -362,6 +368,7 @@ impl Process {
                 None => (endpoints.try_acquire(self.rng.next_u64())?, false),
             },
         };
+
         Some(Permit {
             endpoint,
             is_connection,

@@ -35,6 +35,7 @@ impl Simulation {
                 target.components.insert(member.name, desired);
             }
         }
+
         let now = self.now(host).wall;
         let Some(process) = self.process(host) else {
             return;
@@ -43,6 +44,7 @@ impl Simulation {
         if definitions.projects.of(&name).is_some() {
             return;
         }
+
         let members = target.members();
         let begin = BeginRelease {
             name,
@@ -62,6 +64,7 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         let all = process.components.all();
         let direct = all
             .values()
@@ -71,6 +74,7 @@ impl Simulation {
         let Some(first) = members.first() else {
             return;
         };
+
         let view = process.node.view();
         let name: &ComponentName = &first.name;
         let election = view.election_view(|_| true, now);
@@ -82,6 +86,7 @@ impl Simulation {
         {
             return;
         }
+
         let live = process
             .node
             .membership()
@@ -89,6 +94,7 @@ impl Simulation {
             .filter(|member| member.state.is_live());
         let live: BTreeSet<_> = live.map(|member| member.peer.node).collect();
         let current = process.definitions.project_nodes.node(&project());
+
         let members: Vec<_> = members.iter().map(|component| &**component).collect();
         let chosen = relocate(
             &NodeChoice {
@@ -104,6 +110,7 @@ impl Simulation {
         let Some(to) = chosen else {
             return;
         };
+
         self.note(host, || {
             format!("moves the project from {current:?} to {to}")
         });
@@ -139,6 +146,7 @@ impl Simulation {
             self.shape(name)
                 .is_some_and(|profile| profile.direct || profile.sleep_tier.is_some())
         };
+
         let mut hosts: Vec<_> = (0..self.machines.len()).collect();
         hosts.retain(|host| {
             let mut instances = self.machines[*host].instances.values();

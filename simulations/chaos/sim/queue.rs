@@ -161,6 +161,7 @@ impl Queue {
             name: name.to_owned(),
             url: String::new(),
         });
+
         let new = found
             .iter()
             .filter(|queue| poller.queue(&queue.name).is_none());
@@ -180,12 +181,14 @@ impl Queue {
             .filter(|message| message.visible > now)
             .filter_map(|message| message.group.clone())
             .collect();
+
         let mut order: Vec<usize> = (0..self.stored.len()).collect();
         if !self.fifo {
             // A standard queue guarantees no order.
             let by = rng.below(order.len().max(1) as u64) as usize;
             order.rotate_left(by);
         }
+
         let mut dead = Vec::new();
         for at in order {
             let stored = &mut self.stored[at];
@@ -205,6 +208,7 @@ impl Queue {
             if out.len() == max {
                 break;
             }
+
             self.next += 1;
             stored.receipt = self.next;
             stored.visible = now.after(VISIBILITY_TIMEOUT);
@@ -212,6 +216,7 @@ impl Queue {
             out.push(message(stored));
             // Further messages of the same group may come with the same receive, in their order.
         }
+
         self.dead.extend(&dead);
         self.stored.retain(|message| !dead.contains(&message.seq));
         out
@@ -273,6 +278,7 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         // Use shorter timeouts than validation allows, to exercise more behavior per run.
         let settings = Sqs {
             queue: "jobs".to_owned(),
@@ -290,6 +296,7 @@ impl Simulation {
             credentials: None,
             timeout: None,
         };
+
         let poller = Poller {
             core: poller::Poller::new(settings, 0, 1, now, process.rng.child("consumer")),
             names,
@@ -366,6 +373,7 @@ impl Simulation {
         let is_unavailable = queue.outage_until > now;
         let called =
             |call, results| SimTask::QueueResponse(source.clone(), join(position, call), results);
+
         match effect {
             Effect::Receive {
                 call,
@@ -437,12 +445,14 @@ impl Simulation {
         let Some(poller) = self.poller(host, source) else {
             return;
         };
+
         poller.deliveries.insert(delivery);
         let count = poller.deliveries.len();
         if count > CONCURRENCY.get() as usize {
             let text = format!("host {host} has {count} messages of {source} at the component");
             self.fail("a poller keeps to the concurrency of its source", text);
         }
+
         // Some deliveries outlast the visibility timeout, except in the final phase, where draining
         // the queue through a single permit would take too long.
         let is_slow = self.rng.below(12) == 0 && !self.is_fault_free;
@@ -451,6 +461,7 @@ impl Simulation {
         let request = self.request(host, source, duration, kind);
         let id = request.as_ref().map(|request| request.id);
         self.oracle.delivered(queue, messages, id);
+
         match request {
             Some(mut request) => {
                 let seqs = messages
@@ -474,6 +485,7 @@ impl Simulation {
     ) {
         let now = self.net.now();
         let Some(at) = index(source) else { return };
+
         let response = if self.queues[at].outage_until > now {
             // The receive may have succeeded although its response was lost.
             if self.rng.below(2) == 0 {
@@ -495,6 +507,7 @@ impl Simulation {
                 .attempts
                 .remove(&(source.clone(), me, attempt))
                 .unwrap_or_default();
+
             let queue = &mut self.queues[at];
             let again = queue.stored.iter().filter(|message| {
                 again.contains(&message.seq) && message.visible > now && queue.fifo
@@ -503,6 +516,7 @@ impl Simulation {
             if messages.is_empty() {
                 messages = queue.receive(now, position(call), max, &mut self.rng);
             }
+
             if messages.is_empty() && now < until {
                 let task = SimTask::QueueReceive {
                     source: source.clone(),
@@ -515,6 +529,7 @@ impl Simulation {
             }
             Ok(messages)
         };
+
         if let Some(poller) = self.poller(host, source) {
             let (name, call) = poller.split(call);
             poller.core.handle_received(now, name, call, response);

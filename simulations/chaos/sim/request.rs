@@ -220,6 +220,7 @@ impl Simulation {
         let Some(process) = self.process(host).filter(|process| process.start == start) else {
             return self.oracle.gone(&request);
         };
+
         let component = process.components.component(&name);
         let is_present = component.is_some_and(|(component, _)| !component.overrides.is_stopped);
         if !is_present || now >= request.deadline {
@@ -230,15 +231,18 @@ impl Simulation {
             // the listen backlog.
             return self.later(host, now.after(MS * 10), SimTask::RequestArrival(request));
         }
+
         let is_held = process.endpoint_sets.get(&name).is_held();
         self.begin_use(host, &mut request);
         if is_held && request.sender != Sender::Member {
             return self.hold(host, request);
         }
+
         self.note_first(host, &name);
         self.expect_return(host, &mut request);
         let host_now = self.now(host);
         let local_now = host_now.mono;
+
         let is_balanced = self.is_balanced(host, &request);
         let choose = || {
             self.process(host)
@@ -249,11 +253,13 @@ impl Simulation {
             self.coverage.note("balanced to a peer");
             return self.forward(host, node, request);
         }
+
         if let Some(permit) = self.claim(host, &request) {
             self.returned(&mut request);
             self.begin(host, permit, request);
             return self.tick(host);
         }
+
         let Some(process) = self.process(host) else {
             return;
         };
@@ -262,6 +268,7 @@ impl Simulation {
             request.may_wait &= !is_lost;
             is_lost
         });
+
         let step = match request.dispatch.instance() {
             Some(instance) => {
                 let host_of = process.node.view().status().host_of(instance);
@@ -278,6 +285,7 @@ impl Simulation {
             // affinity.
             return self.arrive(host, request);
         };
+
         match step {
             DispatchAction::Forward(node) => self.forward(host, node, request),
             DispatchAction::Wait {
@@ -340,9 +348,11 @@ impl Simulation {
                 format!("request {} at host {host}, node {node}", request.id),
             );
         }
+
         self.count += 1;
         request.hop = self.count;
         self.returned(&mut request);
+
         let now = self.now(host).mono;
         if let Some(process) = self.process(host) {
             let status = process.node.view().status();
@@ -354,6 +364,7 @@ impl Simulation {
             };
             process.forwarded.insert(request.hop, forwarded);
         }
+
         self.coverage.note("hop");
         self.note(host, || format!("{}: forwarded to {node}", request.id));
         self.later(host, request.deadline, SimTask::Overdue(request.hop));
@@ -367,6 +378,7 @@ impl Simulation {
             // The forwarding node has abandoned the request and closed the stream.
             return;
         }
+
         request.dispatch =
             DispatchState::new(DispatchScope::Node, request.dispatch.instance().cloned());
         self.begin_use(host, &mut request);
@@ -391,8 +403,10 @@ impl Simulation {
         let runs = self.machines[host]
             .instances
             .contains_key(&permit.endpoint.instance);
+
         self.check_delivery(host, &request);
         self.check_affinity(host, &request, &permit.endpoint.instance);
+
         let endpoint = &permit.endpoint;
         let granted = (
             self.now(host).mono,
@@ -408,6 +422,7 @@ impl Simulation {
                 granted,
             },
         );
+
         if has_body {
             self.run(host, id);
         } else {
@@ -431,6 +446,7 @@ impl Simulation {
         else {
             return self.stream(host, from, Message::Reset(flight));
         };
+
         forwarded.is_sent = true;
         self.stream(host, from, Message::Body(flight));
     }
@@ -453,6 +469,7 @@ impl Simulation {
         let Some(flight) = machine.flights.get_mut(&id) else {
             return;
         };
+
         let Some(instance) = machine.instances.get_mut(&flight.permit.endpoint.instance) else {
             // The instance is unreachable, so nothing was handled. Report it as suspect, as the
             // proxy does.
@@ -464,10 +481,12 @@ impl Simulation {
             );
             return self.later(host, now.after(MS), SimTask::NoBody(id));
         };
+
         flight.runs = true;
         if instance.kind == ComponentKind::Job {
             flight.permit.endpoint.take();
         }
+
         let begins = match instance.kind {
             ComponentKind::Function => now.max(instance.busy_until),
             ComponentKind::Service | ComponentKind::Job | ComponentKind::Worker => now,
@@ -476,7 +495,9 @@ impl Simulation {
         instance.busy_until = at;
         instance.idle_thaws = 0;
         instance.handled += 1;
+
         self.oracle.handles(&flight.request, instance, now);
+
         // Track the job only if its event arrived before the deadline; otherwise the job is
         // terminated immediately.
         if instance.kind == ComponentKind::Job
@@ -494,6 +515,7 @@ impl Simulation {
             self.check_job_rerun(&source, &run);
             self.jobs.insert((source, run.key()), job);
         }
+
         self.later(host, at, SimTask::RequestDone(id));
     }
 
@@ -515,6 +537,7 @@ impl Simulation {
             .queues
             .iter()
             .all(|queue| now.since(queue.outage_until) > long);
+
         if is_present && is_healthy && is_queue_available && !self.is_partitioned {
             let text = format!("message {message}, which host {host} has at a component");
             self.fail("what is at work keeps its lease", text);
@@ -528,6 +551,7 @@ impl Simulation {
             return;
         };
         let instance = flight.permit.endpoint.instance.clone();
+
         if !self.is_fault_free
             && self.rng.below(300) == 0
             && self.machines[host].instances.contains_key(&instance)
@@ -535,11 +559,13 @@ impl Simulation {
             self.coverage.note("instance crashed");
             return self.instance_exits(host, &instance, false);
         }
+
         let is_error = self.record_response(host, id);
         let Some(flight) = self.machines[host].flights.get(&id) else {
             return;
         };
         let is_good = !flight.request.fails && !is_error;
+
         let found = self.machines[host].instances.get(&instance);
         let version = found.map(|instance| instance.version.clone());
         match found.map(|instance| instance.kind) {
@@ -553,6 +579,7 @@ impl Simulation {
             Some(ComponentKind::Function) => self.coverage.note("function answered"),
             Some(ComponentKind::Service | ComponentKind::Worker) | None => {}
         }
+
         let end = version.map_or(RequestOutcome::Broken, |version| {
             RequestOutcome::Responded {
                 is_good,
@@ -575,12 +602,14 @@ impl Simulation {
         else {
             return;
         };
+
         if let Some(sample) = sample(&end, started, concurrency, now.mono) {
             permit.endpoint.record_latency(&sample, served);
             if self.is_balanced(host, &request) {
                 permit.endpoint.health.record(sample);
             }
         }
+
         if request.opens_websocket()
             && matches!(end, RequestOutcome::Responded { is_good: true, .. })
         {
@@ -591,6 +620,7 @@ impl Simulation {
         if let Some(process) = self.process(host) {
             process.handle_input(&request.component, ActivationInput::PermitReleased, now);
         }
+
         if host == request.ingress.0 {
             self.finish(request, end);
         } else {
@@ -602,6 +632,7 @@ impl Simulation {
                 process.map(|process| process.endpoint_sets.get(&request.component).events());
             self.stream(host, node, Message::HopResult(request.hop, Ok(end), load));
         }
+
         self.tick(host);
     }
 
@@ -627,6 +658,7 @@ impl Simulation {
         let Some(mut forwarded) = process.forwarded.remove(&id) else {
             return;
         };
+
         let now = self.now(host);
         let outstanding = forwarded.outstanding;
         if let (Some(load), Ok(end)) = (load, &end) {
@@ -639,6 +671,7 @@ impl Simulation {
             }
         }
         drop(outstanding);
+
         let name = forwarded.request.component.clone();
         if self
             .process(host)
@@ -650,6 +683,7 @@ impl Simulation {
                 SimTask::Input(name, ActivationInput::PermitReleased),
             );
         }
+
         match end {
             Ok(end) => self.finish(forwarded.request, end),
             Err(reason) => {
@@ -679,6 +713,7 @@ impl Simulation {
             .filter(|(_, forwarded)| forwarded.to == node)
             .map(|(id, _)| *id)
             .collect();
+
         for id in ids {
             let Some(mut forwarded) = self
                 .process(host)
@@ -686,6 +721,7 @@ impl Simulation {
             else {
                 continue;
             };
+
             forwarded
                 .request
                 .dispatch
@@ -693,6 +729,7 @@ impl Simulation {
             if let Some(visit) = &mut forwarded.request.visit {
                 visit.expected = None;
             }
+
             let is_safe = !forwarded.is_sent
                 || matches!(forwarded.request.kind, RequestKind::Client { once: false });
             if is_safe {
@@ -732,6 +769,7 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         if !process.can_wait(&request.component) {
             let failure = Failure::Nowhere {
                 component: request.component.clone(),
@@ -739,6 +777,7 @@ impl Simulation {
             };
             return self.handle_rejection(host, request, failure);
         }
+
         self.note(host, || format!("{}: waits here", request.id));
         self.count += 1;
         let ticket = self.count;
@@ -750,6 +789,7 @@ impl Simulation {
         let purpose = request.purpose.clone();
         self.record_wait(host, &request);
         self.machines[host].waiting.insert(ticket, request);
+
         let waiter = Waiter {
             ticket,
             since: now.mono,
@@ -762,6 +802,7 @@ impl Simulation {
             client,
             purpose,
         };
+
         if let Some(process) = self.process(host) {
             process.handle_input(&name, ActivationInput::Wait(waiter), now);
         }
@@ -814,6 +855,7 @@ impl Simulation {
         let Some(mut request) = self.answered_once(host, ticket) else {
             return;
         };
+
         self.coverage.note("sent elsewhere");
         let now = self.net.now();
         if host == request.ingress.0 {
@@ -821,6 +863,7 @@ impl Simulation {
             request.is_redirected = true;
             return self.later(host, now, SimTask::RequestArrival(request));
         }
+
         let node = self.machines[request.ingress.0].id;
         self.stream(
             host,
@@ -856,6 +899,7 @@ impl Simulation {
                 }
             };
         }
+
         let end = (!is_retryable_elsewhere(&failure)).then_some(RequestOutcome::Rejected);
         let end = end.ok_or_else(|| PeerRejection::of(&failure));
         let ingress = self.machines[ingress].id;
@@ -894,6 +938,7 @@ impl Simulation {
     fn finish(&mut self, mut request: Request, end: RequestOutcome) {
         self.note(request.ingress.0, || format!("{}: {end:?}", request.id));
         self.returned(&mut request);
+
         let (host, start) = request.ingress;
         if self
             .process(host)
@@ -901,6 +946,7 @@ impl Simulation {
         {
             return self.oracle.gone(&request);
         }
+
         self.oracle.ended(&request, &end);
         match &request.kind {
             RequestKind::Client { .. } => self.keep_cookie(&request, &end),

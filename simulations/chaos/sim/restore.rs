@@ -77,6 +77,7 @@ impl Simulation {
         let Some(owners) = self.restorable_owners(host, name) else {
             return;
         };
+
         let hosts = self.machines.len();
         let is_up = self.responds(host, host);
         let Some(process) = self.process(host).filter(|_| is_up) else {
@@ -85,6 +86,7 @@ impl Simulation {
         if process.sending.contains_key(name) || process.restoring.contains_key(name) {
             return;
         }
+
         let restore = Restore {
             protocol: VolumeRestore::new(process.id, base, owners, is_forced),
             phase: Phase::BeforeDownload,
@@ -95,6 +97,7 @@ impl Simulation {
             is_forced,
             is_safe: !is_forced && process.node.known().members(process.id).len() == hosts,
         };
+
         process.restoring.insert(name.clone(), restore);
         self.continue_restore(host, name);
     }
@@ -138,6 +141,7 @@ impl Simulation {
             }
             restore.current = None;
         }
+
         if restore.remaining.is_empty() {
             (restore.phase, restore.remaining) = match restore.phase {
                 Phase::BeforeDownload if now < restore.downloaded_at => return Some(()),
@@ -151,6 +155,7 @@ impl Simulation {
                 }
             };
         }
+
         let step = *restore.remaining.split_off_first()?;
         restore.current = Some((step, now));
         self.begin_step(host, name, restore, step)
@@ -197,10 +202,12 @@ impl Simulation {
                 .may_read(writers);
             return (!is_late).then_some(is_unused);
         }
+
         let responses = (0..self.machines.len())
             .filter(|peer| self.responds(host, *peer))
             .map(|peer| (self.machines[peer].id, self.epochs(peer, name)))
             .collect();
+
         let process = self.process(host)?;
         let members = process.node.known().members(process.id);
         let mut result = restore.protocol.handle_poll(&responses, &members, is_late);
@@ -208,6 +215,7 @@ impl Simulation {
             let owners = self.restorable_owners(host, name)?;
             result = restore.protocol.check_owners(&owners).map(|()| true);
         }
+
         match result {
             Ok(_) | Err(ProtocolError::OwnerChanged) => {}
             Err(ProtocolError::Superseded(_) | ProtocolError::OfferReplaced) => {
@@ -259,6 +267,7 @@ impl Simulation {
         let process = self.machines[host].process.as_ref()?;
         let from = process.volume_owner(name)?;
         let me = process.id;
+
         // The disk decides, because the power may fail between the write and its acknowledgment.
         self.edit(
             host,
@@ -267,15 +276,18 @@ impl Simulation {
         if self.epochs(host, name)[name.as_str()].committed != epoch {
             return None;
         }
+
         restore.protocol.commit();
         self.coverage
             .count("volume restored in place", u64::from(from == me));
+
         let volume = self.volume(name)?;
         let mut others = volume.restores.values().filter_map(|other| other.download);
         let overlaps =
             download.is_some_and(|own| others.any(|other| own.0 < other.1 && other.0 < own.1));
         volume.copies.insert(host, VolumeCopy { epoch, writes: 0 });
         volume.restores.entry(epoch).or_default().download = download;
+
         if overlaps {
             let text = format!("host {host} also commits a restore of {name}");
             self.fail("at most one of two concurrent restores commits", text);
@@ -290,6 +302,7 @@ impl Simulation {
         let Some(own) = own.filter(|own| own.node.view().boot_fence() != BootFence::Open) else {
             return BTreeSet::new();
         };
+
         (0..self.machines.len())
             .filter(|peer| self.machines[*peer].paused.is_none())
             .filter(|peer| !self.responds(host, *peer) && self.find_relay(host, *peer).is_some())
@@ -315,6 +328,7 @@ impl Simulation {
             let siblings = register.into_iter().flat_map(Register::siblings);
             siblings.filter_map(|sibling| Some(&sibling.row.as_ref()?.bytes[..]))
         };
+
         let epochs = Epochs {
             proposed: read_proposal(values(Kind::RESTORE_PROPOSAL)).unwrap_or(0),
             committed: VolumeMove::read(values(Kind::MOVE)).map_or(0, |last| last.epoch),
@@ -329,6 +343,7 @@ impl Simulation {
         else {
             return;
         };
+
         let epoch = volume.copies.get(&host).map_or(0, |copy| copy.epoch);
         let is_replaced = (volume.restores.range(epoch + 1..))
             .filter_map(|(_, restore)| restore.acknowledged_at)
@@ -353,6 +368,7 @@ impl Simulation {
                 "{name} uses {copy:?} on host {host}, not epoch {last}"
             ))
         });
+
         if let Some(text) = outdated {
             self.fail("only a later restore undoes a restore", text);
         }

@@ -67,11 +67,13 @@ impl Simulation {
         let Some(index) = self.watched().filter(|_| self.probed.is_empty()) else {
             return;
         };
+
         self.later(
             host,
             self.net.now().after(CHECK_INTERVAL),
             SimTask::Rollouts,
         );
+
         let name = component(index);
         let Some((all, current, decision)) = self.decide_rollout(host, &name) else {
             return;
@@ -79,8 +81,10 @@ impl Simulation {
         self.note(host, || {
             format!("{name} {}: {decision:?}", current.fingerprint)
         });
+
         self.check_decision(host, &name, &all, &current, &decision);
         self.check_bake_decision(host, &current, &decision);
+
         let coverage_point = match (decision.outcome.problem(), decision.back_to) {
             (None, _) => "revision found healthy",
             (Some(_), None) => "no revision to go back to",
@@ -88,6 +92,7 @@ impl Simulation {
             (Some(problem), _) if problem.contains("5xx") => "rolled back for its answers",
             (Some(_), _) => "rolled back",
         };
+
         let edit = record_outcome(
             name.clone(),
             current.number,
@@ -99,6 +104,7 @@ impl Simulation {
         if is_written {
             self.coverage.note(coverage_point);
         }
+
         match self.process(host) {
             Some(process) if is_written => process.rollouts.handle_success(&name),
             Some(process) => _ = process.rollouts.handle_failure(&name, now, 0),
@@ -121,10 +127,12 @@ impl Simulation {
         {
             return None;
         }
+
         let election = view.election_view(|_| true, now);
         process
             .rollouts
             .poll(name, &Scope::owner(name), &election, now.mono)?;
+
         let (all, current) = revisions(process, name)?;
         let component = process.components.component(name)?.0;
         let tracker = &mut process.rollout_tracker;
@@ -164,6 +172,7 @@ impl Simulation {
                 .is_some_and(|since| now.since(since) > DEADLINE + REJOIN_GRACE)
         };
         let crashes = self.crashes.get(version).copied().unwrap_or(0);
+
         let property = match (
             &decision.outcome,
             decision.back_to.and_then(|to| all.get(to)),
@@ -201,6 +210,7 @@ impl Simulation {
                 "a revision that fails is rolled back"
             }
         };
+
         let text = format!(
             "host {host} decides {decision:?} of {name} {version}, which crashed {crashes} times"
         );

@@ -56,12 +56,14 @@ impl Simulation {
         else {
             return;
         };
+
         let policy = SchedulePolicy::new(name, cron).expect("rules");
         let me = NodeIncarnation {
             node: process.id,
             incarnation: process.start,
         };
         let rng = process.rng.child("schedule");
+
         // Reuse an existing worker, which may still have runs from when this node last owned the
         // partition.
         process
@@ -71,6 +73,7 @@ impl Simulation {
                 worker: Worker::new(me, now, rng),
                 wakes_at: None,
             });
+
         self.work_schedule(host, name, Input::Define(Some(policy)));
         self.work_schedule(host, name, Input::Start);
     }
@@ -81,6 +84,7 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         let members = process.node.membership().members().map(|member| {
             let start = member.state.is_live().then_some(member.peer.start);
             (member.peer.node, start)
@@ -96,6 +100,7 @@ impl Simulation {
             is_stopping: process.stops,
             current_since: process.node.view().current_since(now),
         };
+
         let Some(schedule) = process.schedule_workers.get_mut(name) else {
             return;
         };
@@ -105,6 +110,7 @@ impl Simulation {
             None
         };
         schedule.worker.handle(input, &context);
+
         while let Some(output) = self.schedule(host, name).and_then(Worker::poll_output) {
             match output {
                 Output::Call(call) => self.call(host, name, call),
@@ -157,6 +163,7 @@ impl Simulation {
                 }
             }
         }
+
         if let Some(schedule) = self
             .process(host)
             .and_then(|process| process.schedule_workers.get_mut(name))
@@ -185,6 +192,7 @@ impl Simulation {
             && !self.oracle.has_clock_skew
             && self.air.loss <= 100
             && others.all(|(_, machine)| machine.healthy_since.is_some_and(is_healthy));
+
         let resumed = self.machines[host].resumed;
         if is_checkable
             && resumed.is_some_and(|at| !is_healthy(at))
@@ -214,6 +222,7 @@ impl Simulation {
             of == source && *id == run.id() && *attempt < run.attempt && counts && is_present
         });
         let Some((_, job)) = earlier else { return };
+
         // Require a fault-free period longer than the job lookup timeout. During a fault several
         // nodes may have sent the run, and failed attempts are retried.
         let is_healthy = now.since(self.last_fault_at) > JOB_LOOKUP_TIMEOUT + OWNERSHIP_OVERLAP_MAX
@@ -272,6 +281,7 @@ impl Simulation {
         if let Some((_, until)) = self.machines[host].hangs {
             return self.later(host, until, SimTask::RecordRuns(name.clone(), old, new));
         }
+
         let process = self.process(host);
         let is_current = process.is_some_and(|process| process.run_history(name) == Some(&old));
         let input = if !is_current {
@@ -294,12 +304,14 @@ impl Simulation {
         else {
             return false;
         };
+
         let hangs = self.machines[host].hangs.is_some();
         let is_counted =
             |process: &mut super::process::Process| process.node.known().may_grant(id.planned, now);
         if !self.process(host).is_some_and(is_counted) {
             return false;
         }
+
         let disk = &mut self.machines[host].disk;
         let key = (name.clone(), id.is_manual);
         let granted = disk.granted.get(&key).copied();
@@ -333,6 +345,7 @@ impl Simulation {
         let Some(job) = self.jobs.get(&(name.clone(), run.key())) else {
             return self.end_run(host, name, run, &end);
         };
+
         let machine = &self.machines[job.host];
         let sees = |a, b| a == b || self.reaches(a, b);
         let is_present = machine.process.is_some()
@@ -343,6 +356,7 @@ impl Simulation {
         let result = job
             .result
             .filter(|(_, at)| now.since(*at) < RESULT_RETENTION);
+
         let until = match (is_present, result) {
             (true, Some((is_good, _))) => {
                 let version = String::new();
@@ -357,6 +371,7 @@ impl Simulation {
             (false, _) if now < until => until,
             _ => return self.end_run(host, name, run, &end),
         };
+
         let again = SimTask::AwaitJob(name.clone(), run.clone(), until, end);
         self.later(host, now.after(POLL_INTERVAL), again);
     }
@@ -368,6 +383,7 @@ impl Simulation {
             RequestOutcome::Broken | RequestOutcome::Rejected => (Status::Failed, None),
             RequestOutcome::Lost => (Status::Lost, None),
         };
+
         let outcome = Outcome {
             http,
             ..Outcome::with_problem(status, "as the component says")
@@ -387,6 +403,7 @@ impl Simulation {
         let dropped = dropped.filter(|id| is_full && history.run(*id).is_none());
         let ended = history.ended().iter().map(FinishedAttempt::id);
         let ends: Vec<_> = dropped.chain(ended).map(|id| (name.clone(), id)).collect();
+
         // Record the time range of skipped runs, because the history retains only the latest when
         // many are skipped at once.
         let is_new =
@@ -399,10 +416,12 @@ impl Simulation {
         let oldest = new.iter().min().filter(|_| new.len() >= HISTORY_LIMIT);
         let range = before.zip(oldest);
         let range = range.map(|(before, oldest)| (name.clone(), before.decided, *oldest));
+
         let overflowed: Vec<_> = (history.ended().iter().filter(is_new))
             .filter(|end| end.outcome.status == Status::Skipped && open.len() >= OPEN_MAX)
             .map(|end| (name.clone(), end.id()))
             .collect();
+
         let history = history.clone();
         let is_written = self.edit(host, runs::change(name.clone(), |stored| *stored = history));
         if is_written {

@@ -410,11 +410,13 @@ impl Script {
         let mut rng = root.child("mix");
         let hosts = hosts.0 + rng.below((hosts.1.max(hosts.0) - hosts.0) as u64 + 1) as usize;
         let config = ScenarioConfig::draw(&mut rng);
+
         let mut rng = root.child("steps");
         // A third of the fault kinds is left out, and the others have random weights.
         let weights: Vec<u64> = (0..FAULT_KIND_COUNT)
             .map(|_| rng.below(3) * (1 + rng.below(8)))
             .collect();
+
         let end = FAULTS_START_MS + 15_000 + rng.below(30_000);
         let mut at = FAULTS_START_MS;
         let mut steps = Vec::new();
@@ -427,6 +429,7 @@ impl Script {
                 },
             });
         }
+
         while at < end {
             let action = match rng.below(10) {
                 // Operator and client activity continues regardless of faults.
@@ -446,6 +449,7 @@ impl Script {
             }));
             at += rng.below(2 * MEAN_STEP_INTERVAL_MS);
         }
+
         // Combining a far-future clock with a disk restore is unsupported: peers would
         // treat the restored node's new writes as old.
         let is_ahead =
@@ -453,6 +457,7 @@ impl Script {
         if steps.iter().any(is_ahead) {
             steps.retain(|step| !matches!(step.act, ScriptAction::Rollback { .. }));
         }
+
         let mut rng = root.child("surroundings");
         if rng.below(3) == 0 {
             steps.extend(draw_gray_failures(hosts, end, &mut rng));
@@ -463,15 +468,18 @@ impl Script {
         if rng.below(4) == 0 {
             config.behind_routers = (2..hosts).filter(|_| rng.below(3) == 0).collect();
         }
+
         let mut rng = root.child("shortage");
         let is_short = rng.below(6) == 1;
         if is_short {
             steps.extend(draw_shortage(hosts, end, &mut rng));
         }
+
         let mut rng = root.child("orders");
         if rng.below(3) == 0 {
             steps.extend(draw_overrides(&config, hosts, end, &mut rng));
         }
+
         let mut rng = root.child("data");
         if rng.below(4) == 0 {
             steps.extend(draw_data(&mut config, hosts, end, &mut rng));
@@ -479,24 +487,29 @@ impl Script {
             // component's volume.
             steps.retain(|step| !matches!(step.act, ScriptAction::Wipe { .. }));
         }
+
         let mut rng = root.child("quiet");
         let is_quiet = rng.below(4) == 0 && !is_short;
         if is_quiet {
             steps.extend(draw_quiet(hosts, end, &mut rng));
         }
+
         let mut rng = root.child("visits");
         if rng.below(3) == 0 {
             steps.extend(draw_visits(&config, hosts, end, &mut rng));
         }
+
         let mut rng = root.child("rollouts");
         if rng.below(5) == 0 {
             steps.extend(draw_rollouts(&mut config, hosts, end, &mut rng));
             steps.extend(draw_bake(config.components.len() - 1, hosts, end, &mut rng));
         }
+
         let mut rng = root.child("calls");
         if rng.below(6) == 0 {
             steps.extend(draw_calls(&config, hosts, end, &mut rng));
         }
+
         let mut rng = root.child("moves");
         // Generate volume moves only if the script has no disk rollback: a rolled-back node would
         // mistake a stale volume copy for the latest.
@@ -504,14 +517,17 @@ impl Script {
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
             steps.extend(draw_moves(&config, hosts, end, &mut rng));
         }
+
         let mut rng = root.child("restores");
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
             steps.extend(draw_restores(&config, hosts, end, &mut rng));
         }
+
         let mut rng = root.child("project");
         if rng.below(4) == 0 {
             steps.extend(draw_project(&mut config, hosts, end, &mut rng));
         }
+
         let mut rng = root.child("turnover");
         // A volume would be lost with its node, and hosts behind NAT need the seed nodes. The other
         // two kinds of scenario need a cluster that is left alone after the faults.
@@ -527,15 +543,18 @@ impl Script {
             });
             steps.extend(draw_turnover(&mut config, hosts, end, &mut rng));
         }
+
         let mut rng = root.child("sleep");
         if rng.below(4) == 0 {
             add_sleep(&mut config, &mut steps, hosts, end, &mut rng);
         }
+
         let mut rng = root.child("maintenance");
         let is_replaced = |step: &Step| matches!(step.act, ScriptAction::Replace { .. });
         if rng.below(4) == 0 && !is_short && !is_quiet && !steps.iter().any(is_replaced) {
             steps.extend(draw_maintenance(&mut config, hosts, end, &mut rng));
         }
+
         steps.sort_by_key(|step| step.at_ms);
         Self {
             seed,
@@ -554,6 +573,7 @@ impl Script {
         let queues = self.mix.queues.len() as u64;
         for (nth, step) in self.steps.iter().enumerate() {
             let doc = serde_json::to_value(step).map_err(|error| error.to_string())?;
+
             let is_within =
                 |field: &str, count: u64| doc[field].as_u64().is_none_or(|index| index < count);
             let hosts = self.hosts as u64;
@@ -566,6 +586,7 @@ impl Script {
                     .all(|host| host < hosts)
                 && is_within("component", components)
                 && is_within("queue", queues);
+
             if !is_good {
                 return Err(format!(
                     "step {nth} speaks of a host, component or queue that is not there: {doc}"
@@ -681,6 +702,7 @@ impl ScenarioConfig {
                 slowest_us: 400 + rng.below(20_000),
             },
         };
+
         let profile = |rng: &mut Rng| {
             let kind = [Kind::Service, Kind::Service, Kind::Job, Kind::Function];
             let kind = kind[rng.below(4) as usize];
@@ -713,6 +735,7 @@ impl ScenarioConfig {
                 start_ms: 0,
             }
         };
+
         let mut components: Vec<ComponentProfile> =
             (0..1 + rng.below(4)).map(|_| profile(rng)).collect();
         // Raise the instance limit if the first component is a job: it serves all event sources and
@@ -720,12 +743,14 @@ impl ScenarioConfig {
         if components[0].kind == Kind::Job {
             components[0].max = 8;
         }
+
         let plan = |rng: &mut Rng| ScheduleProfile {
             every_s: 1 + rng.below(4),
             at_most_once: rng.below(2) == 0,
         };
         let schedules = (0..rng.below(3)).map(|_| plan(rng)).collect();
         let queues = (0..rng.below(3)).map(|_| rng.below(2) == 0).collect();
+
         Self {
             weather,
             zones_ms: rng.below(3) * rng.below(15),
@@ -771,10 +796,12 @@ fn draw_fault(
     let host = rng.below(hosts as u64) as usize;
     let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
     let back_ms = 50 + rng.below(2) * rng.below(12_000) + rng.below(1_500);
+
     // Losing a disk loses its grants and votes (see docs/concepts/guarantees.md), so scenarios
     // that depend on them never lose disks.
     let keeps_grants = config.schedules.iter().any(|plan| plan.at_most_once)
         || config.components.iter().any(|profile| profile.strict);
+
     Some(match kind {
         0 => ScriptAction::Power { host, back_ms },
         1 => ScriptAction::Tear {
@@ -902,6 +929,7 @@ fn draw_project(
             sleep_tier: None,
             start_ms: 0,
         });
+
         let later = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         for at_ms in [FAULTS_START_MS - 1_000, later] {
             let host = rng.below(hosts as u64) as usize;
@@ -922,6 +950,7 @@ fn add_sleep(
     rng: &mut Rng,
 ) {
     config.sleep_after_s = 1 + rng.below(4);
+
     let loses_disk = |step: &Step| {
         matches!(
             step.act,
@@ -935,6 +964,7 @@ fn add_sleep(
         steps.extend(draw_data(config, hosts, end_ms, rng));
         steps.extend(draw_moves(config, hosts, end_ms, rng));
     }
+
     // A schedule would keep the project awake for good.
     let has_schedules = !config.schedules.is_empty();
     for (index, profile) in config.components.iter_mut().enumerate() {
@@ -945,6 +975,7 @@ fn add_sleep(
             profile.sleep_tier = Some(rng.below(3) as u8);
         }
     }
+
     let on_demand = [Kind::Job, Kind::Function, Kind::Service][rng.below(3) as usize];
     for (kind, min, max, tier) in [
         (Kind::Service, 1, 1, 0),
@@ -970,6 +1001,7 @@ fn add_sleep(
         let act = ScriptAction::Put { host: 0, component };
         steps.push(Step { at_ms: 3_000, act });
     }
+
     steps.extend(draw_project_use(config, hosts, end_ms, rng));
 }
 
@@ -987,11 +1019,13 @@ fn draw_project_use(
         let members: Vec<_> = members.map(|(index, _)| index).collect();
         members[rng.below(members.len() as u64) as usize]
     };
+
     let mut steps = Vec::new();
     let mut add = |at_ms: u64, act| {
         let at_ms = at_ms.min(end_ms - 1);
         steps.push(Step { at_ms, act });
     };
+
     let mut at_ms = FAULTS_START_MS;
     while at_ms < end_ms {
         let host = rng.below(hosts as u64) as usize;
@@ -1001,6 +1035,7 @@ fn draw_project_use(
         let takes_ms = 1 + rng.below(longest);
         let stays_ms = (2_000 + rng.below(10_000)).min(end_ms + 5_000 - at_ms);
         let ms = 50 + rng.below(8_000);
+
         let action = match rng.below(24) {
             0..=5 => ScriptAction::Ask {
                 host,
@@ -1052,6 +1087,7 @@ fn draw_project_use(
                 ScriptAction::HitProject { host, fault, ms }
             }
         };
+
         add(at_ms, action);
         at_ms += rng.below(config.sleep_after_s * 500 + 1_000);
     }
@@ -1076,6 +1112,7 @@ fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
         sleep_tier: None,
         start_ms: 0,
     });
+
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
         let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
@@ -1094,6 +1131,7 @@ fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
         let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         Step { at_ms, act: action }
     };
+
     let first = Step {
         at_ms: FAULTS_START_MS - 1_000,
         act: ScriptAction::Put {
@@ -1115,6 +1153,7 @@ fn draw_moves(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng)
     else {
         return Vec::new();
     };
+
     let mut steps = Vec::new();
     for _ in 0..2 + rng.below(6) {
         let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
@@ -1126,6 +1165,7 @@ fn draw_moves(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng)
             takes_ms,
         };
         steps.push(Step { at_ms, act: action });
+
         let action = match rng.below(4) {
             0 => ScriptAction::Kill {
                 host,
@@ -1155,12 +1195,14 @@ fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
     else {
         return Vec::new();
     };
+
     let mut steps = Vec::new();
     let mut at_ms = FAULTS_START_MS + rng.below(8_000);
     while at_ms < end_ms {
         let [to, other] = [(); 2].map(|()| rng.below(hosts as u64) as usize);
         let takes_ms = rng.below(3_000);
         let is_forced = rng.below(4) == 0;
+
         let restore = |to| ScriptAction::RestoreVolume {
             component,
             to,
@@ -1176,6 +1218,7 @@ fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
             to: other,
             takes_ms,
         };
+
         let back_ms = 50 + rng.below(20_000);
         let races = match rng.below(6) {
             0 => vec![restore(other)],
@@ -1190,6 +1233,7 @@ fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
                 },
             ],
         };
+
         steps.push(Step {
             at_ms,
             act: restore(to),
@@ -1198,6 +1242,7 @@ fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
             let at_ms = (at_ms + rng.below(takes_ms + 500)).min(end_ms - 1);
             steps.push(Step { at_ms, act });
         }
+
         owner = to;
         at_ms = at_ms + 1_000 + rng.below(25_000);
     }
@@ -1211,6 +1256,7 @@ fn draw_visits(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng
     let Some(component) = services.max_by_key(|index| config.components[*index].max) else {
         return Vec::new();
     };
+
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
         let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
@@ -1248,6 +1294,7 @@ fn draw_calls(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng)
     else {
         return Vec::new();
     };
+
     let draw = |rng: &mut Rng| {
         let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         let action = match callee.home.filter(|_| rng.below(4) == 0) {
@@ -1293,11 +1340,13 @@ fn draw_rollouts(
         sleep_tier: None,
         start_ms: 0,
     });
+
     let action = ScriptAction::Put { host: 0, component };
     let mut steps = vec![Step {
         at_ms: 2_000,
         act: action,
     }];
+
     for _ in 0..1 + rng.below(4) {
         let mut at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         for _ in 0..1 + rng.below(4) {
@@ -1365,6 +1414,7 @@ fn draw_quiet(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
             },
         ),
     ];
+
     for host in 0..hosts {
         let of = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
         steps.push(step(QUIET_MS, ScriptAction::Copy { host, of }));
@@ -1406,9 +1456,11 @@ fn draw_turnover(
         every_s: 1 + rng.below(4),
         at_most_once: true,
     });
+
     let mut steps = Vec::new();
     let mut add = |at_ms, act| steps.push(Step { at_ms, act });
     add(2_000, ScriptAction::Put { host: 0, component });
+
     let mut at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
     // Each is a number of thirds.
     let [graceful, removed, disturbed] = [4, 3, 3].map(|bound| rng.below(bound));
@@ -1418,6 +1470,7 @@ fn draw_turnover(
         let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
         let is_graceful = rng.below(3) < graceful;
         let back_ms = 50 + rng.below(8_000);
+
         if is_graceful && rng.below(2) == 0 {
             add(at_ms, ScriptAction::Drain { host, of: host });
             at_ms += rng.below(3_000);
@@ -1428,11 +1481,13 @@ fn draw_turnover(
             back_ms,
         };
         add(at_ms, replace);
+
         if rng.below(3) < removed {
             let nth = rng.below(nth as u64 + 1) as usize;
             let remove = ScriptAction::Remove { host: other, nth };
             add(at_ms + rng.below(15_000), remove);
         }
+
         if rng.below(3) < disturbed {
             let from_ms = at_ms + rng.below(5_000);
             let side = (0..hosts).filter(|_| rng.below(2) == 0).collect();
@@ -1440,6 +1495,7 @@ fn draw_turnover(
             add(from_ms, ScriptAction::Split { side, one_way });
             add(from_ms + rng.below(25_000), ScriptAction::Heal);
         }
+
         if rng.below(6) < disturbed {
             let host = other;
             add(
@@ -1447,8 +1503,10 @@ fn draw_turnover(
                 ScriptAction::Kill { host, back_ms },
             );
         }
+
         at_ms += 500 + rng.below(6_000);
     }
+
     // A partition that is never healed would keep the new nodes from joining.
     add(end_ms, ScriptAction::Heal);
     steps
@@ -1466,6 +1524,7 @@ fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
         };
         return (0..hosts).map(|_| draw(rng)).collect();
     }
+
     // Fill the disks after all other faults, so that nothing else can explain a stalled schedule.
     let step = |after: u64, action: ScriptAction| Step {
         at_ms: end_ms + after,
@@ -1477,6 +1536,7 @@ fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
             air: NetworkProfile::CALM,
         },
     );
+
     let active = (0..hosts).map(|of| step(15_000, ScriptAction::Uncordon { host: 0, of }));
     let full = (0..hosts).map(|host| {
         step(
@@ -1495,6 +1555,7 @@ fn draw_operation(config: &ScenarioConfig, hosts: usize, rng: &mut Rng) -> Optio
     let host = rng.below(hosts as u64) as usize;
     let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
     let component = rng.below(config.components.len() as u64) as usize;
+
     Some(match rng.below(20) {
         0 => ScriptAction::Put { host, component },
         1 if rng.below(2) == 0 => ScriptAction::Clash {

@@ -239,11 +239,13 @@ impl Simulation {
         let mut net = Net::new(root.child("net"), link_conditions(script.mix.weather));
         let mut rng = root.child("world");
         let hosts = script.hosts;
+
         for from in (0..hosts).filter(|_| script.mix.zones_ms > 0) {
             for to in (0..hosts).filter(|to| (from + to) % 2 == 1) {
                 net.set_extra_latency(from, to, Duration::from_millis(script.mix.zones_ms));
             }
         }
+
         let mut sim = Self {
             net,
             machines: Vec::new(),
@@ -302,6 +304,7 @@ impl Simulation {
             script: script.clone(),
             rng: rng.child("chance"),
         };
+
         for host in 0..hosts {
             let id = sim.new_id(host);
             let memory = (256 + rng.below(4) * 128) * MIB;
@@ -331,6 +334,7 @@ impl Simulation {
                 tick_state: (false, false),
             });
         }
+
         for host in 0..hosts {
             sim.net.later(
                 host,
@@ -425,6 +429,7 @@ impl Simulation {
                     format!("{} things wait", self.net.waiting()),
                 );
             }
+
             match event {
                 NetEvent::Deliver {
                     to, mut message, ..
@@ -436,6 +441,7 @@ impl Simulation {
                 }
                 NetEvent::Wake(host) => self.wake(host),
             }
+
             self.check_waiting();
         }
     }
@@ -464,6 +470,7 @@ impl Simulation {
                 };
             }
         }
+
         match message {
             Message::SimTask(start, task) => self.run_task(host, start, *task),
             Message::Datagram(from, to, bytes) => self.datagram(host, from, to, &bytes),
@@ -497,6 +504,7 @@ impl Simulation {
             .map(|process| process.start)
             == start;
         let now = self.now(host);
+
         match task {
             SimTask::InstanceStopped(id, by) => {
                 let process = self.machines[host].process.as_ref();
@@ -579,10 +587,12 @@ impl Simulation {
         if self.machines[host].process.is_some() {
             return;
         }
+
         let now = self.now(host);
         let seed = self.rng.next_u64();
         let tiers = self.tiers().collect();
         let machine = &mut self.machines[host];
+
         machine.resumed = None;
         machine.is_powered_off = false;
         machine.paused = None;
@@ -590,6 +600,7 @@ impl Simulation {
         if self.script.mix.behind_routers.contains(&host) {
             machine.healthy_since = Some(now.mono.after(Duration::from_millis(RELAY_FALLBACK_MS)));
         }
+
         let start = machine.disk.begin(now.wall);
         let me = Peer {
             node: machine.id,
@@ -597,6 +608,7 @@ impl Simulation {
             start,
             incarnation: 0,
         };
+
         let mut rng = Rng::from_seed(seed);
         let rows = machine
             .disk
@@ -606,6 +618,7 @@ impl Simulation {
             .map(|(key, register)| (key.clone(), register.clone()));
         let registry = Registry::restore(machine.id, machine.disk.rows.hlc, rows);
         let saved: SyncState = machine.disk.rows.saved();
+
         let options = replica::Options {
             own_writes_cover_delay: Duration::from_millis(if self.has_disk_rollbacks {
                 VOUCH_AFTER_MS
@@ -618,6 +631,7 @@ impl Simulation {
             ),
             ..Default::default()
         };
+
         let mut replica = Replica::new(
             registry,
             machine.id,
@@ -628,6 +642,7 @@ impl Simulation {
         );
         let known = machine.disk.known.clone();
         replica.set_members(BTreeSet::new(), known.others.clone(), now);
+
         let state = InitialState {
             me,
             name: host_name(machine.named),
@@ -639,11 +654,13 @@ impl Simulation {
             tiers,
             rng,
         };
+
         let process = Process::new(state, now);
         machine.process = Some(process);
         self.note(host, || {
             format!("the daemon starts, for the {start}th time")
         });
+
         self.report_disk_health(host);
         self.define_all(host);
         self.adopt(host);
@@ -660,11 +677,13 @@ impl Simulation {
             .hangs
             .is_some_and(|(since, _)| now.since(since) >= WRITE_TIMEOUT);
         let works = !machine.disk.rows.fails_writes && !hangs;
+
         let is_full = self
             .machines
             .iter()
             .all(|machine| machine.disk.rows.fails_writes);
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
+
         if let Some(process) = self.process(host) {
             process.node.handle_disk(works);
         }
@@ -678,15 +697,18 @@ impl Simulation {
             .collect();
         let second = (now.0 / 1_000_000_000) as usize;
         let mut dial = None;
+
         // Skip connection upkeep for an empty script: it visits every connection, and only matters
         // once a step breaks a link or moves a host.
         if !self.script.steps.is_empty() {
             self.close_dead_connections(host);
             self.keep_alive(host);
         }
+
         self.sweep_websockets(host);
         self.repair_moves(host);
         self.relocate_project(host);
+
         if let Some(process) = self.process(host) {
             // Every node uses the first two hosts as seeds. A node without live peers also dials
             // all other hosts in turn.
@@ -700,6 +722,7 @@ impl Simulation {
                 dial = Some(seeds[(second / if is_alone { 1 } else { 8 }) % given]);
             }
         }
+
         if let Some(other) = dial
             && !self.machines[other].is_powered_off
         {
@@ -709,6 +732,7 @@ impl Simulation {
                 self.stream(host, node, Message::Hello);
             }
         }
+
         self.later(
             host,
             now.after(Duration::from_secs(1)),
@@ -726,6 +750,7 @@ impl Simulation {
             let until = self.machines[host].paused.expect("just seen");
             return self.net.wake(host, until);
         }
+
         self.machines[host].paused = None;
         let Some(process) = self.process(host) else {
             return;

@@ -74,6 +74,7 @@ impl SleepOracle {
         {
             self.failed.insert(id.component());
         }
+
         if let ActivationInput::Found { id, .. } = input {
             self.instances.insert(id.clone(), Stage::Ready);
         } else if let ActivationInput::Ready(id) = input
@@ -126,6 +127,7 @@ impl Process {
         let kept = kept.filter(|it| it.min_instances > 0 && !it.overrides.is_stopped);
         let kept: Vec<_> = kept.map(|it| it.name.clone()).collect();
         drop(all);
+
         kept.into_iter().find(|name| {
             self.hosts(name)
                 && !self.sleep.failed.contains(name)
@@ -181,6 +183,7 @@ impl Simulation {
         if machine.process.is_none() || machine.paused.is_some() {
             return None;
         }
+
         let takes = Duration::from_millis(takes_ms);
         let kind = RequestKind::Client { once: true };
         let mut request = self.new_request(host, component(index), takes, kind);
@@ -200,11 +203,13 @@ impl Simulation {
             request.purpose = Purpose::Own;
             return;
         };
+
         request.purpose = match request.sender {
             Sender::Outside => Purpose::using(&component, || "a request".to_owned()),
             Sender::Probe => Purpose::Probe,
             Sender::Member => Purpose::Own,
         };
+
         let endpoints = process.endpoint_sets.get(&request.component);
         request.project_use = request.purpose.begin(&endpoints);
     }
@@ -217,14 +222,17 @@ impl Simulation {
         let Some(process) = self.process(host).filter(|_| !members.is_empty()) else {
             return;
         };
+
         let is_home = members.iter().any(|name| process.hosts(name));
         let was_home = std::mem::replace(&mut process.sleep.is_home, is_home);
         let has_instances = (members.iter()).any(|name| process.sleep.stages(name).count() > 0);
         if is_home != was_home {
             process.sleep.is_open = is_home && has_instances;
         }
+
         let has_woken = process.sleep.asked.is_some() && process.unready_member().is_none();
         process.sleep.is_open |= is_home && (has_woken || process.is_drained());
+
         if is_home != was_home && has_instances {
             self.coverage.note(if is_home {
                 "project adopted awake"
@@ -261,12 +269,14 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         let is_hosted = process.hosts(&id.component());
         let sleep = &mut process.sleep;
         sleep.instances.insert(id.clone(), Stage::Starting);
         if !is_hosted || sleep.is_open {
             return;
         }
+
         if sleep.asked.is_none() {
             self.fail(ONLY_USE_WAKES, format!("{id} starts on host {host}"));
         } else if sleep.instances.keys().any(|id| sleep.is_leaving(id)) {
@@ -283,6 +293,7 @@ impl Simulation {
         if request.sender == Sender::Member || !process.hosts(&request.component) {
             return;
         }
+
         let asked = process.sleep.asked.take();
         process.sleep.is_open |= asked.is_some_and(|since| now.since(since) >= WAKE_TIMEOUT);
         if !process.sleep.is_open {
@@ -310,11 +321,13 @@ impl Simulation {
     pub fn check_stop_for_sleep(&mut self, host: Host, id: &InstanceId) {
         self.check_unused(host, id);
         self.check_stop_order(host, id);
+
         let mut waiting = self.machines[host].waiting.values();
         let is_asked = waiting.any(|request| self.is_use(request));
         let Some(process) = self.process(host) else {
             return;
         };
+
         (process.sleep.instances).insert(id.clone(), Stage::Leaving);
         if process.hosts(&id.component()) {
             process.sleep.is_open = false;
@@ -330,6 +343,7 @@ impl Simulation {
         if !process.hosts(&id.component()) || process.is_drained() {
             return;
         }
+
         let flights = machine.flights.values();
         let flights = flights.map(|flight| (flight.request.sender, &flight.permit));
         let websockets = machine.websockets.iter().map(|it| (it.sender, &it.permit));
@@ -340,6 +354,7 @@ impl Simulation {
             let stays = process.hosts(&instance.component()) && !process.sleep.is_leaving(instance);
             *sender == Sender::Outside && stays
         });
+
         if let Some((_, permit)) = used {
             let used = &permit.endpoint.instance;
             let text = format!("{id} stops on host {host} while {used} is in use");
@@ -355,6 +370,7 @@ impl Simulation {
         let Some(process) = &machine.process else {
             return;
         };
+
         let name = id.component();
         let tier = self.tier(&name);
         let dependent = machine.instances.values().find(|other| {
@@ -363,6 +379,7 @@ impl Simulation {
             let stays = process.hosts(&other.component) && !process.hosts(&name);
             self.tier(&other.component) > tier && is_defined && !stays
         });
+
         if let Some(dependent) = dependent {
             let text = format!("{id} stops on host {host} while {} runs", dependent.id);
             self.fail("a dependency sleeps after its dependents", text);
@@ -380,10 +397,12 @@ impl Simulation {
         if self.tiers().next().is_none() {
             return;
         }
+
         self.run_while(SLEEP_TIMEOUT, |sim| sim.check_asleep().is_err());
         if let Err(text) = self.check_asleep() {
             return self.fail("an unused project sleeps and leaves nothing behind", text);
         }
+
         let Some((index, service)) = self.project_service() else {
             return;
         };
@@ -395,12 +414,14 @@ impl Simulation {
         if let Err(text) = self.check_asleep() {
             return self.fail(ONLY_USE_WAKES, text);
         }
+
         let host = self.rng.below(self.machines.len() as u64) as Host;
         let Some(id) = self.send_request(host, index, 5, Sender::Outside) else {
             return;
         };
         self.oracle.probes.insert(id, RequestOutcome::Broken);
         self.run_while(PROBE_TIMEOUT, |sim| !sim.oracle.open.is_empty());
+
         let end = self.oracle.probes.remove(&id);
         let is_served = matches!(end, Some(RequestOutcome::Responded { is_good: true, .. }));
         if !is_served && !self.lacks_memory_to_serve(&service) {
@@ -441,6 +462,7 @@ impl Simulation {
             if let Some(instance) = instances.find(|it| self.tier(&it.component).is_some()) {
                 return Err(format!("{} runs on host {host}", instance.id));
             }
+
             let Some(process) = &machine.process else {
                 continue;
             };
@@ -451,6 +473,7 @@ impl Simulation {
                     status.loads.contains_key(&name) || status.desired.contains_key(&name);
                 let phase = member.map(|(it, _)| status.sleep_status(&it).map(|it| it.phase));
                 drop(status);
+
                 if has_rows {
                     return Err(format!("{name} has rows: {}", process.explain(&name)));
                 }
@@ -468,9 +491,11 @@ impl Simulation {
         let (Some(home), Some(process)) = (&member.home, &self.machines[0].process) else {
             return false;
         };
+
         let machine = &self.machines[self.at[&home.node]];
         let others = machine.instances.values();
         let others = others.filter(|it| self.tier(&it.component).is_none());
+
         let all = process.components.all();
         let members = all.values().map(|(it, _)| it);
         let members = members.filter(|it| it.sleeps_with_project() && !it.overrides.is_stopped);
@@ -478,6 +503,7 @@ impl Simulation {
             let count = it.min_instances.max(u32::from(it.name == member.name));
             u64::from(count) * it.memory_reserve
         });
+
         machine.memory < others.map(|it| it.memory).chain(needed).sum()
     }
 }

@@ -40,10 +40,12 @@ impl Simulation {
             deferred.insert(host);
             return;
         }
+
         if self.machines[host].tick_state.0 {
             self.machines[host].tick_state.1 = true;
             return;
         }
+
         self.machines[host].tick_state = (true, true);
         while std::mem::take(&mut self.machines[host].tick_state.1) {
             self.settle(host);
@@ -56,10 +58,12 @@ impl Simulation {
             if self.failure.is_some() || self.machines[host].process.is_none() {
                 return;
             }
+
             let mut is_quiet = !self.run_writer(host);
             let now = self.now(host);
             self.observe_project(host);
             let relayed = self.synced_via_relay(host);
+
             let Some(process) = self.process(host) else {
                 return;
             };
@@ -68,6 +72,7 @@ impl Simulation {
             {
                 process.node.handle_synced(&peers | &relayed);
             }
+
             process.node.settle(now);
             let start = process.start;
             // Look up the process again for each output, because executing the previous output may
@@ -78,10 +83,12 @@ impl Simulation {
                 is_quiet = false;
                 self.apply_output(host, output, now);
             }
+
             if is_quiet {
                 return self.rest(host, now);
             }
         }
+
         self.fail(
             "every turn comes to an end",
             format!("host {host} never comes to rest"),
@@ -93,10 +100,12 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         if std::mem::take(&mut process.shortfall) > 0 && !process.node.membership().is_frozen() {
             let text = format!("host {host} lost {} within seconds", process.losses.len());
             return self.fail("after a mass loss nothing is moved", text);
         }
+
         if let Some(due) = process.due().map(|due| due.max(Mono(now.mono.0 + 1_000)))
             && process.wakes_at.is_none_or(|at| due < at)
         {
@@ -169,6 +178,7 @@ impl Simulation {
                     // failures, so it reduces the shortfall that `lose` computed.
                     process.shortfall = process.shortfall.saturating_sub(1);
                 }
+
                 process.connected_peers.remove(&peer.node);
                 process.epochs.remove(&peer.node);
                 self.lost(host, peer.node);
@@ -228,6 +238,7 @@ impl Simulation {
         };
         let runtime =
             |name: &ComponentName, input: ActivationInput| SimTask::Runtime(name.clone(), input);
+
         match effect {
             Effect::Start(id, component, version) => {
                 self.note(host, || format!("starts {id} ({version})"));
@@ -240,6 +251,7 @@ impl Simulation {
                 if component.keeps_container() {
                     self.end_previous_run(host, &id);
                 }
+
                 let defect = self.defects.get(&version).copied();
                 let instance = Instance {
                     id: id.clone(),
@@ -254,11 +266,13 @@ impl Simulation {
                     busy_until: now,
                 };
                 self.started(host, instance);
+
                 let started = ms(self, 1, 50);
                 let slow = self.shape(name).filter(|_| !self.is_fault_free);
                 let delay = Duration::from_millis(slow.map_or(0, |profile| profile.start_ms));
                 let ready = ms(self, 50, 900).after(delay);
                 let bad = self.shape(name).map_or(0, |profile| profile.bad_starts);
+
                 if defect == Some(StartupDefect::Hangs) {
                     self.hangs_at_start(host, id);
                 } else if defect.is_some() || (!self.is_fault_free && self.rng.below(100) < bad) {
@@ -302,6 +316,7 @@ impl Simulation {
                 let has_event = |instance: &Instance| {
                     instance.kind == ComponentKind::Job && instance.handled > 0
                 };
+
                 if instance.is_some_and(|instance| self.defects.contains_key(&instance.version)) {
                     self.hangs_at_start(host, id);
                 } else if !instance.is_some_and(has_event) {
@@ -371,6 +386,7 @@ impl Simulation {
                 if text.contains("lost the quorum") {
                     self.coverage.note("a consent ran out");
                 }
+
                 self.note(host, || format!("{name} {id:?}: {text}"));
                 if let Some(id) = &id {
                     self.check_replaced(host, id, &text);

@@ -60,15 +60,18 @@ impl Simulation {
         let Some(volume) = self.volume(name) else {
             return;
         };
+
         let has = volume.copies.get(&host).map(|copy| copy.writes);
         let copy = volume.copies.entry(host).or_default();
         let total = volume.writes.entry(copy.epoch).or_default();
         let writes = *total;
         *total = writes + 1;
         copy.writes = writes + 1;
+
         if volume.restores.keys().any(|epoch| *epoch > copy.epoch) {
             self.coverage.note("former owner wrote after a restore");
         }
+
         // Before the first write there is no data, so any host is valid.
         if writes > 0 && has != Some(writes) {
             let text = format!("{name} runs on host {host}, which has {has:?} of {writes} writes");
@@ -92,6 +95,7 @@ impl Simulation {
         let Some(receiver) = self.process(to).map(|process| process.start) else {
             return;
         };
+
         let target = self.machines[to].id;
         let now = self.net.now();
         for host in (0..self.machines.len()).filter(|host| *host != to) {
@@ -99,6 +103,7 @@ impl Simulation {
             let Some(process) = self.process(host).filter(|_| !is_paused) else {
                 continue;
             };
+
             let begin = volume_moves::begin([name.to_string()].into(), process.id, target);
             if process.volume_owner(name) == Some(process.id)
                 && !process.restoring.contains_key(name)
@@ -119,6 +124,7 @@ impl Simulation {
                     SimTask::AdvanceMove(name.clone()),
                 );
             }
+
             self.tick(host);
         }
     }
@@ -138,6 +144,7 @@ impl Simulation {
                 SimTask::AdvanceMove(name.clone()),
             );
         }
+
         self.repair_moves(host);
         self.tick(host);
     }
@@ -155,6 +162,7 @@ impl Simulation {
             .volume_moves
             .get(name.as_str())?
             .clone();
+
         let to = self.at[&last.to];
         let target = self.machines[to].process.as_ref();
         let target = target.filter(|target| target.start == transfer.receiver)?;
@@ -164,16 +172,19 @@ impl Simulation {
         if self.net.now() > transfer.until || is_superseded || is_busy {
             return None;
         }
+
         let is_connected = self.reaches(host, to) && self.reaches(to, host);
         let known = target.definitions.volume_moves.get(name.as_str()).cloned();
         let known = known.filter(|_| is_connected && self.machines[to].paused.is_none());
         let numbers = [(name.to_string(), last.number)].into();
         let advance = volume_moves::advance(numbers, last.stage, last.to.to_string());
+
         if last.stage == Stage::Preparing {
             let is_prepared = known.is_some_and(|known| known.number == last.number);
             let continues = !is_prepared || self.edit(host, advance);
             return continues.then_some(transfer);
         }
+
         if transfer.read.is_none() && last.may_read(self.writers(host, name)) {
             transfer.read = self.volume(name)?.copies.get(&host).copied();
         }
@@ -181,11 +192,13 @@ impl Simulation {
         let Some(read) = transfer.read.filter(|_| may_write) else {
             return Some(transfer);
         };
+
         self.volume(name)?.copies.remove(&to);
         transfer.left = transfer.left.saturating_sub(POLL_INTERVAL);
         if !transfer.left.is_zero() {
             return Some(transfer);
         }
+
         self.volume(name)?.copies.insert(to, read);
         if self.edit(host, advance) {
             self.coverage.note("volume moved");

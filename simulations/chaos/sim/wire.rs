@@ -93,6 +93,7 @@ impl Simulation {
         let Some(process) = &self.machines[host].process else {
             return;
         };
+
         let envelope = StreamEnvelope {
             from: (process.id, process.start),
             to,
@@ -112,6 +113,7 @@ impl Simulation {
         };
         let until = envelope.until;
         let node = envelope.to;
+
         if self.goes_directly(host, to, inner) {
             self.net.send_stream(host, to, message);
         } else if let Some(relay) = self.relay(host, to, inner) {
@@ -138,6 +140,7 @@ impl Simulation {
         if self.machines[host].learned_addresses.get(&to) == Some(&target.address) {
             return true;
         }
+
         let is_advertised = |process: &Process| {
             let mut members = process.node.membership().members();
             let peer = members.find(|member| member.peer.node == target.id);
@@ -153,6 +156,7 @@ impl Simulation {
             // previously learned address.
             return !self.net.is_cut(host, to);
         }
+
         // Hops and RPCs also need the reverse path, because the response uses the same connection.
         let expects_response = matches!(message, Message::Hop(_) | Message::RpcRequest(..));
         self.reaches(host, to) && (!expects_response || self.reaches(to, host))
@@ -171,6 +175,7 @@ impl Simulation {
         if is_on_open_stream {
             return self.find_relay(host, to);
         }
+
         let traffic = if matches!(message, Message::Hop(_)) {
             TrafficClass::Request
         } else if matches!(message, Message::RpcRequest(..)) {
@@ -178,6 +183,7 @@ impl Simulation {
         } else {
             return None;
         };
+
         let node = self.machines[to].id;
         let now = self.net.now().since(self.process(host)?.began);
         for _ in 0..2 {
@@ -221,6 +227,7 @@ impl Simulation {
         let Some(process) = &self.machines[host].process else {
             return;
         };
+
         let connected_peers: Vec<Host> = process
             .connected_peers
             .keys()
@@ -247,6 +254,7 @@ impl Simulation {
         if bytes.len() > self.mtu {
             return self.coverage.note("datagram too long for the way");
         }
+
         if !self.reaches(host, other) {
             return;
         }
@@ -259,6 +267,7 @@ impl Simulation {
         let now = self.now(host);
         let sender = self.at[&from];
         self.learn_address(host, sender);
+
         let machine = &self.machines[host];
         if machine
             .process
@@ -270,6 +279,7 @@ impl Simulation {
             }
             return;
         }
+
         self.meet(host, from);
         if let Some(process) = self.process(host) {
             // Rejected packets are normal: they come from an earlier incarnation or a later
@@ -289,6 +299,7 @@ impl Simulation {
         else {
             return;
         };
+
         let start = theirs.start;
         let me = *theirs.node.membership().me();
         let now = self.now(host);
@@ -296,10 +307,12 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         let before = process.connected_peers.insert(from, start);
         if before == Some(start) {
             return;
         }
+
         process.node.set_rtt(from, latency);
         let peer = Peer {
             incarnation: 0,
@@ -324,6 +337,7 @@ impl Simulation {
             // and are unaffected.
             return;
         }
+
         process
             .node
             .handle_closed(node, DisconnectReason::Closed, now);
@@ -335,6 +349,7 @@ impl Simulation {
         let Some(process) = &self.machines[host].process else {
             return;
         };
+
         let connected_peers: Vec<NodeId> = process.connected_peers.keys().copied().collect();
         for node in connected_peers {
             let other = self.at[&node];
@@ -355,6 +370,7 @@ impl Simulation {
         if !envelope.is_relayed {
             self.learn_address(host, sender);
         }
+
         let machine = &self.machines[host];
         if machine
             .process
@@ -380,6 +396,7 @@ impl Simulation {
             }
             return;
         }
+
         let is_old = self.machines[sender]
             .process
             .as_ref()
@@ -394,9 +411,11 @@ impl Simulation {
             }
             return;
         }
+
         if !envelope.is_relayed {
             self.meet(host, from);
         }
+
         match message {
             Message::Frame(bytes) => {
                 if let Some(process) = self.process(host) {
@@ -428,6 +447,7 @@ impl Simulation {
             | Message::Stream(..)
             | Message::SimTask(..) => {}
         }
+
         self.tick(host);
     }
 
@@ -455,6 +475,7 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
+
         process.calls.insert(call, pending);
         let at = self.net.now().after(timeout);
         self.later(host, at, SimTask::Deadline(call));
@@ -472,6 +493,7 @@ impl Simulation {
                 };
                 let last = process.epochs.get(&from).copied().unwrap_or_default();
                 let before = (0 < epoch && epoch < last).then(|| process.status_of(from));
+
                 let response = process.node.handle_request(from, request, now)?;
                 process.epochs.insert(from, epoch.max(last));
                 if before.is_some_and(|before| before != process.status_of(from)) {
@@ -495,6 +517,7 @@ impl Simulation {
         let Some(pending) = process.calls.remove(&call) else {
             return;
         };
+
         match (pending, response) {
             (PendingCall::Node(number), response) => {
                 let response = match response {
@@ -518,6 +541,7 @@ impl Simulation {
                 self.work_schedule(host, &source, Input::Vote(id, is_granted));
             }
         }
+
         self.tick(host);
     }
 }

@@ -31,12 +31,14 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return false;
         };
+
         let before = process.acknowledged;
         for rows in edits {
             // Ignore errors: an edit is expected to fail if the writer is blocked on the disk or
             // the clock is implausible.
             _ = model::edit(&mut process.writer, rows, now);
         }
+
         self.run_writer(host);
         let process = self.process(host);
         process.is_some_and(|process| process.acknowledged > before)
@@ -48,6 +50,7 @@ impl Simulation {
         let mut has_worked = false;
         let machine = &self.machines[host];
         let disk_works = !machine.disk.rows.fails_writes && machine.hangs.is_none();
+
         while let Some(process) = self.process(host)
             && let Some(output) = process.writer.poll_output(now)
         {
@@ -81,6 +84,7 @@ impl Simulation {
         if self.tear(host, false) {
             return false;
         }
+
         match self.machines[host].disk.rows.commit(commit) {
             Err(reason) => self.fail("what is gone stays gone, and clocks run forward", reason),
             Ok(false) => self.coverage.note("the disk was full"),
@@ -99,10 +103,12 @@ impl Simulation {
         if edits > 1 {
             self.coverage.note("several edits were undone");
         }
+
         let machine = &self.machines[host];
         let Some(process) = &machine.process else {
             return;
         };
+
         let memory = process.writer.replica().registry();
         let disk = &machine.disk.rows.rows;
         if let Some(key) = keys

@@ -49,6 +49,7 @@ pub(super) fn no_false_failure_detection(history: &History, verdict: &mut CheckR
         {
             continue;
         }
+
         let faulted: BTreeSet<usize> = active_faults
             .iter()
             .flat_map(|fault| fault.nodes.iter().copied())
@@ -74,6 +75,7 @@ pub(super) fn membership_converges(history: &History, verdict: &mut CheckResult)
     let Some(last) = history.samples.last() else {
         return;
     };
+
     for node in 0..history.nodes.len() {
         let name = node_name(history, node);
         let all = history.nodes.len();

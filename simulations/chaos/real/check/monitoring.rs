@@ -19,12 +19,14 @@ pub fn outages(history: &History) -> Vec<(&str, u64)> {
         .probes
         .iter()
         .map(|probe| (&probe.component, probe.at_ms, probe.is_success));
+
     let mut excess_failures: BTreeMap<(&str, u64), i64> = BTreeMap::new();
     for (component, at_ms, is_success) in requests.chain(probes) {
         let bucket = (component.as_str(), at_ms - at_ms % BUCKET_MS);
         *excess_failures.entry(bucket).or_default() += if is_success { -1 } else { 1 };
     }
     excess_failures.retain(|_, excess| *excess > 0);
+
     excess_failures
         .into_keys()
         .collect::<Vec<_>>()
@@ -40,6 +42,7 @@ pub(super) fn outages_are_reported(history: &History, result: &mut CheckResult) 
         let deadline_ms = deadline_ms(history, from_ms);
         let mut sightings = history.problems.get(component).into_iter().flatten();
         let has_problem = sightings.any(|at_ms| (from_ms..=deadline_ms).contains(at_ms));
+
         // An alert that is still firing from an earlier problem is not sent again.
         let latest_by_kind: BTreeMap<&str, bool> = history
             .alerts
@@ -48,6 +51,7 @@ pub(super) fn outages_are_reported(history: &History, result: &mut CheckResult) 
             .map(|alert| (alert.kind.as_str(), alert.is_firing))
             .collect();
         let has_alert = latest_by_kind.into_values().any(|is_firing| is_firing);
+
         result.case(from_ms, has_problem && has_alert, || {
             let missing = if has_problem { "alert" } else { "problem" };
             format!(

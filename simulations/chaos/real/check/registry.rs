@@ -171,10 +171,12 @@ pub(super) fn is_superseded(history: &History, write: &Write, later: &Write) -> 
     } else {
         REORDER_WINDOW_MS
     };
+
     // Under clock skew the earlier write may win, even on nodes that only inherited the skewed
     // timestamp by overwriting a value.
     let is_skewed = |write: &&Write| is_clock_wrong(history, None, write.ended_ms);
     let skew_ms = [write, later].into_iter().filter(is_skewed).count() as u64 * CLOCK_SKEW_MAX_MS;
+
     is_good(&later.answer) && done_by(history, write) + slack + skew_ms < later.at_ms
 }
 
@@ -190,6 +192,7 @@ fn done_by(history: &History, write: &Write) -> u64 {
     if is_good(&write.answer) {
         return write.ended_ms;
     }
+
     let affects_node = |fault: &&Fault| fault.nodes.is_empty() || fault.nodes.contains(&write.node);
     let faults = history.faults.iter().filter(affects_node);
     let during =

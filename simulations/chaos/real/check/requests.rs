@@ -49,6 +49,7 @@ pub(super) fn graceful_stops_fail_no_requests(history: &History, verdict: &mut C
                 && !is_alone
                 && !fault.nodes.contains(&request.entrance)
         };
+
         if active_faults.peek().is_some() && active_faults.all(is_elsewhere) {
             verdict.case(request.due_ms, is_good(&request.answer), || {
                 format!(
@@ -69,6 +70,7 @@ pub(super) fn cut_links_fail_no_requests(history: &History, verdict: &mut CheckR
         let is_bypassed = |fault: &Fault| {
             fault.kind == "cut link" && fault.from_ms + RELAY_FALLBACK_MS < request.due_ms
         };
+
         if active_faults.peek().is_some() && active_faults.all(is_bypassed) {
             verdict.case(request.due_ms, is_good(&request.answer), || {
                 format!(
@@ -157,6 +159,7 @@ pub(super) fn replaced_versions_stop_serving(history: &History, verdict: &mut Ch
         let Some(by) = replaced.get(&(component_key(&request.component), version.as_str())) else {
             continue;
         };
+
         let since = by.map_or(u64::MAX, |write| {
             write.ended_ms.saturating_add(ROLLOUT_DEADLINE_MS)
         });

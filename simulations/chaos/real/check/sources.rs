@@ -59,6 +59,7 @@ pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut Check
         else {
             continue;
         };
+
         if is_fault_free(history, at_ms, at_ms + FIRING_DELAY_MAX_MS, REASSIGNMENT_MS)
             && !is_clock_wrong(history, None, at_ms)
         {
@@ -82,6 +83,7 @@ pub(super) fn no_message_is_lost(history: &History, verdict: &mut CheckResult) {
             .left
             .as_ref()
             .is_some_and(|left| *left != message.queue);
+
         verdict.case(
             message.sent_ms,
             first_good(message).is_some() || is_dead_lettered,
@@ -109,6 +111,7 @@ pub(super) fn no_duplicates_without_faults(history: &History, verdict: &mut Chec
             .map(|(at_ms, _)| *at_ms)
             .max()
             .unwrap_or(message.sent_ms);
+
         if is_fault_free(history, message.sent_ms, last, REDELIVERY_WINDOW_MS) {
             let good = message
                 .handled
@@ -134,6 +137,7 @@ pub(super) fn groups_keep_their_order(history: &History, verdict: &mut CheckResu
                 .insert(*place, message);
         }
     }
+
     for ((_, group), messages) in groups {
         let in_order: Vec<&Message> = messages.into_values().collect();
         for pair in in_order.windows(2) {
@@ -141,11 +145,13 @@ pub(super) fn groups_keep_their_order(history: &History, verdict: &mut CheckResu
             let Some(began) = after.handled.iter().map(|(at_ms, _)| *at_ms).min() else {
                 continue;
             };
+
             let is_dead_lettered = before
                 .left
                 .as_ref()
                 .is_some_and(|left| *left != before.queue);
             let done = first_good(before);
+
             verdict.case(
                 began,
                 is_dead_lettered || done.is_some_and(|done| done <= began),

@@ -57,6 +57,7 @@ pub fn rows(history: &History) -> Vec<FaultImpact> {
         .faults
         .iter()
         .for_each(|fault| kinds.entry(&fault.kind).or_default().push(fault));
+
     let mut rows: Vec<FaultImpact> = kinds
         .into_iter()
         .map(|(kind, faults)| row(history, kind, &faults))
@@ -76,6 +77,7 @@ fn row(history: &History, kind: &str, faults: &[&Fault]) -> FaultImpact {
         .copied()
         .filter(|request| !is_good(&request.answer))
         .collect();
+
     let impact_median = |fault: &&Fault| {
         let last = failed
             .iter()
@@ -85,6 +87,7 @@ fn row(history: &History, kind: &str, faults: &[&Fault]) -> FaultImpact {
         last.map_or(0, |last| last - fault.from_ms)
     };
     let mut impact_median: Vec<u64> = faults.iter().map(impact_median).collect();
+
     FaultImpact {
         kind: kind.to_owned(),
         times: faults.len(),

@@ -52,6 +52,7 @@ impl Scenario {
             .stored
             .iter_mut()
             .for_each(|message| message.position = 0);
+
         let name = queue.names()[0];
         let sqs = serde_json::json!({"queue": name, "batch": self.batch});
         let doc = serde_json::json!({"component": "api", "sqs": sqs});
@@ -60,6 +61,7 @@ impl Scenario {
             unreachable!()
         };
         let mut poller = poller::Poller::new(settings, 0, 1, now, rng.child("poller"));
+
         let mut receives = Vec::new();
         let mut deleted_at = Vec::new();
         let mut running: Vec<(Mono, u64, Outcome)> = Vec::new();
@@ -67,6 +69,7 @@ impl Scenario {
             assert!(now.since(Mono(0)) < self.outage + Duration::from_secs(600));
             now = now.after(STEP);
             poller.handle_tick(now);
+
             for (call, max) in std::mem::take(&mut receives) {
                 let messages = queue.receive(now, 0, max, &mut rng);
                 poller.handle_received(now, name, call, Ok(messages));
@@ -74,6 +77,7 @@ impl Scenario {
             for (_, delivery, outcome) in running.extract_if(.., |(ends, ..)| *ends <= now) {
                 poller.handle_delivery_outcome(now, name, delivery, &outcome, None);
             }
+
             while let Some(output) = poller.poll_output(now) {
                 match output {
                     Output::List => {
@@ -120,6 +124,7 @@ impl Scenario {
                 }
             }
         }
+
         Report {
             handled: deleted_at.len(),
             first: deleted_at.first().copied().unwrap_or(Duration::MAX),
