@@ -34,12 +34,12 @@ fn ownership_overlaps_and_gaps_are_bounded_by_view_staleness() {
     for fault in FAULTS {
         assert!(
             all.faults.contains_key(&fault),
-            "no world ever saw {fault:?}"
+            "no scenario injected {fault:?}"
         );
     }
     assert!(
         !all.overlaps.is_empty() && !all.gaps.is_empty(),
-        "nothing was ever held twice, or by nobody"
+        "the scenarios must produce both overlaps and gaps"
     );
 
     println!(
@@ -70,7 +70,7 @@ fn the_cost_of_a_handover_is_measured_for_each_fault() {
         let all = seed_runner::run_seeds(count() / 4, run, HandoverStats::add).hold();
 
         let count = all.faults.values().sum::<u64>();
-        assert!(count > 0, "{fault:?} never struck");
+        assert!(count > 0, "{fault:?} was never injected");
         let overlap = median_and_max(all.overlaps);
         let gap = median_and_max(all.gaps);
         println!(

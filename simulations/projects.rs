@@ -479,7 +479,7 @@ fn simulate_replication(rng: &mut Rng) -> Result<(), Violation> {
         let pick = |rng: &mut Rng, all: &BTreeSet<NodeId>| {
             *all.iter()
                 .nth(rng.below(all.len() as u64) as usize)
-                .expect("one")
+                .expect("a node")
         };
 
         let drained = pick(rng, &nodes);

@@ -59,7 +59,9 @@ pub fn run_seeds<T: PartialEq, S: Default + Send>(
             seen: S::default(),
         };
 
-        for seed in (first..seed_count).step_by(usize::try_from(step).expect("few threads")) {
+        for seed in (first..seed_count)
+            .step_by(usize::try_from(step).expect("a thread count that fits usize"))
+        {
             match run(seed) {
                 Ok((trace, seen)) => {
                     if (seed / step).is_multiple_of(DETERMINISM_CHECK_EVERY)
@@ -87,7 +89,7 @@ pub fn run_seeds<T: PartialEq, S: Default + Send>(
             seen: S::default(),
         };
         for part in parts {
-            let part = part.join().expect("a world does not panic");
+            let part = part.join().expect("no scenario panics");
             all.failed.extend(part.failed);
             add(&mut all.seen, &part.seen);
         }

@@ -132,7 +132,7 @@ impl Simulation {
 
     /// Fingerprint and state of all instances.
     fn instances(&self) -> Vec<(String, InstanceState)> {
-        let activation = self.node.get(&self.name).expect("it is known");
+        let activation = self.node.get(&self.name).expect("a defined component");
         activation
             .instances()
             .map(|shown| (shown.fingerprint, shown.state))

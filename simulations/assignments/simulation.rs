@@ -121,7 +121,7 @@ fn node(id: u64, presence: NodeLiveness, mode: NodeMode) -> Node {
         presence,
         mode,
         capacity: 1 << 30,
-        weight: NonZeroU32::new(1024).expect("some"),
+        weight: NonZeroU32::new(1024).expect("not zero"),
         labels: BTreeMap::new(),
         keeps_bound: false,
         lacks_disk: false,
@@ -602,7 +602,8 @@ impl Simulation {
                     .insert((source.clone(), partition));
 
                 if partition == 0 && self.rng.below(3) == 0 {
-                    let partition_count = u32::try_from(1 + self.rng.below(5)).expect("few");
+                    let partition_count =
+                        u32::try_from(1 + self.rng.below(5)).expect("a count that fits u32");
                     self.up
                         .get_mut(&id)
                         .expect("a node")

@@ -174,7 +174,7 @@ impl SeedSearch {
 
                         results
                             .lock()
-                            .expect("no world panics with it")
+                            .expect("not poisoned")
                             .add(seed, result)
                             .print_progress();
 
@@ -187,7 +187,7 @@ impl SeedSearch {
         });
 
         self.report(
-            results.into_inner().expect("no world panics with it"),
+            results.into_inner().expect("not poisoned"),
             started_at.elapsed(),
         )
     }

@@ -151,7 +151,7 @@ fn minimizing_keeps_only_the_failing_steps() {
     let script = (0..)
         .map(|seed| Script::draw(seed, (7, 7)))
         .find(|script| notes(script) > 2)
-        .expect("some world");
+        .expect("a scenario with more than two notes");
     assert!(script.steps.len() > 20);
     let small = minimize::minimize(script, &|script| notes(script) >= 2);
     assert_eq!(
@@ -171,7 +171,7 @@ fn a_mutant_is_active_on_one_thread_only() {
         scope
             .spawn(|| assert!(!is(Mutant::ShownEarly)))
             .join()
-            .expect("it holds there")
+            .expect("the mutant is inactive on other threads")
     });
     activate(None);
     assert!(!is(Mutant::ShownEarly));

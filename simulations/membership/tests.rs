@@ -254,7 +254,7 @@ fn a_restarted_node_is_seen_with_its_new_start_by_all_members() {
 }
 
 #[test]
-fn a_partition_heals_by_itself_and_nobody_stays_down() {
+fn a_partition_heals_by_itself_and_no_member_stays_down() {
     for hosts in [2, 3, 5, 20] {
         for is_one_way in [false, true] {
             check(2, |seed| {
@@ -430,7 +430,7 @@ fn a_suspicion_is_resolved_even_if_the_member_that_raised_it_dies() {
                 .map(|(_, by, _)| *by)
         };
         assert!(sim.wait(SECOND * 3, |sim| accuser(sim).is_some()));
-        let lost = BTreeSet::from([accuser(&sim).expect("somebody"), 3, 5]);
+        let lost = BTreeSet::from([accuser(&sim).expect("an accuser"), 3, 5]);
         lost.iter().for_each(|host| sim.lose_host(*host));
         assert!(
             sim.wait(SECOND * 6, |sim| sim.all_see(4, State::Down)),

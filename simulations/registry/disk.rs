@@ -71,7 +71,7 @@ impl Disk {
         if self.sync_state.is_empty() {
             SyncState::default()
         } else {
-            SyncState::decode(&self.sync_state).expect("our own note")
+            SyncState::decode(&self.sync_state).expect("a valid sync state")
         }
     }
 

@@ -44,7 +44,7 @@ fn removing_tombstones_by_age_alone_is_caught_by_the_same_seeds() {
         all.failed
             .iter()
             .any(|(_, reason)| reason.contains("came back")),
-        "the worlds are too kind: {:?}",
+        "no scenario resurrected a value: {:?}",
         all.seen
     );
 }

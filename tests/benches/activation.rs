@@ -154,7 +154,7 @@ fn events(measurements: &mut Measurements) {
     let instance: SocketAddr = address
         .as_str()
         .and_then(|text| text.parse().ok())
-        .expect("one");
+        .expect("a parsable value");
     // Derive the instance's secret as the node does.
     let key = std::fs::read(daemon.dir.join("supervisor.key")).expect("a key");
     let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key);

@@ -93,7 +93,7 @@ fn a_cluster_works_through_loss_delay_and_reorder() {
 #[test]
 fn a_node_that_stops_gracefully_is_shown_as_left_and_not_as_down() {
     let mut cluster = Cluster::start("leave", 3);
-    let mut last = cluster.nodes.pop().expect("three");
+    let mut last = cluster.nodes.pop().expect("a node");
     assert_eq!(last.terminate(), Some(0));
     cluster.until_all("the others see it leave", |node| {
         states(node).contains(&("n2".to_owned(), "left".to_owned()))
@@ -118,7 +118,9 @@ fn a_wiped_node_at_the_same_address_is_a_new_node_and_gets_everything() {
     });
     let nodes = cluster.nodes[0].get_json("/v1/nodes");
     let mut nodes = nodes["items"].as_array().into_iter().flatten();
-    let old = nodes.find(|node| node["state"] == "down").expect("one");
+    let old = nodes
+        .find(|node| node["state"] == "down")
+        .expect("a node that is down");
     let advice = format!("maelctl node rm {}", old["id"].as_str().expect("an id"));
     cluster.until("the unchanged constraint is explained", || {
         let (_, response) = cluster.nodes[0].api("PUT", "/v1/components/bound", &bound.to_string());

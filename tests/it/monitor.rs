@@ -275,7 +275,7 @@ fn history_counts_requests_once_reports_dead_nodes_and_survives_restart() {
     let mut messages =
         lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
     assert_eq!(
-        messages.next().expect("the whole")["components"]["api"]["revision"],
+        messages.next().expect("the initial snapshot")["components"]["api"]["revision"],
         1
     );
     let stopped = cluster.nodes.remove(1);
@@ -288,7 +288,7 @@ fn history_counts_requests_once_reports_dead_nodes_and_survives_restart() {
     let _dead = cluster.kill_9(1);
     let down = messages
         .find(|patch| patch["problems"]["node/n1"].is_object())
-        .expect("the news");
+        .expect("a patch that reports the node");
     assert_eq!(down["problems"]["node/n1"]["title"], "Node n1 is down");
     assert_eq!(
         history(&cluster.nodes[0]),

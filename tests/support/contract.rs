@@ -386,7 +386,7 @@ pub async fn an_instance_that_fails_at_once_reports_its_exit_code_and_last_lines
         lines.iter().any(|line| line == "testapp starts"),
         "{lines:?}"
     );
-    node.stop(&spec.id).await.expect("cleared away");
+    node.stop(&spec.id).await.expect("the instance stops");
     node.nothing_remains_soon(&spec.id).await;
 }
 

@@ -39,7 +39,7 @@ impl SuccessorProcess {
             });
             pid.is_some()
         });
-        Self(pid.expect("known"))
+        Self(pid.expect("a PID"))
     }
 
     pub fn lives(&self) -> bool {

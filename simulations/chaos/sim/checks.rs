@@ -271,7 +271,7 @@ impl Simulation {
 
     /// Heals all faults, waits for convergence and runs the final checks.
     fn heal_and_converge(&mut self) {
-        self.calm();
+        self.heal_all_faults();
 
         let mut end = self.net.now().after(CONVERGENCE_TIMEOUT);
         let mut reason;
@@ -360,7 +360,7 @@ impl Simulation {
         }
     }
 
-    fn calm(&mut self) {
+    fn heal_all_faults(&mut self) {
         self.is_fault_free = true;
         self.healed_at = self.net.now();
         self.heal();
@@ -782,7 +782,8 @@ impl Simulation {
 
         // Select cold components for which one instance has enough permits for all probes.
         let slots = |name: &maelstrom_base::id::ComponentName| {
-            self.shape(name).map_or(0, |profile| profile.slots as usize)
+            self.profile(name)
+                .map_or(0, |profile| profile.slots as usize)
         };
         let names: Vec<_> = self.machines[0]
             .process
@@ -814,7 +815,7 @@ impl Simulation {
                 .collect();
             for name in names {
                 if self
-                    .shape(&name)
+                    .profile(&name)
                     .is_some_and(|profile| profile.kind == Kind::Worker)
                 {
                     continue;

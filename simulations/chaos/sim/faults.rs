@@ -438,7 +438,7 @@ impl Simulation {
 
     /// Cuts the host's power if the script planned a power failure at this stage of a disk write
     /// (before or after the data is written). Returns whether it did.
-    pub fn tear(&mut self, host: Host, is_written: bool) -> bool {
+    pub fn fail_power_if_planned(&mut self, host: Host, is_written: bool) -> bool {
         let Some((_, back_ms)) = self.machines[host]
             .planned_power_failure
             .take_if(|(after, _)| *after == is_written)

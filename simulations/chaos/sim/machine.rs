@@ -82,7 +82,7 @@ pub struct Instance {
 const IDLE_THAWS_MAX: u32 = 8;
 
 impl Simulation {
-    pub fn shape(&self, name: &ComponentName) -> Option<&ComponentProfile> {
+    pub fn profile(&self, name: &ComponentName) -> Option<&ComponentProfile> {
         let index: usize = name.as_str().strip_prefix("c-")?.parse().ok()?;
         self.script.mix.components.get(index)
     }
@@ -179,7 +179,7 @@ impl Simulation {
         });
     }
 
-    pub fn started(&mut self, host: Host, instance: Instance) {
+    pub fn record_start(&mut self, host: Host, instance: Instance) {
         self.count_cold(host, &instance.component);
         let name = &instance.component;
         self.check_start(host, &instance.id);
@@ -253,7 +253,7 @@ impl Simulation {
     }
 
     /// Called when the runtime is told to stop an instance.
-    pub fn stops(&mut self, host: Host, name: &ComponentName, id: &InstanceId) {
+    pub fn check_stop(&mut self, host: Host, name: &ComponentName, id: &InstanceId) {
         let machine = &self.machines[host];
         let is_used = self.is_in_use(host, id);
 
@@ -323,7 +323,7 @@ impl Simulation {
     }
 
     /// Kills a strict singleton whose lease has expired, as the fencing watchdog does.
-    pub fn guard(&mut self, host: Host, name: &ComponentName) {
+    pub fn fence_singleton(&mut self, host: Host, name: &ComponentName) {
         let now = self.net.now();
         if self.machines[host]
             .permits

@@ -74,7 +74,7 @@ impl Simulation {
     /// `event` is what its node logs about it.
     pub fn check_replaced(&mut self, host: Host, id: &InstanceId, event: &str) {
         let name = id.component();
-        let starts_first = self.shape(&name).is_some_and(|it| {
+        let starts_first = self.profile(&name).is_some_and(|it| {
             let is_bound = it.home.is_some() || it.direct || it.sleep_tier.is_some();
             it.kind == Kind::Service && it.min > 0 && !it.strict && !is_bound
         });

@@ -143,7 +143,7 @@ impl Simulation {
     /// Checks that the direct services and the members that sleep run on one host, once the cluster has settled.
     pub fn check_project(&self) -> Result<(), String> {
         let is_direct = |name| {
-            self.shape(name)
+            self.profile(name)
                 .is_some_and(|profile| profile.direct || profile.sleep_tier.is_some())
         };
 

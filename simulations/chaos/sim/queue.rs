@@ -474,7 +474,7 @@ impl Simulation {
         }
     }
 
-    pub fn receives(
+    pub fn receive_messages(
         &mut self,
         host: Host,
         source: &SourceName,
@@ -537,7 +537,13 @@ impl Simulation {
         self.run_poller(host, source);
     }
 
-    pub fn called(&mut self, host: Host, source: &SourceName, call: u64, results: &[EntryResult]) {
+    pub fn handle_queue_response(
+        &mut self,
+        host: Host,
+        source: &SourceName,
+        call: u64,
+        results: &[EntryResult],
+    ) {
         let now = self.net.now();
         if let Some(poller) = self.poller(host, source) {
             let (name, call) = poller.split(call);
@@ -564,7 +570,7 @@ impl Simulation {
         self.run_poller(host, source);
     }
 
-    pub fn polls(&mut self, host: Host, source: &SourceName) {
+    pub fn tick_poller(&mut self, host: Host, source: &SourceName) {
         let now = self.net.now();
         if let Some(poller) = self.poller(host, source)
             && poller.wakes_at.take_if(|at| *at <= now).is_some()

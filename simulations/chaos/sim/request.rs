@@ -255,7 +255,7 @@ impl Simulation {
         }
 
         if let Some(permit) = self.claim(host, &request) {
-            self.returned(&mut request);
+            self.end_redirect(&mut request);
             self.begin(host, permit, request);
             return self.tick(host);
         }
@@ -292,7 +292,7 @@ impl Simulation {
                 must_not_forward,
                 waits_for_memory,
             } => {
-                self.returned(&mut request);
+                self.end_redirect(&mut request);
                 self.wait(host, request, must_not_forward, waits_for_memory);
             }
             DispatchAction::Backoff => {
@@ -315,7 +315,7 @@ impl Simulation {
     /// Keeps a request at its ingress node while a volume of its project is moved or restored.
     fn hold(&mut self, host: Host, mut request: Request) {
         self.coverage.note("held for a move");
-        self.returned(&mut request);
+        self.end_redirect(&mut request);
 
         let at = self.net.now().after(HOLD_INTERVAL);
         if request.deadline <= at {
@@ -351,7 +351,7 @@ impl Simulation {
 
         self.count += 1;
         request.hop = self.count;
-        self.returned(&mut request);
+        self.end_redirect(&mut request);
 
         let now = self.now(host).mono;
         if let Some(process) = self.process(host) {
@@ -435,7 +435,7 @@ impl Simulation {
 
     /// Sends the body of a forwarded request once the receiving peer reports that it holds a
     /// permit.
-    pub fn go(&mut self, host: Host, from: NodeId, id: u64, flight: u64) {
+    pub fn send_body(&mut self, host: Host, from: NodeId, id: u64, flight: u64) {
         let Some(process) = self.process(host) else {
             return;
         };
@@ -545,7 +545,7 @@ impl Simulation {
     }
 
     /// Completes the request on its instance.
-    pub fn ends(&mut self, host: Host, id: u64) {
+    pub fn complete_request(&mut self, host: Host, id: u64) {
         let now = self.net.now();
         let Some(flight) = self.machines[host].flights.get(&id) else {
             return;
@@ -637,7 +637,7 @@ impl Simulation {
     }
 
     /// Handles a forwarded request's outcome or rejection on the ingress node.
-    pub fn done(
+    pub fn handle_hop_result(
         &mut self,
         host: Host,
         from: NodeId,
@@ -703,7 +703,7 @@ impl Simulation {
     }
 
     /// Retries or fails all requests forwarded to a disconnected node.
-    pub fn lost(&mut self, host: Host, node: NodeId) {
+    pub fn handle_peer_lost(&mut self, host: Host, node: NodeId) {
         let Some(process) = self.process(host) else {
             return;
         };
@@ -810,7 +810,7 @@ impl Simulation {
     }
 
     pub fn grant(&mut self, host: Host, ticket: u64, endpoint: Arc<Endpoint>) {
-        if let Some(request) = self.answered_once(host, ticket) {
+        if let Some(request) = self.take_waiter(host, ticket) {
             if request.may_wait && endpoint.served() == 0 {
                 self.coverage.note("call woke its callee");
             }
@@ -839,7 +839,7 @@ impl Simulation {
     }
 
     pub fn reject(&mut self, host: Host, ticket: u64, failure: Failure) {
-        if let Some(request) = self.answered_once(host, ticket) {
+        if let Some(request) = self.take_waiter(host, ticket) {
             self.check_rejection(host, &request, &failure);
             if matches!(failure, Failure::NoRoom { .. }) {
                 self.coverage.note("no room");
@@ -852,7 +852,7 @@ impl Simulation {
 
     /// Redirects a queued request to other nodes.
     pub fn redirect(&mut self, host: Host, ticket: u64) {
-        let Some(mut request) = self.answered_once(host, ticket) else {
+        let Some(mut request) = self.take_waiter(host, ticket) else {
             return;
         };
 
@@ -874,7 +874,7 @@ impl Simulation {
         self.later(host, now.after(RETRY_DELAY), ended);
     }
 
-    fn answered_once(&mut self, host: Host, ticket: u64) -> Option<Request> {
+    fn take_waiter(&mut self, host: Host, ticket: u64) -> Option<Request> {
         let request = self.machines[host].waiting.remove(&ticket);
         match &request {
             Some(request) => self.check_wait_deadline(host, request),
@@ -921,7 +921,7 @@ impl Simulation {
     }
 
     /// Notifies the redirecting node that forwarding has finished.
-    fn returned(&mut self, request: &mut Request) {
+    fn end_redirect(&mut self, request: &mut Request) {
         let (host, start) = request.ingress;
         if std::mem::take(&mut request.is_redirected)
             && self
@@ -937,7 +937,7 @@ impl Simulation {
     /// Reports the result to the sender of the request.
     fn finish(&mut self, mut request: Request, end: RequestOutcome) {
         self.note(request.ingress.0, || format!("{}: {end:?}", request.id));
-        self.returned(&mut request);
+        self.end_redirect(&mut request);
 
         let (host, start) = request.ingress;
         if self

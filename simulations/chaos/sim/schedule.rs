@@ -57,7 +57,7 @@ impl Simulation {
             return;
         };
 
-        let policy = SchedulePolicy::new(name, cron).expect("rules");
+        let policy = SchedulePolicy::new(name, cron).expect("a valid schedule");
         let me = NodeIncarnation {
             node: process.id,
             incarnation: process.start,

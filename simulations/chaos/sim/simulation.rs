@@ -483,7 +483,9 @@ impl Simulation {
                     self.tick(host);
                 }
             }
-            Message::Stream(envelope, message) => self.streamed(host, envelope, *message),
+            Message::Stream(envelope, message) => {
+                self.handle_stream_message(host, envelope, *message)
+            }
             // These messages only arrive on streams.
             Message::Hello
             | Message::Frame(_)
@@ -516,7 +518,7 @@ impl Simulation {
                 }
             }
             SimTask::InstanceExit(id, is_success) => self.instance_exits(host, &id, is_success),
-            SimTask::Fence(name) => self.guard(host, &name),
+            SimTask::Fence(name) => self.fence_singleton(host, &name),
             SimTask::Boot => self.boot(host),
             SimTask::DiskCheck => {
                 let is_over = |(_, until): &mut (Mono, Mono)| *until <= now.mono;
@@ -529,7 +531,7 @@ impl Simulation {
                 self.report_disk_health(host);
                 self.tick(host);
             }
-            SimTask::RequestDone(id) => self.ends(host, id),
+            SimTask::RequestDone(id) => self.complete_request(host, id),
             SimTask::BrowserRequest(browser) => self.browse(browser),
             // Drop tasks that were scheduled by a daemon process that has since exited.
             _ if !is_present => {}
@@ -555,9 +557,9 @@ impl Simulation {
             SimTask::AwaitJob(source, run, until, end) => {
                 self.await_job(host, &source, &run, until, end);
             }
-            SimTask::PollerTick(source) => self.polls(host, &source),
+            SimTask::PollerTick(source) => self.tick_poller(host, &source),
             SimTask::QueueResponse(source, call, results) => {
-                self.called(host, &source, call, &results)
+                self.handle_queue_response(host, &source, call, &results)
             }
             SimTask::QueueReceive {
                 source,
@@ -566,7 +568,7 @@ impl Simulation {
                 until,
                 attempt,
             } => {
-                self.receives(host, &source, call, max, until, attempt);
+                self.receive_messages(host, &source, call, max, until, attempt);
             }
             SimTask::DrainCheck(by, back_ms) => self.finish_stop(host, by, back_ms),
             SimTask::ProcessExit(back_ms) => {
@@ -727,8 +729,8 @@ impl Simulation {
             && !self.machines[other].is_powered_off
         {
             let node = self.machines[other].id;
-            let is_present = self.process(host).is_some_and(|process| process.stops);
-            if !is_present {
+            let is_stopping = self.process(host).is_some_and(|process| process.stops);
+            if !is_stopping {
                 self.stream(host, node, Message::Hello);
             }
         }

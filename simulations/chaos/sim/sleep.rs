@@ -144,7 +144,7 @@ impl Simulation {
     }
 
     fn tier(&self, name: &ComponentName) -> Option<u8> {
-        self.shape(name)?.sleep_tier
+        self.profile(name)?.sleep_tier
     }
 
     // ---- script steps ----

@@ -85,7 +85,7 @@ impl Simulation {
             }
 
             if is_quiet {
-                return self.rest(host, now);
+                return self.schedule_wake(host, now);
             }
         }
 
@@ -96,7 +96,7 @@ impl Simulation {
     }
 
     /// Schedules the next wake-up.
-    fn rest(&mut self, host: Host, now: Now) {
+    fn schedule_wake(&mut self, host: Host, now: Now) {
         let Some(process) = self.process(host) else {
             return;
         };
@@ -143,7 +143,7 @@ impl Simulation {
                 let task = Message::SimTask(None, SimTask::Fence(name).into());
                 self.net.later(host, fence_at, task);
             }
-            Output::Source(assignment) => self.assigned(host, assignment, now),
+            Output::Source(assignment) => self.apply_assignment(host, assignment, now),
             Output::Planned => process.is_serving = true,
             Output::BootFence(fence) => {
                 self.note(host, || format!("boot fence: {fence:?}"));
@@ -181,7 +181,7 @@ impl Simulation {
 
                 process.connected_peers.remove(&peer.node);
                 process.epochs.remove(&peer.node);
-                self.lost(host, peer.node);
+                self.handle_peer_lost(host, peer.node);
                 if is_down {
                     self.check_down_event(host, peer);
                 }
@@ -201,7 +201,7 @@ impl Simulation {
         }
     }
 
-    fn assigned(&mut self, host: Host, assignment: Assignment, now: Now) {
+    fn apply_assignment(&mut self, host: Host, assignment: Assignment, now: Now) {
         match assignment {
             Assignment::Start(name, partition) => {
                 self.note(host, || format!("works partition {partition} of {name}"));
@@ -265,13 +265,13 @@ impl Simulation {
                     handled: 0,
                     busy_until: now,
                 };
-                self.started(host, instance);
+                self.record_start(host, instance);
 
                 let started = ms(self, 1, 50);
-                let slow = self.shape(name).filter(|_| !self.is_fault_free);
+                let slow = self.profile(name).filter(|_| !self.is_fault_free);
                 let delay = Duration::from_millis(slow.map_or(0, |profile| profile.start_ms));
                 let ready = ms(self, 50, 900).after(delay);
-                let bad = self.shape(name).map_or(0, |profile| profile.bad_starts);
+                let bad = self.profile(name).map_or(0, |profile| profile.bad_starts);
 
                 if defect == Some(StartupDefect::Hangs) {
                     self.hangs_at_start(host, id);
@@ -324,7 +324,7 @@ impl Simulation {
                 }
             }
             Effect::Stop(id, _) => {
-                self.stops(host, name, &id);
+                self.check_stop(host, name, &id);
                 // Some instances use the full grace period.
                 let slowest = [300, 300, 300, 2_000][self.rng.below(4) as usize];
                 let gone = ms(self, 1, slowest);

@@ -80,7 +80,7 @@ impl Simulation {
     }
 
     pub fn volume(&mut self, name: &ComponentName) -> Option<&mut Volume> {
-        let replicas = [(self.shape(name)?.home?, VolumeCopy::default())].into();
+        let replicas = [(self.profile(name)?.home?, VolumeCopy::default())].into();
         let volume = self.volumes.entry(name.clone());
         Some(volume.or_insert(Volume {
             writes: BTreeMap::new(),

@@ -280,7 +280,7 @@ impl Simulation {
             return;
         }
 
-        self.meet(host, from);
+        self.accept_connection(host, from);
         if let Some(process) = self.process(host) {
             // Rejected packets are normal: they come from an earlier incarnation or a later
             // release.
@@ -290,7 +290,7 @@ impl Simulation {
     }
 
     /// Establishes the connection on the first message from a process.
-    fn meet(&mut self, host: Host, from: NodeId) {
+    fn accept_connection(&mut self, host: Host, from: NodeId) {
         let other = self.at[&from];
         let Some(theirs) = self.machines[other]
             .process
@@ -321,7 +321,7 @@ impl Simulation {
         process.node.handle_connected(peer, now);
         if before.is_some() {
             // The peer restarted, so everything pending with its old process is lost.
-            self.lost(host, from);
+            self.handle_peer_lost(host, from);
         }
         self.stream(host, from, Message::Hello);
     }
@@ -341,7 +341,7 @@ impl Simulation {
         process
             .node
             .handle_closed(node, DisconnectReason::Closed, now);
-        self.lost(host, node);
+        self.handle_peer_lost(host, node);
     }
 
     /// Times out connections that are cut in either direction.
@@ -363,7 +363,12 @@ impl Simulation {
         }
     }
 
-    pub fn streamed(&mut self, host: Host, envelope: StreamEnvelope, message: Message) {
+    pub fn handle_stream_message(
+        &mut self,
+        host: Host,
+        envelope: StreamEnvelope,
+        message: Message,
+    ) {
         let now = self.now(host);
         let from = envelope.from.0;
         let sender = self.at[&envelope.from.0];
@@ -378,7 +383,7 @@ impl Simulation {
             .is_none_or(|process| process.id != envelope.to)
         {
             if envelope.is_relayed {
-                self.lost(sender, envelope.to);
+                self.handle_peer_lost(sender, envelope.to);
             } else if !machine.is_powered_off
                 && self.machines[sender]
                     .process
@@ -413,7 +418,7 @@ impl Simulation {
         }
 
         if !envelope.is_relayed {
-            self.meet(host, from);
+            self.accept_connection(host, from);
         }
 
         match message {
@@ -436,11 +441,11 @@ impl Simulation {
                 }
                 self.hop(host, *request);
             }
-            Message::Continue(id, flight) => self.go(host, from, id, flight),
+            Message::Continue(id, flight) => self.send_body(host, from, id, flight),
             Message::Body(id) => self.run(host, id),
             Message::Reset(id) => self.no_body(host, id),
-            Message::HopResult(id, end, load) => self.done(host, from, id, end, load),
-            // `meet` already handled the hello. The other variants never arrive on a stream.
+            Message::HopResult(id, end, load) => self.handle_hop_result(host, from, id, end, load),
+            // `accept_connection` already handled the hello. The other variants never arrive on a stream.
             Message::Hello
             | Message::Datagram(..)
             | Message::Refused(_)

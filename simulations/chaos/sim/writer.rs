@@ -81,7 +81,7 @@ impl Simulation {
             self.coverage.note("the disk hung");
             return false;
         }
-        if self.tear(host, false) {
+        if self.fail_power_if_planned(host, false) {
             return false;
         }
 
@@ -92,7 +92,7 @@ impl Simulation {
                 if let Err(reason) = self.model.commit(commit) {
                     self.fail("no moment is given out twice", reason);
                 }
-                self.tear(host, true);
+                self.fail_power_if_planned(host, true);
                 return true;
             }
         }

@@ -56,7 +56,7 @@ fn requests_to_one_node_are_served_by_instances_on_all_nodes() {
     cluster.until("each node has two", || spread(&cluster, "api") == [2, 2, 2]);
     asked
         .into_iter()
-        .for_each(|asked| assert_eq!(asked.join().expect("asked"), 200));
+        .for_each(|asked| assert_eq!(asked.join().expect("the client does not panic"), 200));
     cluster.until("all are gone", || spread(&cluster, "api") == [0, 0, 0]);
 }
 
@@ -75,7 +75,7 @@ fn a_request_that_waits_at_a_busy_node_is_served_by_the_first_node_with_a_free_i
         .collect();
     asked
         .into_iter()
-        .for_each(|asked| assert_eq!(asked.join().expect("asked"), 200));
+        .for_each(|asked| assert_eq!(asked.join().expect("the client does not panic"), 200));
     let served = |node: &Daemon| -> u64 {
         let own = node.own_instances().into_iter();
         own.map(|item| item["served"].as_u64().unwrap_or(0)).sum()
@@ -182,8 +182,8 @@ fn request_waits_for_memory_and_timeout_states_the_reason() {
         "{status} {text}"
     );
     busy.into_iter()
-        .for_each(|asked| assert_eq!(asked.join().expect("asked"), 200));
-    assert_eq!(patient.join().expect("asked"), 200);
+        .for_each(|asked| assert_eq!(asked.join().expect("the client does not panic"), 200));
+    assert_eq!(patient.join().expect("the client does not panic"), 200);
 }
 
 #[test]
@@ -273,7 +273,10 @@ fn the_first_request_to_a_restarted_node_reaches_a_component_that_only_another_n
             std::iter::repeat_with(ask).find(|(status, _)| *status != 0)
         });
         cluster.start_again(2, gone);
-        let (status, text) = asked.join().expect("asked").expect("an answer");
+        let (status, text) = asked
+            .join()
+            .expect("the client does not panic")
+            .expect("an answer");
         assert_eq!(status, 200, "{text}\n{}", cluster.logs());
         let log = cluster.nodes[2].log();
         assert!(

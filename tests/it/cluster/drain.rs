@@ -193,7 +193,7 @@ fn drain_says_why_it_is_refused_and_what_it_waits_for() {
         );
         assert!(text.contains("component data can only run on n0"), "{text}");
         assert_eq!(maelctl(node, &["node", "uncordon", "n0", "n1"]).0, 0);
-        assert_eq!(open.join().expect("asked"), 200);
+        assert_eq!(open.join().expect("the client does not panic"), 200);
     });
 }
 

@@ -28,7 +28,7 @@ fn only_the_owner_can_read_the_registry_file_even_in_a_directory_that_all_can_re
     let dir = tempfile::tempdir().expect("a folder");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("our folder");
     drop(open(dir.path()));
-    let file = fs::metadata(dir.path().join("registry.redb")).expect("it is there");
+    let file = fs::metadata(dir.path().join("registry.redb")).expect("it exists");
     assert_eq!(file.permissions().mode() & 0o777, 0o600);
 }
 
@@ -404,7 +404,7 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
         .rev()
         .for_each(|written| registry.undo(written));
     let root = registry.root();
-    fs::remove_file(&ballast).expect("room");
+    fs::remove_file(&ballast).expect("the ballast is removed");
     put(&mut store, &mut registry, "with-room", &[2; 8000]).expect("there is room");
     kept.insert("with-room".to_owned());
     assert_ne!(registry.root(), root);
@@ -448,7 +448,7 @@ fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
     let second = start(6_000);
     assert_eq!((first.epoch, second.epoch), (5_000, 6_000));
     assert!(names(&second).len() >= 20 && second.registers == first.registers);
-    fs::remove_file(ballast).expect("room");
+    fs::remove_file(ballast).expect("the ballast is removed");
     let third = start(7_000);
     assert_eq!((third.epoch, third.is_durable), (7_000, true));
     assert_eq!(start(0).epoch, 7_001, "the clock was set back");
@@ -532,7 +532,7 @@ fn row_of(change: &redb::WriteTransaction, name: &str) -> (Vec<u8>, Vec<u8>) {
     let mut all = rows.iter().expect("rows").map(|row| row.expect("a row"));
     let row = all
         .find(|(place, _)| place.value().ends_with(name.as_bytes()))
-        .expect("it is there");
+        .expect("it exists");
     (row.0.value().to_vec(), row.1.value().to_vec())
 }
 

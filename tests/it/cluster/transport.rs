@@ -163,7 +163,7 @@ fn start(plan: NodeSpec) -> Node {
         .collect();
     let trust = trust
         .and_then(|trust| trust.with_earlier(&[], &ended))
-        .expect("trust");
+        .expect("a TLS identity");
     let hello = Hello {
         node: NodeId(plan.claimed_id),
         name: format!("node-{}", plan.claimed_id).parse().expect("a name"),
@@ -635,7 +635,7 @@ async fn the_longest_message_arrives_whole_and_a_longer_one_is_refused() {
     let one = node(1);
     let mut two = node(2);
     let long: Bytes = (0..MESSAGE_MAX)
-        .map(|at| u8::try_from(at % 251).expect("small"))
+        .map(|at| u8::try_from(at % 251).expect("a byte"))
         .collect::<Vec<_>>()
         .into();
     one.transport

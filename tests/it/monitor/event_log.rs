@@ -134,7 +134,7 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
     let dead = locations[0].0;
     let survivor = (0..3)
         .find(|at| locations.iter().all(|(home, _)| home != at))
-        .expect("one");
+        .expect("a surviving node");
     let dead_name = format!("n{dead}");
     let survivor_name = format!("n{survivor}");
     let data = cluster.kill_9(dead);

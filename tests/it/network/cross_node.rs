@@ -50,7 +50,7 @@ fn elsewhere(cluster: &Cluster, wakes: impl Fn()) -> SocketAddr {
         .iter()
         .enumerate()
         .find(|(index, _)| !places.contains(index))
-        .expect("one without")
+        .expect("a node without an instance")
         .1
         .http
 }
@@ -183,7 +183,9 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
         let message = Bytes::from_static(b"\0\0\0\0\x05hello");
 
         let (into, from) = mpsc::channel(1);
-        into.send(Frame::data(message.clone())).await.expect("room");
+        into.send(Frame::data(message.clone()))
+            .await
+            .expect("the frame is sent");
         drop(into);
         let response = client
             .send_request(call("Unary", frames(from)))
@@ -207,7 +209,9 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
 
         // Wait for each echo before sending the next message.
         let (into, from) = mpsc::channel(1);
-        into.send(Frame::data(message.clone())).await.expect("room");
+        into.send(Frame::data(message.clone()))
+            .await
+            .expect("the frame is sent");
         let response = client
             .send_request(call("Stream", frames(from)))
             .await
@@ -224,7 +228,9 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
                 .expect("a message");
             assert_eq!(data, message, "round {round}");
             if round < 49 {
-                into.send(Frame::data(message.clone())).await.expect("room");
+                into.send(Frame::data(message.clone()))
+                    .await
+                    .expect("the frame is sent");
             }
         }
         drop(into);

@@ -45,7 +45,7 @@ fn concurrent_cold_requests_at_all_nodes_are_served_by_one_instance() {
         let asked: Vec<_> = (0..30).map(asked).collect();
         asked
             .into_iter()
-            .for_each(|asked| assert_eq!(asked.join().expect("asked"), 200));
+            .for_each(|asked| assert_eq!(asked.join().expect("the client does not panic"), 200));
     });
     assert_eq!(
         instances(&cluster).iter().sum::<usize>(),

@@ -153,7 +153,7 @@ fn requests_on_one_connection_are_routed_individually_and_identify_the_caller() 
     let mut instance = || {
         let request = b"GET / HTTP/1.1\r\nHost: api\r\nMaelstrom-Caller: admin\r\n\
                         X-Forwarded-For: 192.0.2.7\r\n\r\n";
-        stream.write_all(request).expect("room");
+        stream.write_all(request).expect("the write succeeds");
         let mut text = String::new();
         while !text.contains("maelstrom-caller: caller") {
             let mut part = [0; 4096];
@@ -243,7 +243,7 @@ fn upgrade_keeps_open_connections_and_refuses_no_new_one() {
     let mut asking = connect(db);
     ping(&external).expect("an answer");
     ping(&silent).expect("an answer");
-    asking.write_all(b"a slow ").expect("room");
+    asking.write_all(b"a slow ").expect("the write succeeds");
     node.until("the history counts the connections", || {
         let history = node.get_json("/v1/history?component=db");
         let mut points = history["points"].as_array().into_iter().flatten();
@@ -261,7 +261,7 @@ fn upgrade_keeps_open_connections_and_refuses_no_new_one() {
 
     assert_eq!(node.wait(), Some(0), "the old daemon exits");
     let mut response = [0; 16];
-    asking.write_all(b"question\n").expect("room");
+    asking.write_all(b"question\n").expect("the write succeeds");
     asking.read_exact(&mut response).expect("an answer");
     assert_eq!(&response, b"a slow question\n");
     for stream in [&silent, &external, &asking] {
@@ -357,14 +357,14 @@ fn request_that_reaches_a_reloading_node_last_can_still_make_calls() {
     let [db] = addresses(node, "web", ["db"]);
     let [web] = caller(node, ["web"], on("n0"));
     let echoes = |mut stream: &TcpStream, byte: u8| {
-        stream.write_all(&[byte]).expect("room");
+        stream.write_all(&[byte]).expect("the write succeeds");
         let mut received = BufReader::new(stream).bytes().map_while(Result::ok);
         received.any(|next| next == byte)
     };
     let begin_request = || {
         let mut stream = connect(web);
         let head = b"POST /echo HTTP/1.1\r\nHost: web\r\nContent-Length: 2\r\n\r\n";
-        stream.write_all(head).expect("room");
+        stream.write_all(head).expect("the write succeeds");
         assert!(echoes(&stream, b'<'), "{}", cluster.logs());
         stream
     };

@@ -298,7 +298,8 @@ impl PeerStreamOpener for QuicPeers {
 pub(crate) fn quic(node: u64) -> Transport {
     let clock = || Wall(1_800_000_000_000);
     let secret = Secret::from_bytes([7; 32]);
-    let trust = TlsIdentity::new(ClusterId(1), &secret, NodeId(node), clock()).expect("trust");
+    let trust =
+        TlsIdentity::new(ClusterId(1), &secret, NodeId(node), clock()).expect("a TLS identity");
     let listen = ([127, 0, 0, 1], 0).into();
     let hello = Hello {
         node: NodeId(node),
@@ -493,7 +494,10 @@ impl ProxyHarness {
         stream.set_nodelay(true).expect("an option");
         // Send the PROXY header byte by byte, because a network may split it anywhere.
         for byte in header {
-            stream.write_all(&[*byte]).await.expect("room");
+            stream
+                .write_all(&[*byte])
+                .await
+                .expect("the write succeeds");
         }
         let Some((_, client)) = &self.tls else {
             return Box::new(stream);

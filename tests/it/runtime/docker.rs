@@ -806,7 +806,7 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
     open.close();
     let lost = tokio::time::timeout(TEST_TIMEOUT, node.events.recv())
         .await
-        .expect("told")
+        .expect("an event before the timeout")
         .expect("open");
     assert!(
         matches!(&lost, RuntimeEvent::Disconnected(reason) if reason.contains("is the Docker daemon running?")),
@@ -831,7 +831,7 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
     while back == 0 || exit.is_none() {
         match tokio::time::timeout(TEST_TIMEOUT, node.events.recv())
             .await
-            .expect("told")
+            .expect("an event before the timeout")
             .expect("open")
         {
             RuntimeEvent::Reconnected => back += 1,

@@ -65,7 +65,7 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
     let index = ["n0", "n1", "n2"]
         .iter()
         .position(|name| Some(*name) == node.as_deref())
-        .expect("who fires");
+        .expect("the node that owns the schedule");
     let killed = cluster.kill_9(index);
     until_fired(&cluster, &often, times(&often) + 6);
     cluster.start_again(index, killed);
@@ -88,9 +88,9 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
     let often = fired(&often);
     let once = fired(&once);
     let times = planned(&often);
-    let first = *times.keys().next().expect("some");
-    let last = *times.keys().next_back().expect("some");
-    let step = u64::try_from(period.as_millis()).expect("short");
+    let first = *times.keys().next().expect("at least one run");
+    let last = *times.keys().next_back().expect("at least one run");
+    let step = u64::try_from(period.as_millis()).expect("a period that fits u64");
     let missing: Vec<u64> = (first..=last)
         .step_by(step as usize)
         .filter(|time| !times.contains_key(time))
@@ -127,7 +127,7 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
         .map(|delivery| delivery.header("idempotency-key"))
         .collect();
     assert_eq!(identities.len(), times.len());
-    let delivery = often.first().expect("some");
+    let delivery = often.first().expect("at least one run");
     assert_eq!(delivery.header("maelstrom-cron-source"), "often");
     assert_eq!(
         delivery.header("maelstrom-run-id"),
@@ -328,7 +328,7 @@ fn schedules_move_away_from_a_node_whose_disk_is_full() {
     let full = ["n0", "n1", "n2"]
         .iter()
         .position(|name| Some(*name) == holder().as_deref())
-        .expect("who fires");
+        .expect("the node that owns the schedule");
     // Query another node, because the one with the full disk no longer replicates the run history.
     let other = &cluster.nodes[(full + 1) % 3];
     let holder = || {
@@ -351,7 +351,7 @@ fn schedules_move_away_from_a_node_whose_disk_is_full() {
     });
     let before = times();
     cluster.until("it goes on", || times() >= before + 5);
-    std::fs::remove_file(ballast).expect("room");
+    std::fs::remove_file(ballast).expect("the ballast is removed");
     cluster.until("it writes again", || {
         cluster.nodes[full]
             .api("PUT", "/v1/components/again", &large)

@@ -139,7 +139,7 @@ async fn a_message_starts_its_component_is_described_in_headers_and_deleted_afte
         .data_type("String")
         .string_value("green")
         .build()
-        .expect("whole");
+        .expect("a complete attribute");
     let call = testbed
         .client
         .send_message()
@@ -235,7 +235,7 @@ async fn a_batch_has_lambdas_format_and_only_reported_failures_are_delivered_aga
     let last = started_at
         .iter()
         .rfind(|note| note.contains("poison"))
-        .expect("the last");
+        .expect("a delivery of the poison message");
     assert_eq!(last.matches("\"body\"").count(), 1, "alone at last");
     assert_eq!(queue::depth(&testbed.client, &dead).await, (1, 0));
 }
@@ -318,7 +318,7 @@ async fn a_group_is_handled_in_order_and_its_failures_delay_no_other_group() {
         records
             .iter()
             .position(|note| note.contains(text))
-            .expect("noted")
+            .expect("a matching record")
     };
     assert!(at("begin 1 b 3") < at("begin 3 a 2 poison"), "{records:?}");
 }

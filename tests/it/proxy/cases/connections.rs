@@ -63,7 +63,7 @@ async fn a_server_that_handles_connections_serially_serves_all_requests() {
     }
     tokio::time::timeout(STEP_TIMEOUT, tasks.join_all())
         .await
-        .expect("none waits for a connection that rests");
+        .expect("an idle connection causes no wait");
 }
 
 #[tokio::test]

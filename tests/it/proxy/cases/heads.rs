@@ -390,7 +390,7 @@ async fn a_stream_that_is_not_tcp_is_served_and_the_instance_learns_its_scheme()
     let source = harness.source.as_ref().expect("a listener");
     source.serve_stream(stream, ends);
     let request = b"GET /head HTTP/1.1\r\nHost: shop.example\r\nConnection: close\r\n\r\n";
-    client.write_all(request).await.expect("room");
+    client.write_all(request).await.expect("the write succeeds");
     let mut response = String::new();
     let read = tokio::time::timeout(STEP_TIMEOUT, client.read_to_string(&mut response));
     read.await.expect("it ends").expect("an answer");

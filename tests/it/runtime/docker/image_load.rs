@@ -17,9 +17,9 @@ impl Uploads {
     fn add(&self, content: &[u8]) -> Digest {
         let hash = digest(&SHA256, content);
         let name = Digest(hash.as_ref().try_into().expect("32 bytes"));
-        let mut blob = self.0.create(content.len() as u64).expect("room");
+        let mut blob = self.0.create(content.len() as u64).expect("a new blob");
         blob.write(content).expect("written");
-        self.0.keep(blob, name).expect("kept");
+        self.0.keep(blob, name).expect("the blob is stored");
         name
     }
 

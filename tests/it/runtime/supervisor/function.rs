@@ -206,7 +206,8 @@ fn a_function_that_cannot_start_ends_the_supervisor_with_its_reason() {
 #[test]
 fn function_is_frozen_between_events() {
     let stopped = |process: u32| {
-        let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("it lives");
+        let stat =
+            std::fs::read_to_string(format!("/proc/{process}/stat")).expect("the process exists");
         stat.contains(") T ").then_some(())
     };
     let frozen = function(json!({}));

@@ -252,7 +252,7 @@ fn manual_invocation_gets_full_output_or_the_error() {
 #[test]
 fn a_gigabyte_of_output_needs_no_memory_and_its_reader_may_go_away() {
     let temp_dir = tempfile::tempdir().expect("a directory");
-    let nowhere = File::create("/dev/null").expect("nowhere");
+    let nowhere = File::create("/dev/null").expect("/dev/null opens");
     let script = "head -c 1000000000 /dev/zero; grep VmHWM /proc/$PPID/status > memory";
     let command = ["sh", "-c", script];
     let mut loud = Supervisor::start_with_log(json!({"kind": "job"}), &command, temp_dir, nowhere);

@@ -62,7 +62,7 @@ async fn check(kind: Kind) {
             .queue_url(&jobs)
             .receipt_handle(handle)
             .visibility_timeout(0);
-        release.send().await.expect("given back");
+        release.send().await.expect("the message is released");
     }
     assert!(receive(&clients.polls, &jobs, 0).await.is_empty());
     assert_eq!(
@@ -297,7 +297,7 @@ async fn slow_response_is_complete_and_faults_can_be_partial() {
         .queue_url("http://x/1/q")
         .send()
         .await
-        .expect("slow, and whole");
+        .expect("a slow but complete response");
     assert_eq!(got.messages().len(), 2);
     assert!(started_at.elapsed() >= Duration::from_millis(50));
     proxy.heal();
