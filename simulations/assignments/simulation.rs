@@ -412,6 +412,68 @@ impl Simulation {
 
     /// Runs one tick of a node.
     fn step_node(&mut self, id: u64) {
+        self.update_peer_views(id);
+
+        let has_changed = !self
+            .membership_view(id)
+            .eq(self.up[&id].membership_view.iter().copied());
+        let membership_view: Option<Vec<_>> =
+            has_changed.then(|| self.membership_view(id).collect());
+        let mono = self.mono();
+        let now = self.now;
+        let received_claims = self
+            .has_new_claims
+            .remove(&id)
+            .then(|| self.received_claims[&id].clone());
+
+        let machine = self.up.get_mut(&id).expect("a node");
+        let done: Vec<_> = machine
+            .finishing
+            .iter()
+            .filter(|(_, at)| **at <= now)
+            .map(|(partition, _)| partition.clone())
+            .collect();
+        for (source, partition) in done {
+            machine.finishing.remove(&(source.clone(), partition));
+            machine.assignments.stopped(&source, partition, mono);
+        }
+
+        if let Some(membership_view) = membership_view {
+            machine.assignments.handle_nodes(
+                membership_view
+                    .iter()
+                    .map(|(id, is, mode)| (NodeId(*id), node(*id, *is, *mode)))
+                    .collect(),
+            );
+            machine.membership_view = membership_view;
+        }
+        if let Some(received_claims) = received_claims {
+            machine.assignments.handle_claims(&received_claims);
+        }
+
+        machine.assignments.settle(mono);
+        while let Some(output) = self
+            .up
+            .get_mut(&id)
+            .expect("a node")
+            .assignments
+            .poll_output()
+        {
+            self.apply_output(id, output);
+        }
+
+        let machine = &self.up[&id];
+        if machine.stopping && machine.is_leave_announced && machine.assignments.is_idle() {
+            let back = self.between(Duration::from_millis(100), Duration::from_secs(10));
+            self.left.insert(id);
+            self.die(id, back);
+        } else if machine.stopping {
+            self.up.get_mut(&id).expect("a node").is_leave_announced = true;
+        }
+    }
+
+    /// Advances a node's failure detection, and exchanges claims with the peers that are back.
+    fn update_peer_views(&mut self, id: u64) {
         let mut reconnected = Vec::new();
         for other in self.stale_views(id) {
             let is_reachable = self.reach(id, other);
@@ -474,63 +536,6 @@ impl Simulation {
                     self.send_claim(by, to, &source, claim);
                 }
             }
-        }
-
-        let has_changed = !self
-            .membership_view(id)
-            .eq(self.up[&id].membership_view.iter().copied());
-        let membership_view: Option<Vec<_>> =
-            has_changed.then(|| self.membership_view(id).collect());
-        let mono = self.mono();
-        let now = self.now;
-        let received_claims = self
-            .has_new_claims
-            .remove(&id)
-            .then(|| self.received_claims[&id].clone());
-
-        let machine = self.up.get_mut(&id).expect("a node");
-        let done: Vec<_> = machine
-            .finishing
-            .iter()
-            .filter(|(_, at)| **at <= now)
-            .map(|(partition, _)| partition.clone())
-            .collect();
-        for (source, partition) in done {
-            machine.finishing.remove(&(source.clone(), partition));
-            machine.assignments.stopped(&source, partition, mono);
-        }
-
-        if let Some(membership_view) = membership_view {
-            machine.assignments.handle_nodes(
-                membership_view
-                    .iter()
-                    .map(|(id, is, mode)| (NodeId(*id), node(*id, *is, *mode)))
-                    .collect(),
-            );
-            machine.membership_view = membership_view;
-        }
-        if let Some(received_claims) = received_claims {
-            machine.assignments.handle_claims(&received_claims);
-        }
-
-        machine.assignments.settle(mono);
-        while let Some(output) = self
-            .up
-            .get_mut(&id)
-            .expect("a node")
-            .assignments
-            .poll_output()
-        {
-            self.apply_output(id, output);
-        }
-
-        let machine = &self.up[&id];
-        if machine.stopping && machine.is_leave_announced && machine.assignments.is_idle() {
-            let back = self.between(Duration::from_millis(100), Duration::from_secs(10));
-            self.left.insert(id);
-            self.die(id, back);
-        } else if machine.stopping {
-            self.up.get_mut(&id).expect("a node").is_leave_announced = true;
         }
     }
 

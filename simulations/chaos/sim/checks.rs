@@ -399,7 +399,6 @@ impl Simulation {
         self.check_members()?;
 
         let mut root_hashes = BTreeSet::new();
-        let ids: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
         for (host, machine) in self.machines.iter().enumerate() {
             let Some(process) = &machine.process else {
                 return Err(format!("host {host} is not back"));
@@ -426,45 +425,7 @@ impl Simulation {
                 return Err(format!("host {host} does not know yet that it is active"));
             }
 
-            for id in ids.iter().filter(|id| **id != process.id) {
-                let Some(other) = &self.machines[self.at[id]].process else {
-                    continue;
-                };
-                let mut sent = other.status_of(*id);
-                let mut received = process.status_of(*id);
-
-                if self.has_schedules {
-                    // Exclude the first component from the comparison: it serves the event sources,
-                    // so its load changes constantly.
-                    let busy = component(0);
-                    for status in [&mut sent, &mut received] {
-                        status.loads.remove(&busy);
-                        status.desired.remove(&busy);
-                    }
-                }
-
-                for name in sent.loads.keys() {
-                    let [own, mut reported] = [other, process]
-                        .map(|observer| observer.node.view().status().counters(name, *id));
-                    if process.node.owner(name) != Some(process.id) {
-                        // Ignore the bake time counters on this node, because only the component's
-                        // owner receives them. All other counters must match.
-                        reported.bake.clone_from(&own.bake);
-                    }
-                    if own != reported {
-                        return Err(format!(
-                            "host {host} has {reported:?} of {name} on {id}, not {own:?}"
-                        ));
-                    }
-                }
-
-                if sent != received {
-                    return Err(format!(
-                        "host {host} has heard of {id} {received:?}, and not {sent:?}"
-                    ));
-                }
-            }
-
+            self.check_status_received(host, process)?;
             if process.node.membership().is_frozen() {
                 return Err(format!("host {host} still waits for lost nodes"));
             }
@@ -472,37 +433,7 @@ impl Simulation {
             let registry = process.writer.replica().registry();
             root_hashes.insert(registry.root());
 
-            // Ignore requests for cron runs, which schedules keep producing indefinitely.
-            let is_other =
-                |request: &super::request::Request| !matches!(request.kind, RequestKind::Run(..));
-            let here = machine
-                .waiting
-                .values()
-                .chain(machine.flights.values().map(|flight| &flight.request));
-            if here
-                .chain(
-                    process
-                        .forwarded
-                        .values()
-                        .map(|forwarded| &forwarded.request),
-                )
-                .any(is_other)
-            {
-                let flights: Vec<_> = machine
-                    .flights
-                    .values()
-                    .map(|flight| (&flight.permit.endpoint.instance, flight.runs))
-                    .collect();
-                let waiting = machine
-                    .waiting
-                    .values()
-                    .map(|request| &request.component)
-                    .collect::<Vec<_>>();
-                let forwarded = &process.forwarded;
-                return Err(format!(
-                    "at host {host} requests are under way {flights:?}, wait {waiting:?}, are away {forwarded:?}"
-                ));
-            }
+            self.check_no_requests(host, process)?;
         }
 
         if root_hashes.len() > 1
@@ -517,7 +448,93 @@ impl Simulation {
         self.check_holds()?;
         self.check_instances()?;
         self.check_assignments()?;
+        self.check_queues_drained()?;
+        self.check_runs()
+    }
 
+    /// Checks that a host's view of each peer matches what that peer reports.
+    fn check_status_received(&self, host: Host, process: &Process) -> Result<(), String> {
+        let ids: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
+        for id in ids.iter().filter(|id| **id != process.id) {
+            let Some(other) = &self.machines[self.at[id]].process else {
+                continue;
+            };
+            let mut sent = other.status_of(*id);
+            let mut received = process.status_of(*id);
+
+            if self.has_schedules {
+                // Exclude the first component from the comparison: it serves the event sources,
+                // so its load changes constantly.
+                let busy = component(0);
+                for status in [&mut sent, &mut received] {
+                    status.loads.remove(&busy);
+                    status.desired.remove(&busy);
+                }
+            }
+
+            for name in sent.loads.keys() {
+                let [own, mut reported] = [other, process]
+                    .map(|observer| observer.node.view().status().counters(name, *id));
+                if process.node.owner(name) != Some(process.id) {
+                    // Ignore the bake time counters on this node, because only the component's
+                    // owner receives them. All other counters must match.
+                    reported.bake.clone_from(&own.bake);
+                }
+                if own != reported {
+                    return Err(format!(
+                        "host {host} has {reported:?} of {name} on {id}, not {own:?}"
+                    ));
+                }
+            }
+
+            if sent != received {
+                return Err(format!(
+                    "host {host} has heard of {id} {received:?}, and not {sent:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no request is queued, in flight or forwarded on a host.
+    fn check_no_requests(&self, host: Host, process: &Process) -> Result<(), String> {
+        let machine = &self.machines[host];
+
+        // Ignore requests for cron runs, which schedules keep producing indefinitely.
+        let is_other =
+            |request: &super::request::Request| !matches!(request.kind, RequestKind::Run(..));
+        let here = machine
+            .waiting
+            .values()
+            .chain(machine.flights.values().map(|flight| &flight.request));
+        if here
+            .chain(
+                process
+                    .forwarded
+                    .values()
+                    .map(|forwarded| &forwarded.request),
+            )
+            .any(is_other)
+        {
+            let flights: Vec<_> = machine
+                .flights
+                .values()
+                .map(|flight| (&flight.permit.endpoint.instance, flight.runs))
+                .collect();
+            let waiting = machine
+                .waiting
+                .values()
+                .map(|request| &request.component)
+                .collect::<Vec<_>>();
+            let forwarded = &process.forwarded;
+            return Err(format!(
+                "at host {host} requests are under way {flights:?}, wait {waiting:?}, are away {forwarded:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_queues_drained(&self) -> Result<(), String> {
         // A project cannot leave the node of its volume, so its messages wait if that is too small.
         let first = self.machines[0].process.as_ref();
         let consumer = first.and_then(|process| process.components.component(&component(0)));
@@ -532,8 +549,7 @@ impl Simulation {
                 ));
             }
         }
-
-        self.check_runs()
+        Ok(())
     }
 
     /// Whether a source or its component was lost in a scenario with disk rollbacks, which may have
@@ -848,6 +864,44 @@ impl Simulation {
         let Some(first) = self.machines[0].process.as_ref() else {
             return Ok(());
         };
+        self.check_probes(first)?;
+        self.check_messages()?;
+
+        for (host, machine) in self.machines.iter().enumerate() {
+            let Some(process) = &machine.process else {
+                continue;
+            };
+            let registry = process.writer.replica().registry();
+            self.model.check(registry).map_err(|reason| {
+                (
+                    "what was acknowledged is kept, and what is gone stays gone",
+                    format!("host {host}: {reason}"),
+                )
+            })?;
+
+            if !machine
+                .disk
+                .rows
+                .rows
+                .iter()
+                .eq(registry.registers().collect::<BTreeMap<_, _>>())
+            {
+                return Err(("the disk has what the memory has", format!("host {host}")));
+            }
+
+            self.check_plans_agree(host, process, first)?;
+        }
+
+        if !self.machines[0].is_next_release {
+            let later = first.writer.replica().registry().list(FUTURE_KIND).count();
+            self.coverage
+                .count("row of the next release passed", later as u64);
+        }
+        Ok(())
+    }
+
+    /// Checks the probes' outcomes against the definitions on the first host.
+    fn check_probes(&self, first: &Process) -> Result<(), (&'static str, String)> {
         for (id, end) in &self.oracle.probes {
             let name = &self.probed[id];
             let wanted = first.components.component(name);
@@ -872,7 +926,11 @@ impl Simulation {
                 ));
             }
         }
+        Ok(())
+    }
 
+    /// Checks that no message became a dead letter, or was deleted without being handled.
+    fn check_messages(&self) -> Result<(), (&'static str, String)> {
         for (index, queue) in self.queues.iter().enumerate() {
             if let Some(message) = queue.dead.first() {
                 let text = format!("message {message} of queue {index} was received too often");
@@ -889,67 +947,47 @@ impl Simulation {
                 ));
             }
         }
+        Ok(())
+    }
 
-        for (host, machine) in self.machines.iter().enumerate() {
-            let Some(process) = &machine.process else {
-                continue;
+    /// Checks that a host elects the same owners and plans the same placements as the first one.
+    fn check_plans_agree(
+        &self,
+        host: Host,
+        process: &Process,
+        first: &Process,
+    ) -> Result<(), (&'static str, String)> {
+        for (name, (component, _)) in first.components.all().iter() {
+            let needs = maelstrom_placement::scheduler::needs(component);
+            // Compare plans only between nodes with identical views: desired counts decrease
+            // over time and propagate with a delay.
+            let view_of = |process: &Process| {
+                let statuses: Vec<_> = self
+                    .machines
+                    .iter()
+                    .map(|machine| format!("{:?}", process.status_of(machine.id)))
+                    .collect();
+                (process.node.nodes().clone(), statuses)
             };
-            let registry = process.writer.replica().registry();
-            self.model.check(registry).map_err(|reason| {
+            let plans = |process: &Process| {
                 (
-                    "what was acknowledged is kept, and what is gone stays gone",
-                    format!("host {host}: {reason}"),
+                    process.node.owner(name),
+                    process
+                        .node
+                        .view()
+                        .placement()
+                        .first(name, &needs, &[], |_| true),
                 )
-            })?;
+            };
 
-            if !machine
-                .disk
-                .rows
-                .rows
-                .iter()
-                .eq(registry.registers().collect::<BTreeMap<_, _>>())
-            {
-                return Err(("the disk has what the memory has", format!("host {host}")));
+            if plans(process) != plans(first) && view_of(process) == view_of(first) {
+                let text = format!(
+                    "{name}: host 0 says {:?}, host {host} {:?}",
+                    plans(first),
+                    plans(process)
+                );
+                return Err(("who sees the same plans the same", text));
             }
-
-            for (name, (component, _)) in first.components.all().iter() {
-                let needs = maelstrom_placement::scheduler::needs(component);
-                // Compare plans only between nodes with identical views: desired counts decrease
-                // over time and propagate with a delay.
-                let view_of = |process: &Process| {
-                    let statuses: Vec<_> = self
-                        .machines
-                        .iter()
-                        .map(|machine| format!("{:?}", process.status_of(machine.id)))
-                        .collect();
-                    (process.node.nodes().clone(), statuses)
-                };
-                let plans = |process: &Process| {
-                    (
-                        process.node.owner(name),
-                        process
-                            .node
-                            .view()
-                            .placement()
-                            .first(name, &needs, &[], |_| true),
-                    )
-                };
-
-                if plans(process) != plans(first) && view_of(process) == view_of(first) {
-                    let text = format!(
-                        "{name}: host 0 says {:?}, host {host} {:?}",
-                        plans(first),
-                        plans(process)
-                    );
-                    return Err(("who sees the same plans the same", text));
-                }
-            }
-        }
-
-        if !self.machines[0].is_next_release {
-            let later = first.writer.replica().registry().list(FUTURE_KIND).count();
-            self.coverage
-                .count("row of the next release passed", later as u64);
         }
         Ok(())
     }

@@ -97,26 +97,8 @@ impl Simulation {
             // Ignore a pause of an already paused host. Its messages are deferred to the end of the
             // current pause, and extending the pause would reorder them.
             ScriptAction::Pause { host, .. } if self.machines[host].paused.is_some() => {}
-            ScriptAction::Pause { host, ms } => {
-                // End the pause 1 ns late, so that events due exactly at its nominal end do not
-                // run before the events that were deferred during the pause.
-                let until = after(ms).after(Duration::from_nanos(1));
-                self.machines[host].paused = Some(until);
-                self.machines[host].resumed = Some(until);
-                self.machines[host].healthy_since = Some(until);
-                self.net.wake(host, until);
-            }
-            ScriptAction::Split { ref side, one_way } => {
-                self.mark_network_broken();
-                for &inner in side {
-                    for outer in (0..self.machines.len()).filter(|outer| !side.contains(outer)) {
-                        self.net.cut(outer, inner);
-                        if !one_way {
-                            self.net.cut(inner, outer);
-                        }
-                    }
-                }
-            }
+            ScriptAction::Pause { host, ms } => self.pause_process(host, after(ms)),
+            ScriptAction::Split { ref side, one_way } => self.split_network(side, one_way),
             ScriptAction::Link {
                 from,
                 to,
@@ -132,17 +114,7 @@ impl Simulation {
                 self.machines[host].address += 1;
                 self.disturb(&[host], after(RELAY_FALLBACK_MS));
             }
-            ScriptAction::Bridge { host } => {
-                self.mark_network_broken();
-                let others: Vec<Host> = (0..self.machines.len())
-                    .filter(|other| *other != host)
-                    .collect();
-                for a in &others {
-                    for b in others.iter().filter(|b| (*a + *b) % 2 == 1) {
-                        self.net.cut(*a, *b);
-                    }
-                }
-            }
+            ScriptAction::Bridge { host } => self.split_around(host),
             ScriptAction::Clog { from, to, ms } => {
                 // Only the two ends of the delayed link count as disturbed: no packet is lost, and
                 // all other hosts see each other.
@@ -174,19 +146,7 @@ impl Simulation {
                 *memory = (*memory / 2).max(MEMORY_MIN);
                 self.coverage.note("memory lost");
             }
-            ScriptAction::Hang { host, ms } => {
-                // If the disk already hangs, extend that hang instead of replacing it, because
-                // writes are already blocked on it.
-                let before = self.machines[host].hangs;
-                let (since, until) = before.unwrap_or((now, now));
-                let until = until.max(after(ms));
-                self.machines[host].hangs = Some((since, until));
-                self.machines[host].resumed = Some(until);
-                for at in [now.after(WRITE_TIMEOUT), until] {
-                    self.net
-                        .later(host, at, Message::SimTask(None, SimTask::DiskCheck.into()));
-                }
-            }
+            ScriptAction::Hang { host, ms } => self.hang_disk(host, after(ms)),
             ScriptAction::Wipe { host } => self.wipe(host),
             ScriptAction::Replace {
                 host,
@@ -208,16 +168,7 @@ impl Simulation {
                 }
             }
             ScriptAction::Copy { host, of } => self.start_copy(host, of),
-            ScriptAction::Upgrade { host } => {
-                self.machines[host].is_next_release = true;
-                let future_row = json_row(&json!({"says": "what only the next release knows"}));
-                let key = Key::new(FUTURE_KIND, &host.to_string()).expect("a name");
-                if let Some(process) = self.process(host) {
-                    process.node.publish_row(key.clone(), future_row.clone());
-                }
-                self.write_all(host, vec![vec![opaque_write(key, Some(future_row))]]);
-                self.tick(host);
-            }
+            ScriptAction::Upgrade { host } => self.upgrade(host),
             ScriptAction::Put { host, component } => self.put(host, component, None),
             ScriptAction::PutBroken {
                 host,
@@ -270,20 +221,7 @@ impl Simulation {
             } => {
                 self.restore_volume(&component(index), to, after(takes_ms), is_forced);
             }
-            ScriptAction::Note { host, key, is_put } => {
-                // Simulate up to three concurrent clients whose edits share a commit.
-                let key = Key::new(OPAQUE_KIND, &key.to_string()).expect("a name");
-                let edits = (0..1 + self.rng.below(3)).map(|_| {
-                    self.count += 1;
-                    vec![opaque_write(
-                        key.clone(),
-                        is_put.then(|| json_row(&json!(self.count))),
-                    )]
-                });
-                let edits = edits.collect();
-                self.write_all(host, edits);
-                self.tick(host);
-            }
+            ScriptAction::Note { host, key, is_put } => self.write_opaque_row(host, key, is_put),
             ScriptAction::Drain { host, of } => self.set_mode(host, of, NodeMode::Draining),
             ScriptAction::Cordon { host, of } => self.set_mode(host, of, NodeMode::Cordoned),
             ScriptAction::Uncordon { host, of } => self.set_mode(host, of, NodeMode::Active),
@@ -293,26 +231,7 @@ impl Simulation {
                 count,
                 takes_ms,
                 once,
-            } => {
-                // A job must not receive an event twice, regardless of the HTTP method.
-                let is_job = self.script.mix.components[index].kind == ComponentKind::Job;
-                let once = once || is_job;
-                for _ in 0..count {
-                    if self.machines[host].process.is_some() && self.machines[host].paused.is_none()
-                    {
-                        let duration = Duration::from_millis(takes_ms);
-                        let request = self.new_request(
-                            host,
-                            component(index),
-                            duration,
-                            RequestKind::Client { once },
-                        );
-                        self.oracle.record_request(&request);
-                        let at = Mono(now.0 + self.rng.below(20_000_000));
-                        self.later(host, at, SimTask::RequestArrival(request));
-                    }
-                }
-            }
+            } => self.send_burst(host, index, count, takes_ms, once),
             ScriptAction::Visit {
                 component: index,
                 count,
@@ -385,6 +304,31 @@ impl Simulation {
         }
     }
 
+    fn split_network(&mut self, side: &[Host], one_way: bool) {
+        self.mark_network_broken();
+        for &inner in side {
+            for outer in (0..self.machines.len()).filter(|outer| !side.contains(outer)) {
+                self.net.cut(outer, inner);
+                if !one_way {
+                    self.net.cut(inner, outer);
+                }
+            }
+        }
+    }
+
+    /// Partitions the other hosts into two halves, both of which still reach `host`.
+    fn split_around(&mut self, host: Host) {
+        self.mark_network_broken();
+        let others: Vec<Host> = (0..self.machines.len())
+            .filter(|other| *other != host)
+            .collect();
+        for a in &others {
+            for b in others.iter().filter(|b| (*a + *b) % 2 == 1) {
+                self.net.cut(*a, *b);
+            }
+        }
+    }
+
     fn mark_network_broken(&mut self) {
         self.is_partitioned = true;
         self.machines
@@ -420,6 +364,16 @@ impl Simulation {
     }
 
     // ---- machines and processes ----
+
+    fn pause_process(&mut self, host: Host, end: Mono) {
+        // End the pause 1 ns late, so that events due exactly at its nominal end do not
+        // run before the events that were deferred during the pause.
+        let until = end.after(Duration::from_nanos(1));
+        self.machines[host].paused = Some(until);
+        self.machines[host].resumed = Some(until);
+        self.machines[host].healthy_since = Some(until);
+        self.net.wake(host, until);
+    }
 
     fn power_off(&mut self, host: Host, back_ms: u64) {
         if self.machines[host].process.is_none() && self.machines[host].is_powered_off {
@@ -559,6 +513,34 @@ impl Simulation {
             now.mono.after(LEAVE_DELAY),
             SimTask::ProcessExit(back_ms),
         );
+        self.tick(host);
+    }
+
+    fn hang_disk(&mut self, host: Host, end: Mono) {
+        let now = self.net.now();
+
+        // If the disk already hangs, extend that hang instead of replacing it, because
+        // writes are already blocked on it.
+        let before = self.machines[host].hangs;
+        let (since, until) = before.unwrap_or((now, now));
+        let until = until.max(end);
+        self.machines[host].hangs = Some((since, until));
+        self.machines[host].resumed = Some(until);
+        for at in [now.after(WRITE_TIMEOUT), until] {
+            self.net
+                .later(host, at, Message::SimTask(None, SimTask::DiskCheck.into()));
+        }
+    }
+
+    /// Makes a host publish and write a row that only the next release knows.
+    fn upgrade(&mut self, host: Host) {
+        self.machines[host].is_next_release = true;
+        let future_row = json_row(&json!({"says": "what only the next release knows"}));
+        let key = Key::new(FUTURE_KIND, &host.to_string()).expect("a name");
+        if let Some(process) = self.process(host) {
+            process.node.publish_row(key.clone(), future_row.clone());
+        }
+        self.write_all(host, vec![vec![opaque_write(key, Some(future_row))]]);
         self.tick(host);
     }
 
@@ -716,6 +698,44 @@ impl Simulation {
             self.instance_gone(host, &id);
             let input = maelstrom_activation::ActivationInput::Completed(id);
             self.later(host, self.net.now(), SimTask::Runtime(name, input));
+        }
+    }
+
+    fn write_opaque_row(&mut self, host: Host, key: usize, is_put: bool) {
+        // Simulate up to three concurrent clients whose edits share a commit.
+        let key = Key::new(OPAQUE_KIND, &key.to_string()).expect("a name");
+        let edits = (0..1 + self.rng.below(3)).map(|_| {
+            self.count += 1;
+            vec![opaque_write(
+                key.clone(),
+                is_put.then(|| json_row(&json!(self.count))),
+            )]
+        });
+        let edits = edits.collect();
+        self.write_all(host, edits);
+        self.tick(host);
+    }
+
+    fn send_burst(&mut self, host: Host, index: usize, count: usize, takes_ms: u64, once: bool) {
+        let now = self.net.now();
+
+        // A job must not receive an event twice, regardless of the HTTP method.
+        let is_job = self.script.mix.components[index].kind == ComponentKind::Job;
+        let once = once || is_job;
+
+        for _ in 0..count {
+            if self.machines[host].process.is_some() && self.machines[host].paused.is_none() {
+                let duration = Duration::from_millis(takes_ms);
+                let request = self.new_request(
+                    host,
+                    component(index),
+                    duration,
+                    RequestKind::Client { once },
+                );
+                self.oracle.record_request(&request);
+                let at = Mono(now.0 + self.rng.below(20_000_000));
+                self.later(host, at, SimTask::RequestArrival(request));
+            }
         }
     }
 

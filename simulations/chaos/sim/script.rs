@@ -409,151 +409,11 @@ impl Script {
         let mut root = Rng::from_seed(seed);
         let mut rng = root.child("mix");
         let hosts = hosts.0 + rng.below((hosts.1.max(hosts.0) - hosts.0) as u64 + 1) as usize;
-        let config = ScenarioConfig::draw(&mut rng);
+        let mut config = ScenarioConfig::draw(&mut rng);
 
         let mut rng = root.child("steps");
-        // A third of the fault kinds is left out, and the others have random weights.
-        let weights: Vec<u64> = (0..FAULT_KIND_COUNT)
-            .map(|_| rng.below(3) * (1 + rng.below(8)))
-            .collect();
-
-        let end = FAULTS_START_MS + 15_000 + rng.below(30_000);
-        let mut at = FAULTS_START_MS;
-        let mut steps = Vec::new();
-        for component in 0..config.components.len() {
-            steps.push(Step {
-                at_ms: 1_500 + component as u64 * 40,
-                act: ScriptAction::Put {
-                    host: component % hosts,
-                    component,
-                },
-            });
-        }
-
-        while at < end {
-            let action = match rng.below(10) {
-                // Operator and client activity continues regardless of faults.
-                0..=6 => draw_operation(&config, hosts, &mut rng),
-                _ => match pick(&weights, &mut rng) {
-                    Some(SUSPEND_FAULT_KIND) => {
-                        steps.extend(sleep(at, rng.below(hosts as u64) as usize));
-                        None
-                    }
-                    Some(kind) => draw_fault(kind, &config, hosts, &mut rng),
-                    None => None,
-                },
-            };
-            steps.extend(action.map(|action| Step {
-                at_ms: at,
-                act: action,
-            }));
-            at += rng.below(2 * MEAN_STEP_INTERVAL_MS);
-        }
-
-        // Combining a far-future clock with a disk restore is unsupported: peers would
-        // treat the restored node's new writes as old.
-        let is_ahead =
-            |step: &Step| matches!(step.act, ScriptAction::Clock { by_ms, .. } if by_ms >= HOUR_MS);
-        if steps.iter().any(is_ahead) {
-            steps.retain(|step| !matches!(step.act, ScriptAction::Rollback { .. }));
-        }
-
-        let mut rng = root.child("surroundings");
-        if rng.below(3) == 0 {
-            steps.extend(draw_gray_failures(hosts, end, &mut rng));
-        }
-        // Never put the first two hosts behind NAT: they are the seed nodes and must stay
-        // reachable.
-        let mut config = config;
-        if rng.below(4) == 0 {
-            config.behind_routers = (2..hosts).filter(|_| rng.below(3) == 0).collect();
-        }
-
-        let mut rng = root.child("shortage");
-        let is_short = rng.below(6) == 1;
-        if is_short {
-            steps.extend(draw_shortage(hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("orders");
-        if rng.below(3) == 0 {
-            steps.extend(draw_overrides(&config, hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("data");
-        if rng.below(4) == 0 {
-            steps.extend(draw_data(&mut config, hosts, end, &mut rng));
-            // Drop disk wipes from the script, because they would destroy the node-bound
-            // component's volume.
-            steps.retain(|step| !matches!(step.act, ScriptAction::Wipe { .. }));
-        }
-
-        let mut rng = root.child("quiet");
-        let is_quiet = rng.below(4) == 0 && !is_short;
-        if is_quiet {
-            steps.extend(draw_quiet(hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("visits");
-        if rng.below(3) == 0 {
-            steps.extend(draw_visits(&config, hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("rollouts");
-        if rng.below(5) == 0 {
-            steps.extend(draw_rollouts(&mut config, hosts, end, &mut rng));
-            steps.extend(draw_bake(config.components.len() - 1, hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("calls");
-        if rng.below(6) == 0 {
-            steps.extend(draw_calls(&config, hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("moves");
-        // Generate volume moves only if the script has no disk rollback: a rolled-back node would
-        // mistake a stale volume copy for the latest.
-        let is_rollback = |step: &Step| matches!(step.act, ScriptAction::Rollback { .. });
-        if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
-            steps.extend(draw_moves(&config, hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("restores");
-        if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
-            steps.extend(draw_restores(&config, hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("project");
-        if rng.below(4) == 0 {
-            steps.extend(draw_project(&mut config, hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("turnover");
-        // A volume would be lost with its node, and hosts behind NAT need the seed nodes. The other
-        // two kinds of scenario need a cluster that is left alone after the faults.
-        let has_data = config
-            .components
-            .iter()
-            .any(|profile| profile.home.is_some());
-        let needs_nodes = has_data || !config.behind_routers.is_empty() || is_short || is_quiet;
-        if rng.below(3) == 0 && !needs_nodes {
-            // These nodes would vote again without being removed; see `draw_fault`.
-            steps.retain(|step| {
-                !is_rollback(step) && !matches!(step.act, ScriptAction::Wipe { .. })
-            });
-            steps.extend(draw_turnover(&mut config, hosts, end, &mut rng));
-        }
-
-        let mut rng = root.child("sleep");
-        if rng.below(4) == 0 {
-            add_sleep(&mut config, &mut steps, hosts, end, &mut rng);
-        }
-
-        let mut rng = root.child("maintenance");
-        let is_replaced = |step: &Step| matches!(step.act, ScriptAction::Replace { .. });
-        if rng.below(4) == 0 && !is_short && !is_quiet && !steps.iter().any(is_replaced) {
-            steps.extend(draw_maintenance(&mut config, hosts, end, &mut rng));
-        }
+        let (mut steps, end) = draw_faults_and_operations(&config, hosts, &mut rng);
+        add_optional_features(&mut config, &mut steps, hosts, end, &mut root);
 
         steps.sort_by_key(|step| step.at_ms);
         Self {
@@ -594,6 +454,163 @@ impl Script {
             }
         }
         Ok(())
+    }
+}
+
+/// Generates the steps that every scenario has. Also returns the time at which the faults end.
+fn draw_faults_and_operations(
+    config: &ScenarioConfig,
+    hosts: usize,
+    rng: &mut Rng,
+) -> (Vec<Step>, u64) {
+    // A third of the fault kinds is left out, and the others have random weights.
+    let weights: Vec<u64> = (0..FAULT_KIND_COUNT)
+        .map(|_| rng.below(3) * (1 + rng.below(8)))
+        .collect();
+
+    let end = FAULTS_START_MS + 15_000 + rng.below(30_000);
+    let mut at = FAULTS_START_MS;
+    let mut steps = Vec::new();
+    for component in 0..config.components.len() {
+        steps.push(Step {
+            at_ms: 1_500 + component as u64 * 40,
+            act: ScriptAction::Put {
+                host: component % hosts,
+                component,
+            },
+        });
+    }
+
+    while at < end {
+        let action = match rng.below(10) {
+            // Operator and client activity continues regardless of faults.
+            0..=6 => draw_operation(config, hosts, rng),
+            _ => match pick(&weights, rng) {
+                Some(SUSPEND_FAULT_KIND) => {
+                    steps.extend(sleep(at, rng.below(hosts as u64) as usize));
+                    None
+                }
+                Some(kind) => draw_fault(kind, config, hosts, rng),
+                None => None,
+            },
+        };
+        steps.extend(action.map(|action| Step {
+            at_ms: at,
+            act: action,
+        }));
+        at += rng.below(2 * MEAN_STEP_INTERVAL_MS);
+    }
+
+    // Combining a far-future clock with a disk restore is unsupported: peers would
+    // treat the restored node's new writes as old.
+    let is_ahead =
+        |step: &Step| matches!(step.act, ScriptAction::Clock { by_ms, .. } if by_ms >= HOUR_MS);
+    if steps.iter().any(is_ahead) {
+        steps.retain(|step| !matches!(step.act, ScriptAction::Rollback { .. }));
+    }
+    (steps, end)
+}
+
+/// Adds the features that only some scenarios have, each drawn from a generator of its own.
+fn add_optional_features(
+    config: &mut ScenarioConfig,
+    steps: &mut Vec<Step>,
+    hosts: usize,
+    end: u64,
+    root: &mut Rng,
+) {
+    let mut rng = root.child("surroundings");
+    if rng.below(3) == 0 {
+        steps.extend(draw_gray_failures(hosts, end, &mut rng));
+    }
+    // Never put the first two hosts behind NAT: they are the seed nodes and must stay
+    // reachable.
+    if rng.below(4) == 0 {
+        config.behind_routers = (2..hosts).filter(|_| rng.below(3) == 0).collect();
+    }
+
+    let mut rng = root.child("shortage");
+    let is_short = rng.below(6) == 1;
+    if is_short {
+        steps.extend(draw_shortage(hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("orders");
+    if rng.below(3) == 0 {
+        steps.extend(draw_overrides(config, hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("data");
+    if rng.below(4) == 0 {
+        steps.extend(draw_data(config, hosts, end, &mut rng));
+        // Drop disk wipes from the script, because they would destroy the node-bound
+        // component's volume.
+        steps.retain(|step| !matches!(step.act, ScriptAction::Wipe { .. }));
+    }
+
+    let mut rng = root.child("quiet");
+    let is_quiet = rng.below(4) == 0 && !is_short;
+    if is_quiet {
+        steps.extend(draw_quiet(hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("visits");
+    if rng.below(3) == 0 {
+        steps.extend(draw_visits(config, hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("rollouts");
+    if rng.below(5) == 0 {
+        steps.extend(draw_rollouts(config, hosts, end, &mut rng));
+        steps.extend(draw_bake(config.components.len() - 1, hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("calls");
+    if rng.below(6) == 0 {
+        steps.extend(draw_calls(config, hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("moves");
+    // Generate volume moves only if the script has no disk rollback: a rolled-back node would
+    // mistake a stale volume copy for the latest.
+    let is_rollback = |step: &Step| matches!(step.act, ScriptAction::Rollback { .. });
+    if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
+        steps.extend(draw_moves(config, hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("restores");
+    if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
+        steps.extend(draw_restores(config, hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("project");
+    if rng.below(4) == 0 {
+        steps.extend(draw_project(config, hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("turnover");
+    // A volume would be lost with its node, and hosts behind NAT need the seed nodes. The other
+    // two kinds of scenario need a cluster that is left alone after the faults.
+    let has_data = config
+        .components
+        .iter()
+        .any(|profile| profile.home.is_some());
+    let needs_nodes = has_data || !config.behind_routers.is_empty() || is_short || is_quiet;
+    if rng.below(3) == 0 && !needs_nodes {
+        // These nodes would vote again without being removed; see `draw_fault`.
+        steps.retain(|step| !is_rollback(step) && !matches!(step.act, ScriptAction::Wipe { .. }));
+        steps.extend(draw_turnover(config, hosts, end, &mut rng));
+    }
+
+    let mut rng = root.child("sleep");
+    if rng.below(4) == 0 {
+        add_sleep(config, steps, hosts, end, &mut rng);
+    }
+
+    let mut rng = root.child("maintenance");
+    let is_replaced = |step: &Step| matches!(step.act, ScriptAction::Replace { .. });
+    if rng.below(4) == 0 && !is_short && !is_quiet && !steps.iter().any(is_replaced) {
+        steps.extend(draw_maintenance(config, hosts, end, &mut rng));
     }
 }
 

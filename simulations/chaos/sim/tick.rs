@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use maelstrom_activation::{ActivationInput, Effect, EffectError};
-use maelstrom_base::id::ComponentName;
+use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_cron::worker;
 use maelstrom_gossip::Event;
+use maelstrom_model::Component;
 use maelstrom_model::component::Kind as ComponentKind;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::volume_restore::BootFence;
@@ -24,6 +25,10 @@ use super::wire::{Message, PendingCall, RpcRequest};
 use crate::net::Host;
 
 const MS: Duration = Duration::from_millis(1);
+
+fn runtime(name: &ComponentName, input: ActivationInput) -> SimTask {
+    SimTask::Runtime(name.clone(), input)
+}
 
 impl Process {
     /// Earliest timeout of the node and the registry writer.
@@ -233,84 +238,13 @@ impl Simulation {
     /// Executes a component effect in the simulated runtime or proxy.
     fn component_effect(&mut self, host: Host, name: &ComponentName, effect: Effect) {
         let now = self.net.now();
-        let ms = |sim: &mut Self, min: u64, max: u64| {
-            now.after(MS * (min + sim.rng.below(max - min + 1)) as u32)
-        };
-        let runtime =
-            |name: &ComponentName, input: ActivationInput| SimTask::Runtime(name.clone(), input);
 
         match effect {
             Effect::Start(id, component, version) => {
-                self.note(host, || format!("starts {id} ({version})"));
-                if component.overrides.is_stopped {
-                    self.fail(
-                        "nothing starts what was stopped",
-                        format!("{id} on host {host}"),
-                    );
-                }
-                if component.keeps_container() {
-                    self.end_previous_run(host, &id);
-                }
-
-                let defect = self.defects.get(&version).copied();
-                let instance = Instance {
-                    id: id.clone(),
-                    component: name.clone(),
-                    kind: component.kind,
-                    version,
-                    memory: component.memory_reserve,
-                    strict: component.singleton == maelstrom_model::component::Singleton::Strict,
-                    is_frozen: false,
-                    idle_thaws: 0,
-                    handled: 0,
-                    busy_until: now,
-                };
-                self.record_start(host, instance);
-
-                let started = ms(self, 1, 50);
-                let slow = self.profile(name).filter(|_| !self.is_fault_free);
-                let delay = Duration::from_millis(slow.map_or(0, |profile| profile.start_ms));
-                let ready = ms(self, 50, 900).after(delay);
-                let bad = self.profile(name).map_or(0, |profile| profile.bad_starts);
-
-                if defect == Some(StartupDefect::Hangs) {
-                    self.hangs_at_start(host, id);
-                } else if defect.is_some() || (!self.is_fault_free && self.rng.below(100) < bad) {
-                    let phase = Phase::Start;
-                    let reason = "it does not start".to_owned();
-                    // Schedule the exit on the host rather than the daemon process, so that a
-                    // restarted daemon also observes it.
-                    let exits = SimTask::InstanceExit(id.clone(), false);
-                    self.net
-                        .later(host, ready, Message::SimTask(None, exits.into()));
-                    self.later(
-                        host,
-                        ready,
-                        runtime(
-                            name,
-                            ActivationInput::StartFailed {
-                                id,
-                                phase,
-                                reason,
-                                log: Vec::new(),
-                            },
-                        ),
-                    );
-                } else {
-                    let address = ([127, 0, 0, 1], 1).into();
-                    self.later(
-                        host,
-                        started,
-                        runtime(
-                            name,
-                            ActivationInput::Started(id.clone(), address, "1".into()),
-                        ),
-                    );
-                    self.later(host, ready, runtime(name, ActivationInput::Ready(id)));
-                }
+                self.start_instance(host, name, id, &component, version)
             }
             Effect::Watch(id, ..) => {
-                let ready = ms(self, 1, 50);
+                let ready = self.after_random_ms(1, 50);
                 let instance = self.machines[host].instances.get(&id);
                 // A job reports ready only while still waiting for its event.
                 let has_event = |instance: &Instance| {
@@ -327,7 +261,7 @@ impl Simulation {
                 self.check_stop(host, name, &id);
                 // Some instances use the full grace period.
                 let slowest = [300, 300, 300, 2_000][self.rng.below(4) as usize];
-                let gone = ms(self, 1, slowest);
+                let gone = self.after_random_ms(1, slowest);
                 self.ends_at(host, gone, &id);
                 self.later(
                     host,
@@ -339,7 +273,7 @@ impl Simulation {
                 // The component is deleted, so the instance's memory reservation is no longer
                 // tracked.
                 self.forget_memory(host, &id);
-                let gone = ms(self, 1, 300);
+                let gone = self.after_random_ms(1, 300);
                 self.ends_at(host, gone, &id);
             }
             Effect::Freeze(id) => {
@@ -376,26 +310,113 @@ impl Simulation {
             Effect::Grant(ticket, slots) => self.grant(host, ticket, slots),
             Effect::Reject(ticket, failure) => self.reject(host, ticket, failure),
             Effect::Forward(ticket) => self.redirect(host, ticket),
-            Effect::Log(id, _, text) => {
-                if text.contains("evicted to free memory") {
-                    self.coverage.note("evicted for its memory");
-                    // Skip the cold start check: the eviction shows that memory is scarce, since
-                    // jobs need one instance per probe.
-                    self.cold.clear();
-                }
-                if text.contains("lost the quorum") {
-                    self.coverage.note("a consent ran out");
-                }
-
-                self.note(host, || format!("{name} {id:?}: {text}"));
-                if let Some(id) = &id {
-                    self.check_replaced(host, id, &text);
-                }
-                if let Some(id) = id.filter(|_| text == STOPS_FOR_SLEEP) {
-                    self.check_stop_for_sleep(host, &id);
-                }
-            }
+            Effect::Log(id, _, text) => self.handle_log(host, name, id, &text),
             Effect::RequestLease(_) | Effect::Abandon(_) | Effect::Forget(_) => {}
         }
+    }
+
+    /// Creates an instance, and schedules the reports of its start or failure.
+    fn start_instance(
+        &mut self,
+        host: Host,
+        name: &ComponentName,
+        id: InstanceId,
+        component: &Component,
+        version: String,
+    ) {
+        self.note(host, || format!("starts {id} ({version})"));
+        if component.overrides.is_stopped {
+            self.fail(
+                "nothing starts what was stopped",
+                format!("{id} on host {host}"),
+            );
+        }
+        if component.keeps_container() {
+            self.end_previous_run(host, &id);
+        }
+
+        let defect = self.defects.get(&version).copied();
+        let instance = Instance {
+            id: id.clone(),
+            component: name.clone(),
+            kind: component.kind,
+            version,
+            memory: component.memory_reserve,
+            strict: component.singleton == maelstrom_model::component::Singleton::Strict,
+            is_frozen: false,
+            idle_thaws: 0,
+            handled: 0,
+            busy_until: self.net.now(),
+        };
+        self.record_start(host, instance);
+
+        let started = self.after_random_ms(1, 50);
+        let slow = self.profile(name).filter(|_| !self.is_fault_free);
+        let delay = Duration::from_millis(slow.map_or(0, |profile| profile.start_ms));
+        let ready = self.after_random_ms(50, 900).after(delay);
+        let bad = self.profile(name).map_or(0, |profile| profile.bad_starts);
+
+        if defect == Some(StartupDefect::Hangs) {
+            self.hangs_at_start(host, id);
+        } else if defect.is_some() || (!self.is_fault_free && self.rng.below(100) < bad) {
+            let phase = Phase::Start;
+            let reason = "it does not start".to_owned();
+            // Schedule the exit on the host rather than the daemon process, so that a
+            // restarted daemon also observes it.
+            let exits = SimTask::InstanceExit(id.clone(), false);
+            self.net
+                .later(host, ready, Message::SimTask(None, exits.into()));
+            self.later(
+                host,
+                ready,
+                runtime(
+                    name,
+                    ActivationInput::StartFailed {
+                        id,
+                        phase,
+                        reason,
+                        log: Vec::new(),
+                    },
+                ),
+            );
+        } else {
+            let address = ([127, 0, 0, 1], 1).into();
+            self.later(
+                host,
+                started,
+                runtime(
+                    name,
+                    ActivationInput::Started(id.clone(), address, "1".into()),
+                ),
+            );
+            self.later(host, ready, runtime(name, ActivationInput::Ready(id)));
+        }
+    }
+
+    /// Runs the checks that follow from what a node logs about a component.
+    fn handle_log(&mut self, host: Host, name: &ComponentName, id: Option<InstanceId>, text: &str) {
+        if text.contains("evicted to free memory") {
+            self.coverage.note("evicted for its memory");
+            // Skip the cold start check: the eviction shows that memory is scarce, since
+            // jobs need one instance per probe.
+            self.cold.clear();
+        }
+        if text.contains("lost the quorum") {
+            self.coverage.note("a consent ran out");
+        }
+
+        self.note(host, || format!("{name} {id:?}: {text}"));
+        if let Some(id) = &id {
+            self.check_replaced(host, id, text);
+        }
+        if let Some(id) = id.filter(|_| text == STOPS_FOR_SLEEP) {
+            self.check_stop_for_sleep(host, &id);
+        }
+    }
+
+    /// A random time from `min` to `max` milliseconds from now.
+    fn after_random_ms(&mut self, min: u64, max: u64) -> Mono {
+        let delay = MS * (min + self.rng.below(max - min + 1)) as u32;
+        self.net.now().after(delay)
     }
 }
