@@ -230,6 +230,7 @@ fn event_source_reference_is_up_to_date() {
         let arg = find_arg(&put, &path.replace('.', "_")).or_else(|| find_arg(&put, field.path));
         field_row(path, field, arg, [&minimal, &parsed.with_defaults()])
     };
+
     let mut common = Vec::new();
     let mut sections = String::new();
     for field in Source::fields() {
@@ -243,6 +244,7 @@ fn event_source_reference_is_up_to_date() {
             common.push(row("http", name, &field));
         }
     }
+
     let common = table(FIELD_COLUMNS, common);
     check_page(
         "event-source-fields",

@@ -87,11 +87,13 @@ impl Simulation {
             row: row.clone(),
             expect: WritePrecondition::Any,
         };
+
         let wall = self.wall(node);
         let receipt = self.nodes[node].write(vec![write], wall).expect("a write");
         if receipt.is_unchanged() {
             return;
         }
+
         let dot = self.nodes[node].register(&key).expect("written").siblings()[0].dot;
         let seen = self.seen[node].entry(key.clone()).or_default();
         let fresh = self
@@ -101,6 +103,7 @@ impl Simulation {
             .insert(dot, (seen.clone(), row));
         assert!(fresh.is_none(), "a dot was used twice");
         seen.insert(dot);
+
         for to in 0..NODE_COUNT {
             // Half of the messages are lost.
             if to != node && self.rng.below(2) == 0 {
@@ -177,6 +180,7 @@ impl Simulation {
                 "seed {seed}: nodes differ but for the root"
             );
         }
+
         for (key, writes) in &self.writes {
             // Expect exactly the writes that no other write causally supersedes.
             let replaced: CausalHistory = writes
@@ -192,6 +196,7 @@ impl Simulation {
                 expected.len() <= SIBLINGS_MAX,
                 "four nodes cannot make more"
             );
+
             let found: BTreeMap<Dot, &Option<Row>> = self.nodes[0]
                 .register(key)
                 .expect("it was written")

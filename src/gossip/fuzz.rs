@@ -22,6 +22,7 @@ pub fn datagrams(data: &[u8]) {
         start: 1,
         incarnation: 0,
     };
+
     let mut now = Mono(0);
     let mut node = Membership::new(peer(0), Rng::from_seed(0), now);
     let member = |node| Member {
@@ -31,6 +32,7 @@ pub fn datagrams(data: &[u8]) {
     };
     node.preload(&[1, 2, 3].map(member), now);
     node.ban(BANNED, now);
+
     for line in data.split(|byte| *byte == b'\n').take(16) {
         let [from, delay, packet @ ..] = line else {
             continue;
@@ -42,9 +44,11 @@ pub fn datagrams(data: &[u8]) {
             }
             _ => Bytes::copy_from_slice(packet),
         };
+
         _ = node.handle_datagram(NodeId((from % 8).into()), &packet, now);
         now = now.after(Duration::from_millis(8 * u64::from(*delay)));
         node.handle_timeout(now);
+
         while let Some(output) = node.poll_output() {
             if let Output::Send { bytes, .. } = output {
                 Packet::decode(&bytes).expect("a valid packet");

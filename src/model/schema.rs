@@ -192,6 +192,7 @@ pub(super) mod tests {
         if let Some(accepts) = schema.as_bool() {
             return accepts;
         }
+
         let has_type = |name: &Value| match value {
             Value::Null => name == "null",
             Value::Bool(_) => name == "boolean",
@@ -200,6 +201,7 @@ pub(super) mod tests {
             Value::Array(_) => name == "array",
             Value::Object(_) => name == "object",
         };
+
         let keywords = schema.as_object().expect("a schema");
         keywords.iter().all(|(keyword, rule)| {
             let mut options = rule.as_array().into_iter().flatten();

@@ -13,6 +13,7 @@ const COMMAND_SYNTAX: &str = "plain or quoted arguments, such as `server --name 
 /// program would get them literally.
 pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
     let reject = |problem: String| Err(ValueError::new(problem, COMMAND_SYNTAX));
+
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut rest = line.chars().peekable();
@@ -46,6 +47,7 @@ pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
             _ => word.get_or_insert_default().push(found),
         }
     }
+
     words.extend(word);
     Ok(words)
 }

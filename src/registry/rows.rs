@@ -186,6 +186,7 @@ macro_rules! kinds {
                         _ => {}
                     }
                 }
+
                 if keys.iter().any(|key| unknown::places_components(key.kind())) {
                     changed.extend(self.node_bindings.take_changed());
                 }
@@ -313,6 +314,7 @@ fn entry<T, E: Display>(
         Ok(doc) => parse(&doc).map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     };
+
     match value {
         Ok(value) => Some(Entry {
             value: Arc::new(value),
@@ -401,6 +403,7 @@ fn reindex<'a, K: Ord + Clone + 'a, N: Ord + Clone>(
             }
         }
     }
+
     for key in after {
         index.entry(key.clone()).or_default().insert(name.clone());
     }

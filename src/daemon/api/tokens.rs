@@ -120,10 +120,12 @@ pub(super) async fn revoke_token(
 
 fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
     check_name(name).map_err(|error| ApiError::invalid(format!("name {name:.80?} {error}")))?;
+
     let is_pattern =
         |text: &&String| *text == "*" || check_name(text.strip_suffix('*').unwrap_or(text)).is_ok();
     let is_host = |text: &&String| parse_host(text).is_ok_and(|host| host == **text);
     let takes_hosts = spec.role == Role::Certificates;
+
     let problem = if takes_hosts && let Some(invalid) = spec.only.iter().find(|text| !is_host(text))
     {
         format!("token scope (--only): `{invalid:.80}` is not a lowercase hostname or `*.DOMAIN`")

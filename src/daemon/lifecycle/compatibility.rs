@@ -70,6 +70,7 @@ fn released_rpcs_are_compatible() {
         assert_compatible::<R>(&format!("rpc/{}/request", R::METHOD));
         assert_compatible::<RpcResult<R>>(&format!("rpc/{}/response", R::METHOD));
     }
+
     check::<restarts::AnnounceRestart>();
     check::<event_log::GetPastEvents>();
     check::<blobs::FindBlobs>();

@@ -63,6 +63,7 @@ async fn handle_stream_request(
         abandoned,
     } = rpc;
     let agent = &features.agent;
+
     match StreamRequest::decode(&bytes) {
         Some(StreamRequest::Logs(request)) => {
             let logs = Arc::clone(&agent.logs);

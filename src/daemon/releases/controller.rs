@@ -333,6 +333,7 @@ impl ReleaseProgress {
             ..
         } = *pass;
         let context = &*agent.context;
+
         let edit = match action {
             ReleaseAction::Pull(name) => {
                 // A slow pull must not use up the timeouts of the steps that follow it.
@@ -381,6 +382,7 @@ impl ReleaseProgress {
                 ReleaseOwner::Project(_) | ReleaseOwner::Component(_) => observed.enter(stage),
             },
         };
+
         context.audited_edit(edit).await.map(drop)
     }
 

@@ -24,6 +24,7 @@ fn replaced_volumes(context: &Context, target: &ProjectState) -> Vec<PreviewMerg
         ) else {
             continue;
         };
+
         for mount in &old.value.volumes {
             let mut local = new
                 .volumes

@@ -96,6 +96,7 @@ impl AccessLogEntry {
             .map_or_else(|| "-".to_owned(), |client| client.to_string());
         let method = escaped(self.method.as_str().as_bytes(), HEADER_MAX);
         let version = self.version;
+
         match self.format {
             // Field names match Caddy's access log.
             AccessLogFormat::Json => json!({

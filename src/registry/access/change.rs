@@ -55,6 +55,7 @@ impl<'a> Change<'a> {
         let name = write.key.name();
         let row = write.row.as_ref();
         let doc = || row.map(|row| serde_json::from_slice::<Value>(&row.bytes).unwrap_or_default());
+
         if kind == Kind::COMPONENT
             && let Ok(name) = name.parse()
         {

@@ -245,6 +245,7 @@ impl Change<'_> {
         let before = self.before;
         // What is in use lacks a row only if an earlier version deployed it.
         let first = self.owners(reference).pop_first().unwrap_or(project);
+
         let (resource, owner) = match *reference {
             Reference::Network { name, .. } => {
                 let project = before.network_owner(name).unwrap_or(first);

@@ -61,6 +61,7 @@ impl Reference<'_> {
             let place = (sqs.queue.clone(), sqs.endpoint.clone(), sqs.region.clone());
             (place, sqs.prefix, sqs.uses_node_credentials())
         };
+
         match (self, old) {
             (
                 Self::Volume { name, is_written },

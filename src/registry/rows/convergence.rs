@@ -118,6 +118,7 @@ impl Cluster {
         let doc =
             json!({"image": format!("app:{}", self.now.0), "volumes": [format!("{volume}:/data")]});
         let component = Component::parse(name, &doc).expect("a component");
+
         let bindings = &self.view(node).node_bindings;
         let home = match bindings.of(&component) {
             Some(binding) => binding.node,
@@ -137,6 +138,7 @@ impl Cluster {
             volumes: [volume.to_owned()].into(),
             paths: BTreeSet::new(),
         };
+
         let is_bound = self.view(node).node_bindings.own(name) == Some(&binding);
         let put = PutComponent {
             component,
@@ -147,6 +149,7 @@ impl Cluster {
             is_serving: true,
             reason: ChangeReason::Put,
         };
+
         if self.edit(node, put.into()) {
             let doc = json!({"component": name, "http": {"host": format!("{name}.test")}});
             let source = Source::parse(&name.as_str().parse().expect("a name"), &doc);
@@ -169,6 +172,7 @@ impl Cluster {
         {
             return;
         }
+
         let last = self
             .view(from)
             .volume_moves
@@ -186,6 +190,7 @@ impl Cluster {
                 && self.rng.below(8) > 0
                 && self.edit(from, volume_moves::advance(numbers, stage, to.to_string()));
         }
+
         if is_done {
             self.data
                 .entry(volume)
@@ -238,6 +243,7 @@ impl Cluster {
                 .parse()
                 .expect("a name")
         });
+
         let step = match self.rng.below(12) {
             0 | 1 => {
                 self.deploy(node, &name, volume, other);
@@ -273,6 +279,7 @@ impl Cluster {
                 "merge"
             }
         };
+
         self.steps.push(format!(
             "{step} {name} {new_name} on {} with {}",
             node.0, other.0
@@ -316,6 +323,7 @@ fn merged_replicas_agree_on_each_volume_and_place_components_with_their_data() {
             cluster.step();
         }
         cluster.settle();
+
         let case = format!("seed {seed}: {:#?}", cluster.steps);
         let restarted = Definitions::of(&cluster.replicas[&NodeId(1)].registry);
         for Replica { definitions, .. } in cluster.replicas.values() {
@@ -326,6 +334,7 @@ fn merged_replicas_agree_on_each_volume_and_place_components_with_their_data() {
                 "{case}"
             );
         }
+
         for (volume, data) in &cluster.data {
             let owners = volume_restores::owners(&restarted, volume);
             if data.origins.len() > 1 {
@@ -334,6 +343,7 @@ fn merged_replicas_agree_on_each_volume_and_place_components_with_their_data() {
                 assert!(!owners.is_empty(), "{volume}, {case}");
                 continue;
             }
+
             let (_, holder) = data.holders.last_key_value().expect("an epoch");
             relocated += u32::from(!data.origins.contains(holder));
             assert_eq!(owners, [*holder].into(), "{volume}, {case}");
@@ -354,5 +364,6 @@ fn merged_replicas_agree_on_each_volume_and_place_components_with_their_data() {
             }
         }
     }
+
     assert!(relocated > 50 && conflicts > 5, "{relocated}, {conflicts}");
 }

@@ -729,6 +729,7 @@ async fn create_container(
         let call = shared.client.call("create", LONG_TIMEOUT, async |docker| {
             docker.create_container(Some(options), body).await
         });
+
         match call.await {
             Ok(created) => {
                 for warning in created.warnings {
@@ -745,6 +746,7 @@ async fn create_container(
                     );
                     return Err(CallError { message, ..error });
                 };
+
                 tracing::info!(
                     name,
                     "removing a leftover container, because a new instance needs its name"

@@ -292,6 +292,7 @@ fn describe(inode: &Inode, known: [Option<&Content>; 2]) -> io::Result<Entry> {
             let file = inode.open(OFlags::RDONLY)?;
             let mut head = Vec::new();
             (&file).take(BINARY_PROBE).read_to_end(&mut head)?;
+
             let may_match = known.iter().any(
                 |content| matches!(content, Some(Content::File { size: other, .. }) if *other == size),
             );
@@ -307,6 +308,7 @@ fn describe(inode: &Inode, known: [Option<&Content>; 2]) -> io::Result<Entry> {
             }
         }
     };
+
     Ok(Entry {
         content,
         owner,

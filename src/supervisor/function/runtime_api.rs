@@ -42,6 +42,7 @@ async fn handle_request(
     let (head, body) = request.into_parts();
     let path: Vec<&str> = head.uri.path().split('/').skip(1).collect();
     let is_get = head.method == Method::GET;
+
     match path.as_slice() {
         ["2018-06-01", "runtime", "invocation", "next"] if is_get => Ok(next(instance).await),
         ["2018-06-01", "runtime", "invocation", id, "response"] => {

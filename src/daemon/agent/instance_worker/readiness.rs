@@ -397,6 +397,7 @@ impl InstanceTask {
                     }
                 }
             };
+
             tokio::select! {
                 () = answers => {}
                 () = agent.until_dependency_is_down(&component.name) => {}

@@ -166,6 +166,7 @@ fn audit_entry(
                 .unwrap_or_default(),
         )
     };
+
     let (subject, text) = match pattern {
         "backup/file" => (
             Subject::Node(context.name.to_string()),

@@ -96,6 +96,7 @@ impl UnknownParts {
                 for (name, value) in fields.iter_mut() {
                     self.restore_at(&field_address(address, name, value), value);
                 }
+
                 for (name, value) in self.fields.get(address).into_iter().flatten() {
                     fields.entry(name).or_insert_with(|| value.clone());
                 }
@@ -104,6 +105,7 @@ impl UnknownParts {
                 for value in list.iter_mut() {
                     self.restore_at(&entry_address(address, value), value);
                 }
+
                 for entry in self.entries.get(address).into_iter().flatten() {
                     let position = list.iter().position(|it| identity(it) == entry.successor);
                     list.insert(position.unwrap_or(list.len()), entry.value.clone());
