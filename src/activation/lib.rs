@@ -409,6 +409,7 @@ impl Activation {
             .collect();
         idle.sort();
 
+        // This index exists only if every instance is spare. Otherwise no eviction takes the last one.
         let count = present().count();
         if let Some((rank, ..)) = idle.get_mut(count.saturating_sub(1)) {
             rank.is_last = !self.target.is_last_elsewhere;

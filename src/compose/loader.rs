@@ -276,6 +276,7 @@ pub(super) fn rebase(tree: &mut Node, dir: &Path, diagnostics: &Diagnostics) {
         }
     };
 
+    // These may be lists of `NAME=PATH`. As maps, their paths are matched by `*` below.
     for key in ["build.additional_contexts", "build.ssh"] {
         tree.visit(key, &mut |node| node.value = Value::Map(node.pairs()));
     }

@@ -115,6 +115,7 @@ impl Consumer {
         }
     }
 
+    /// Handles the result of extending a message's visibility timeout, which was requested `at`.
     pub(super) fn extended(&mut self, now: Mono, key: u64, result: EntryResult, at: Mono) {
         let Some(held) = self.held.get_mut(&key) else {
             return;

@@ -276,6 +276,7 @@ impl Worker {
                 self.handle_recorded(is_current, now);
             }
             Input::NotRecorded => {
+                // Before `cannot_write` is set, so that runs start unrecorded only after a second failure.
                 let unrecorded = self.unrecorded();
                 self.cannot_write = true;
                 self.handle_recorded(unrecorded.is_some(), now);

@@ -306,6 +306,7 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
     }
     let forward = sequence(graph, old, &new, &written, &jobs, &request.removed);
 
+    // The rollback is the same sequence from `new` to `old`: it runs no job, and removes what was created.
     let restored = written.iter().copied().chain(&request.removed);
     let (restored, created): (BTreeSet<_>, BTreeSet<_>) =
         restored.partition(|name| old.contains_key(*name));

@@ -169,6 +169,7 @@ impl Revisions {
         all.sort_by(|a, b| (a.number, a.at, &a.fingerprint).cmp(&(b.number, b.at, &b.fingerprint)));
 
         let mut revisions: Vec<Revision> = Vec::with_capacity(all.len());
+        // The number that each of `revisions` had before renumbering, by which its copies are found.
         let mut numbers: Vec<u32> = Vec::with_capacity(all.len());
         for mut revision in all {
             let same = numbers

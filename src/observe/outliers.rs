@@ -296,6 +296,7 @@ pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<usize> {
 
         let others_good = others.iter().filter(|sample| sample.is_good()).count();
         let has_recovered = history.count(STREAK, |sample| !sample.is_good()) == 0;
+        // A backend is an outlier only while most of the others' responses are good.
         if has_recovered || others_good * 2 <= others.len() {
             backend.reset();
             continue;

@@ -408,6 +408,7 @@ impl Table {
                     && method.is_none_or(|method| method_rank(&template.method, method).is_some())
             };
             routes.extend(policies.find(path).into_iter().filter(applies).cloned());
+            // Never report a find, so that every matching host is visited.
             None::<()>
         });
 

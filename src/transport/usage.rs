@@ -104,6 +104,7 @@ pub(super) async fn monitor(
             lease = Some(AbortOnDropHandle::new(task));
         }
 
+        // Only the probes sent since the last received datagram count as unanswered.
         if now.0 != received {
             (received, probes) = now;
         }

@@ -207,6 +207,7 @@ pub(super) fn load(
             let why = why.to_string();
             quarantined.push(QuarantinedRow { key, why });
         }
+        // Below the watermark, a missing row would count as deleted instead of being fetched again.
         if !quarantined.is_empty() {
             write_metadata(&mut meta, SYNC_WATERMARK_KEY, None)?;
         }

@@ -186,6 +186,7 @@ impl Planner {
                 position += 1;
             }
 
+            // The ranking may hold only the best nodes. Rank the rest only if one of them may have room.
             let rank = &self.entries[entry as usize].rank;
             if rank.is_complete() {
                 return CandidateSearchResult::End;

@@ -433,6 +433,7 @@ async fn admit(
         released.ok().flatten().ok_or(RequestRejection::Held)?;
 
         // Check the access policy again, since it may have changed while the request was on hold.
+        // The request has already counted against the rate limits.
         let others = other_policies(server, target, request, &host);
         let response = intercept(
             connection,

@@ -95,6 +95,7 @@ impl SqsError {
                 SqsErrorKind::Unreachable,
                 format!("the SQS endpoint is unreachable: {failure}"),
             ),
+            // The words lack their first letter, so that they match whether or not it is a capital.
             _ if chain.contains("redential") || chain.contains("dentity") => (
                 SqsErrorKind::NoCredentials,
                 "this node has no AWS credentials".to_owned(),
