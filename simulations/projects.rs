@@ -360,7 +360,7 @@ impl Simulation {
         if is_going_back {
             self.jobs.remove(&id);
         }
-        let runs = plan.jobs().next().is_some();
+        let has_jobs = plan.jobs().next().is_some();
 
         let observe = |(component, _): &(&str, Option<&str>)| {
             let is_job = *component == JOB;
@@ -401,7 +401,7 @@ impl Simulation {
                 ReleaseAction::Put(component)
                     if component.as_str() == "web"
                         && !is_going_back
-                        && runs
+                        && has_jobs
                         && !self.migrated.contains(&id) =>
                 {
                     return Err("a component is changed after the job before it has run");

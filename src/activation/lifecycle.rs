@@ -459,7 +459,7 @@ impl Activation {
         now: Mono,
         out: &mut Vec<Effect>,
     ) {
-        let time = usage.processor;
+        let cpu_time = usage.processor;
         let idle_timeout = self.component.stops_after(false);
         let Some(instance) = self.instances.get_mut(id) else {
             return;
@@ -471,13 +471,13 @@ impl Activation {
             self.memory.used = instance.used_memory();
         }
 
-        let known = instance.processor.replace((now, time));
-        let (since, before) = known.unwrap_or((instance.timings.ready, Duration::ZERO));
+        let previous = instance.processor.replace((now, cpu_time));
+        let (since, before) = previous.unwrap_or((instance.timings.ready, Duration::ZERO));
         // Skip the first sample of an adopted instance: the previous daemon already recorded that
         // CPU time.
-        if known.is_some() || !instance.is_adopted {
+        if previous.is_some() || !instance.is_adopted {
             let meter = self.endpoints.meter(&instance.fingerprint);
-            meter.record_cpu_time(time.saturating_sub(before));
+            meter.record_cpu_time(cpu_time.saturating_sub(before));
         }
 
         if self.component.kind == Kind::Worker {
@@ -486,7 +486,8 @@ impl Activation {
         }
 
         let unused = now.since(instance.last_request());
-        if time.saturating_sub(before) * BUSY_CPU_DIVISOR <= now.since(since) || unused >= BUSY_MAX
+        if cpu_time.saturating_sub(before) * BUSY_CPU_DIVISOR <= now.since(since)
+            || unused >= BUSY_MAX
         {
             return;
         }

@@ -152,12 +152,12 @@ impl Docker {
         build: &BuildSpec,
         processor: Option<&str>,
     ) -> Result<(), DockerError> {
-        let own = run(&["version", "--format", "{{.Server.Arch}}"], |_| {})?;
-        let other = processor.filter(|wanted| own.trim_ascii() != wanted.as_bytes());
+        let native = run(&["version", "--format", "{{.Server.Arch}}"], |_| {})?;
+        let foreign = processor.filter(|wanted| native.trim_ascii() != wanted.as_bytes());
         let platform = build
             .platform
             .clone()
-            .or_else(|| other.map(|other| format!("linux/{other}")));
+            .or_else(|| foreign.map(|foreign| format!("linux/{foreign}")));
 
         let dockerfile = build
             .dockerfile

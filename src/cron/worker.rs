@@ -270,10 +270,10 @@ impl Worker {
                 self.fetched.extend(history);
                 self.pending_fetches = self.pending_fetches.saturating_sub(1);
             }
-            Input::Recorded(is_current) => {
+            Input::Recorded(is_durable) => {
                 self.cannot_write = false;
                 self.must_fetch |= now.mono.since(self.wrote_at) > SLOW_WRITE;
-                self.handle_recorded(is_current, now);
+                self.handle_recorded(is_durable, now);
             }
             Input::NotRecorded => {
                 // Before `cannot_write` is set, so that runs start unrecorded only after a second failure.

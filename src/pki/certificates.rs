@@ -229,7 +229,7 @@ impl CertificateRecord {
         let delay = self
             .failures
             .as_ref()
-            .map_or(Duration::ZERO, |all| all.next_try.since(now));
+            .map_or(Duration::ZERO, |failures| failures.next_try.since(now));
         if !delay.is_zero() && delay <= REJECTED_BACKOFF.most {
             return None;
         }
@@ -260,12 +260,15 @@ impl CertificateRecord {
             }
             AcmeOutcome::Failed(fault, reason) => {
                 let earlier = self.failures.as_ref();
-                let count = earlier.map_or(0, |all| all.count).saturating_add(1);
+                let count = earlier
+                    .map_or(0, |failures| failures.count)
+                    .saturating_add(1);
                 let is_rejected = matches!(
                     fault,
                     OrderErrorKind::Rejected | OrderErrorKind::ForcedRejected
                 );
-                let rejections = earlier.map_or(0, |all| all.refusals) + u32::from(is_rejected);
+                let rejections =
+                    earlier.map_or(0, |failures| failures.refusals) + u32::from(is_rejected);
                 let delay = match fault {
                     OrderErrorKind::Rejected => REJECTED_BACKOFF.pause(rejections, random),
                     OrderErrorKind::Transient
@@ -274,12 +277,12 @@ impl CertificateRecord {
                 };
 
                 self.failures = Some(OrderFailures {
-                    since: earlier.map_or(now, |all| all.since),
+                    since: earlier.map_or(now, |failures| failures.since),
                     next_try: now.after(delay),
                     next_forced_try: if is_rejected {
                         Some(now.after(FORCED_BACKOFF.pause(rejections, random)))
                     } else {
-                        earlier.and_then(|all| all.next_forced_try)
+                        earlier.and_then(|failures| failures.next_forced_try)
                     },
                     reason,
                     count,

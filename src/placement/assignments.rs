@@ -217,9 +217,9 @@ impl Assignments {
             }
         }
 
-        for (name, of) in claims {
-            if !self.sources.contains_key(name) && of.keys().any(|node| *node != self.me) {
-                let claims = of
+        for (name, by_node) in claims {
+            if !self.sources.contains_key(name) && by_node.keys().any(|node| *node != self.me) {
+                let claims = by_node
                     .iter()
                     .filter(|(node, _)| **node != self.me)
                     .map(|(node, claim)| (*node, claim.clone()))

@@ -282,7 +282,7 @@ impl Table {
             }));
         table.shadowed.sort_by(|a, b| a.loser.cmp(&b.loser));
 
-        let (mut hosts, mut sums): (Vec<HostKey>, Vec<u64>) = Default::default();
+        let (mut hosts, mut path_hashes): (Vec<HostKey>, Vec<u64>) = Default::default();
         for ((key, prefix, ..), (source, target)) in routes {
             if hosts.last() != Some(&key) {
                 hosts.push(key.clone());
@@ -321,7 +321,7 @@ impl Table {
                 .max(index(prefix.bytes().filter(|&byte| byte == b'/').count()));
             host.longest = host.longest.max(index(prefix.len()));
             let segments = prefix.split('/').skip(1);
-            sums.push(segments.fold(path_seed(index(at)), |sum, segment| {
+            path_hashes.push(segments.fold(path_seed(index(at)), |sum, segment| {
                 hash(sum, segment.as_bytes())
             }));
             table.routes.push(Route {
@@ -345,7 +345,7 @@ impl Table {
         }
 
         table.paths = HashIndex::sized(table.routes.len());
-        for (at, &sum) in sums.iter().enumerate() {
+        for (at, &sum) in path_hashes.iter().enumerate() {
             table.paths.insert(sum, index(at));
         }
         table

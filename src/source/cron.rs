@@ -292,7 +292,7 @@ impl ScheduleTask {
         let records = Arc::clone(&self.records);
         let source = Arc::clone(&self.source);
         let run = run.clone();
-        let sent = cron.request.body.clone();
+        let request_body = cron.request.body.clone();
         let start_deadline = Duration::from_secs(cron.start_deadline.as_secs());
         let start_by = event_sender.now().after(start_deadline);
 
@@ -328,7 +328,7 @@ impl ScheduleTask {
                 let dead_letter = DeadLetter {
                     id: &id,
                     component: &source.component,
-                    body: sent.as_deref(),
+                    body: request_body.as_deref(),
                     response: last_response(
                         &result,
                         outcome.problem.as_deref().unwrap_or_default(),

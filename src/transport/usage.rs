@@ -94,8 +94,8 @@ pub(super) async fn monitor(
         }
 
         // The thread of a busy connection reads the socket itself, which saves a wake-up per packet.
-        let now = counts(&connection);
-        if now.0 - received < BUSY_DATAGRAMS {
+        let latest = counts(&connection);
+        if latest.0 - received < BUSY_DATAGRAMS {
             lease = None;
         } else if lease.as_ref().is_none_or(AbortOnDropHandle::is_finished)
             && let Some(reader) = reader.upgrade()
@@ -105,10 +105,10 @@ pub(super) async fn monitor(
         }
 
         // Only the probes sent since the last received datagram count as unanswered.
-        if now.0 != received {
-            (received, probes) = now;
+        if latest.0 != received {
+            (received, probes) = latest;
         }
-        let is_silent = now.1 - probes >= SILENT_PROBES;
+        let is_silent = latest.1 - probes >= SILENT_PROBES;
         usage
             .is_silent
             .send_if_modified(|known| std::mem::replace(known, is_silent) != is_silent);

@@ -23,7 +23,7 @@ impl Replica {
 
     pub(super) fn collect(&mut self) {
         let age = u64::try_from(self.options.tombstone_age.as_millis()).unwrap_or(u64::MAX);
-        let before = self.now.wall.0.saturating_sub(age);
+        let cutoff = self.now.wall.0.saturating_sub(age);
         let is_proven = self.options.collect == TombstoneGc::Proven;
         let context = self.registry.context();
 
@@ -35,7 +35,7 @@ impl Replica {
                     return register.is_tombstone();
                 }
                 register.is_tombstone()
-                    && register.latest().wall().0 <= before
+                    && register.latest().wall().0 <= cutoff
                     && (!is_proven
                         || register.is_covered(context)
                         || self.is_expired(key, register))

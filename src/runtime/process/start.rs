@@ -133,15 +133,15 @@ impl Inner {
             command.stdin(OwnedFd::from(listener));
         }
 
-        let io = |error: io::Error| {
+        let cannot_prepare = |error: io::Error| {
             failed(format!(
                 "cannot prepare {}: {error}",
                 instance_dir.0.display()
             ))
         };
-        let (out, err) = capture::create(instance_dir).map_err(io)?;
-        let newest = u64::try_from(err.as_raw_fd()).unwrap_or(u64::MAX);
-        let child = file_limit::spawn(command.stdout(out).stderr(err), newest)
+        let (out, err) = capture::create(instance_dir).map_err(cannot_prepare)?;
+        let newest_descriptor = u64::try_from(err.as_raw_fd()).unwrap_or(u64::MAX);
+        let child = file_limit::spawn(command.stdout(out).stderr(err), newest_descriptor)
             .map_err(|error| command::explain(&command, &error))?;
 
         // Do not reap here: the PID must not be reused before the watcher reads the exit status.

@@ -114,7 +114,7 @@ pub(crate) async fn run(
 
     let kind = DefinitionKind::Component;
     let mut document = document.into_value();
-    let is_default = document.get("kind").is_none_or(Value::is_null);
+    let is_kind_omitted = document.get("kind").is_none_or(Value::is_null);
     let client = &context.client;
     let check = PutQuery {
         dry_run: true,
@@ -128,7 +128,7 @@ pub(crate) async fn run(
     finish(&name, response, dry_run, wait, context).await?;
 
     // Without a `kind`, port detection decides it, and the result may surprise the user.
-    if wait.is_some() && is_default && !dry_run {
+    if wait.is_some() && is_kind_omitted && !dry_run {
         let current = context.client.component(&name).await?;
         if current
             .definition
