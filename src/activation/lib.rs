@@ -65,6 +65,7 @@ pub use sleep::{GateOrder, GateState, Purpose};
 pub use start_order::{StartState, UnreadyDependency};
 use starts::StartBackoff;
 use stop_reason::StopReason;
+pub use stop_reason::without_output;
 
 /// During start backoff, an event is queued if the next attempt is due within this time. Otherwise
 /// it is rejected with the last start error.

@@ -152,6 +152,11 @@ impl Activation {
     }
 }
 
+/// A message without the instance's output, which may contain passwords, for the daemon's log.
+pub fn without_output(message: &str) -> &str {
+    message.split("; last output: ").next().unwrap_or(message)
+}
+
 /// Formats the last output line as a message suffix. Also includes any "permission denied" line,
 /// which is often buried by a stack trace.
 pub(super) fn last_output(log: &[String]) -> String {

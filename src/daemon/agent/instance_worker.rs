@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use maelstrom_activation::without_output;
 use maelstrom_activation::{ActivationInput, EffectError};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::Backoff;
@@ -122,10 +123,10 @@ impl Agent {
     ) {
         match instance {
             Some(instance) => {
-                tracing::info!(%instance, "{text}");
+                tracing::info!(%instance, "{}", without_output(text));
                 self.logs.system(Clock::wall(), instance, text);
             }
-            None => tracing::info!(%component, "{text}"),
+            None => tracing::info!(%component, "{}", without_output(text)),
         }
     }
 

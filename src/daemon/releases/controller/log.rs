@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_activation::without_output;
 use maelstrom_base::id::ComponentName;
 use maelstrom_deploy::release::{Health, Observation, Presence, ReleaseAction};
 
@@ -50,8 +51,8 @@ impl ReleaseLog {
             reasons.push("the probes of its routes have not finished".to_owned());
         }
 
-        for reason in reasons {
-            if self.waits.insert(reason.clone()) {
+        for reason in reasons.iter().map(|it| without_output(it)) {
+            if self.waits.insert(reason.to_owned()) {
                 tracing::info!(reason, "the release is waiting");
             }
         }
@@ -64,8 +65,10 @@ fn log_action(action: &ReleaseAction) {
     } else if let ReleaseAction::Ran(job) = action {
         tracing::info!(%job, "the job has succeeded");
     } else if let ReleaseAction::Tolerate(component, reason) = action {
+        let reason = without_output(reason);
         tracing::info!(%component, reason, "continuing without an optional service");
     } else {
-        tracing::debug!(?action, "a step is due");
+        let action = format!("{action:?}");
+        tracing::debug!(action = without_output(&action), "a step is due");
     }
 }
