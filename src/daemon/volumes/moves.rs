@@ -177,7 +177,7 @@ async fn repair(context: &Context, problem: &str) -> Result<(), EditError> {
     let edit = volume_moves::repair(&context.catalog.read(), me, &name, problem);
     if let Some(edit) = edit {
         context.registry_writer.edit(edit).await?;
-        tracing::info!(reason = problem, "aborted an unfinished move or restore");
+        tracing::info!("repaired the records of an unfinished move or restore");
     }
     Ok(())
 }

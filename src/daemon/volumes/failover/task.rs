@@ -108,7 +108,11 @@ impl ProjectTask {
         self.start_background_work(&mut machine, &facts, now.mono);
 
         let action = machine.poll(&facts, now);
-        self.log_loss(&facts);
+        // A log can block, and must not delay a fence.
+        if !matches!(action, Some(Action::Enforce(_))) {
+            self.log_loss(&facts);
+        }
+
         match action {
             None => {
                 self.takeovers = 0;
