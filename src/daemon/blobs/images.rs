@@ -61,7 +61,7 @@ fn needed(catalog: &Catalog) -> Option<BTreeSet<String>> {
     for component in releases.iter().flat_map(|release| release.definitions()) {
         add(&component.workload);
     }
-    if catalog.read().unreadable_rows().next().is_some() {
+    if catalog.read().require_collectable().is_err() {
         return None;
     }
 

@@ -104,13 +104,7 @@ impl ClusterBlobs {
             return;
         };
 
-        let has_unreadable = self
-            .context
-            .catalog
-            .read()
-            .unreadable_rows()
-            .next()
-            .is_some();
+        let has_unreadable = self.context.catalog.read().require_collectable().is_err();
         let Some(retained) = plan::retained(&needed, has_unreadable) else {
             return;
         };

@@ -41,6 +41,10 @@ impl NetworkController {
         }
 
         let members = catalog.read().colocated_services(&owner.project);
+        if catalog.read().require_collectable().is_err() {
+            return true;
+        }
+
         members.iter().any(|member| {
             member.home.as_ref().is_none_or(|home| home.node == me)
                 && member

@@ -120,6 +120,9 @@ pub(crate) fn restore_as(
             let offsite = offsite::restored(&definitions, Lineage(node.0), sealed, now);
             writes.extend(offsite.map_err(refused)?);
 
+            for write in &mut writes {
+                definitions.unknown.preserve(write).map_err(refused)?;
+            }
             let written = registry.write(writes, now).map_err(refused)?;
             Ok::<_, DaemonError>(store.commit(&written.changed, registry.hlc())?)
         },

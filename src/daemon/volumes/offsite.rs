@@ -305,14 +305,9 @@ async fn list(
 /// The restic IDs of the recorded off-site replicas.
 fn recorded_replicas(catalog: &Catalog) -> BTreeSet<String> {
     let definitions = catalog.read();
-    let snapshots = definitions
-        .snapshots
-        .iter()
-        .flat_map(|(_, history)| &history.snapshots);
-    snapshots
-        .flat_map(|snapshot| &snapshot.replicas)
-        .filter(|replica| replica.location == Location::Offsite)
-        .map(|replica| replica.restic_id.clone())
+    let volumes = definitions.snapshots.iter();
+    volumes
+        .flat_map(|(volume, _)| definitions.restic_ids(volume, Location::Offsite))
         .collect()
 }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register};
-use maelstrom_model::snapshot::SnapshotHistory;
+use maelstrom_model::snapshot::{Location, Replica, SnapshotHistory};
+use serde::Deserialize as _;
 
 use super::{Definitions, Rows, SnapshotPolicyRows, json_row};
 use crate::edit::{Edit, EditOutcome};
@@ -38,12 +39,23 @@ impl SnapshotRows {
 }
 
 impl Definitions {
-    /// The restic IDs of a volume's snapshots that a newer version has recorded, at any location.
-    pub fn unknown_replicas(&self, volume: &String) -> impl Iterator<Item = String> {
-        let snapshots = self.unknown.entries::<SnapshotRows>(volume);
-        snapshots
+    /// The restic IDs of a volume's replicas at `location`, also those of snapshots that only a newer
+    /// version can read.
+    pub fn restic_ids(&self, volume: &String, location: Location) -> impl Iterator<Item = String> {
+        let history = self.snapshots.get(volume).into_iter();
+        let known = history
+            .flat_map(|history| &history.snapshots)
+            .flat_map(|snapshot| snapshot.replicas.clone());
+        let unknown = self
+            .unknown
+            .entries::<SnapshotRows>(volume)
             .flat_map(|snapshot| snapshot["replicas"].as_array().into_iter().flatten())
-            .filter_map(|replica| Some(replica["restic_id"].as_str()?.to_owned()))
+            .filter_map(|replica| Replica::deserialize(replica).ok());
+
+        known
+            .chain(unknown)
+            .filter(move |replica| replica.location == location)
+            .map(|replica| replica.restic_id)
     }
 }
 

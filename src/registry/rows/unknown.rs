@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use super::{
     ComponentRows, Definitions, FailoverRows, ROW_FORMAT, Rows, SnapshotPolicyRows, SnapshotRows,
-    json_row, label,
+    TokenRows, json_row, label,
 };
 use crate::audit::AuditEntry;
 use crate::edit::{Edit, EditError, EditOutcome, not_found};
@@ -157,21 +157,24 @@ impl UnknownRows {
     }
 
     /// Fails if an unreadable row `matters`.
-    pub fn require(&self, matters: impl Fn(&Key) -> bool) -> Result<(), EditError> {
+    fn require(&self, matters: impl Fn(&Key) -> bool) -> Result<(), EditError> {
         let found = self.keys().find(|key| matters(key));
         found.map_or(Ok(()), |key| Err(EditError::UnreadableRow(label(key))))
     }
 
     /// Fails if an unreadable row may be a reason to keep a volume.
     pub fn require_deletable(&self, volume: &str) -> Result<(), EditError> {
-        self.require(|key| key.name() == volume || !VOLUME_KINDS.contains(&key.kind()))
+        self.require(|key| {
+            let is_for_other = VOLUME_KINDS.contains(&key.kind()) && key.name() != volume;
+            may_refer_to_data(key) && !is_for_other
+        })
     }
 
     /// Puts the unknown parts of a row back into its new value.
     ///
     /// # Errors
     /// The row is unreadable, or the write locates data while another such row is.
-    pub(crate) fn preserve(&self, write: &mut Write) -> Result<(), EditError> {
+    pub fn preserve(&self, write: &mut Write) -> Result<(), EditError> {
         let locates_data = |key: &Key| LOCATION_KINDS.contains(&key.kind());
         self.require(|key| *key == write.key || (locates_data(key) && locates_data(&write.key)))?;
 
@@ -180,6 +183,11 @@ impl UnknownRows {
         }
         Ok(())
     }
+}
+
+/// A token is unreadable for a mere field, and must not stop the collectors until it expires.
+fn may_refer_to_data(key: &Key) -> bool {
+    key.kind() != TokenRows::KIND
 }
 
 /// Whether rows of this kind decide where a component may run.
@@ -215,8 +223,14 @@ impl Definitions {
         })
     }
 
+    /// Fails if an unreadable row may refer to anything. A collector then deletes nothing.
+    pub fn require_collectable(&self) -> Result<(), EditError> {
+        let found = self.unreadable_rows().find(may_refer_to_data);
+        found.map_or(Ok(()), |key| Err(EditError::UnreadableRow(label(&key))))
+    }
+
     /// All rows that have turned out to be unreadable, including components.
-    pub fn unreadable_rows(&self) -> impl Iterator<Item = Key> {
+    fn unreadable_rows(&self) -> impl Iterator<Item = Key> {
         let components = self.unreadable();
         let components = components.filter_map(|name| ComponentRows::key(name).ok());
         components.chain(self.unknown.keys().cloned())

@@ -75,7 +75,7 @@ impl Offsite<'_> {
             needed.insert(state.id.clone());
         }
         needed.extend(self.in_use());
-        needed.extend(self.unknown_replicas()?);
+        self.manager.context.catalog.read().require_collectable()?;
 
         let garbage = garbage(&all, &needed, self.config.lineage, Clock::wall());
         if !garbage.is_empty() {
@@ -94,16 +94,6 @@ impl Offsite<'_> {
         let mut ids = recorded_replicas(&self.manager.context.catalog);
         ids.extend(self.status().saved.and_then(|saved| saved.blobs_id));
         ids
-    }
-
-    /// The restic snapshots that a newer version has recorded. Fails if an unreadable row may need any.
-    fn unknown_replicas(&self) -> Result<Vec<String>, OffsiteError> {
-        let definitions = self.manager.context.catalog.read();
-        definitions.unknown.require(|_| true)?;
-
-        let volumes = definitions.snapshots.iter();
-        let replicas = volumes.flat_map(|(volume, _)| definitions.unknown_replicas(volume));
-        Ok(replicas.collect())
     }
 
     /// Causes snapshots that were deleted from the repository externally to be uploaded again.

@@ -229,7 +229,11 @@ impl<'a> Takeover<'a> {
         for volume in self.restore.volumes() {
             let is_owned = self.restore.is_in_place(&volume)
                 || volume_restores::owners(&context.catalog.read(), &volume).contains(&me);
-            if !is_owned && let Err(error) = context.runtime.remove_volume(&volume).await {
+            let deletable = context.catalog.read().unknown.require_deletable(&volume);
+            if !is_owned
+                && deletable.is_ok()
+                && let Err(error) = context.runtime.remove_volume(&volume).await
+            {
                 tracing::warn!(%error, volume, "cannot remove the volume left behind by a failed restore");
             }
         }

@@ -73,7 +73,7 @@ impl LocalRepository {
     }
 }
 
-/// The restic IDs of the replicas that the cluster state expects on this node, or may expect.
+/// The restic IDs of the replicas that the cluster state expects on this node.
 ///
 /// # Errors
 /// The volume's history is unreadable.
@@ -82,13 +82,8 @@ fn recorded(context: &Context, volume: &str) -> Result<BTreeSet<String>, EditErr
     let volume = volume.to_owned();
     definitions.unknown.require_row::<SnapshotRows>(&volume)?;
 
-    let history = definitions.snapshots.get(&volume).into_iter();
-    let known = history
-        .flat_map(|history| &history.snapshots)
-        .flat_map(|snapshot| &snapshot.replicas)
-        .filter(|replica| replica.location == Location::Node(context.me.node))
-        .map(|replica| replica.restic_id.clone());
-    Ok(known.chain(definitions.unknown_replicas(&volume)).collect())
+    let here = Location::Node(context.me.node);
+    Ok(definitions.restic_ids(&volume, here).collect())
 }
 
 fn is_small(context: &Context, volume: &str) -> bool {

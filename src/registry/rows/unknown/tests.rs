@@ -8,15 +8,15 @@ use maelstrom_base::time::{Wall, millis};
 use maelstrom_crdt::{Hlc, Registry, WritePrecondition};
 use maelstrom_model::node_change::NodeChange;
 use maelstrom_model::node_mode::NodeMode;
-use maelstrom_model::snapshot::PolicyUpdate;
+use maelstrom_model::snapshot::{Location, PolicyUpdate};
 use maelstrom_model::volume_move::VolumeAccess;
 use maelstrom_testing::fixtures::samples;
 use serde_json::json;
 
 use super::*;
 use crate::rows::{
-    KINDS, ParsedRow, TokenRows, node_labels, nodes, overrides, previews, snapshot_policies,
-    snapshots, tokens, volume_claims, volume_moves, volume_restores,
+    KINDS, ParsedRow, node_labels, nodes, overrides, previews, snapshot_policies, snapshots,
+    tokens, volume_claims, volume_moves, volume_restores,
 };
 
 /// The name of each unknown field and variant.
@@ -241,10 +241,13 @@ fn assert_unreadable_row_stays(replica: &mut Replica, key: &Key, original: &Row,
     }
     assert_eq!(replica.row(key), newer, "{context}");
 
-    // The collectors of uploads and images pause while `is_unreadable` holds. That of volumes asks.
+    // Every collector asks one of these first. The removal of a volume checks its components itself.
+    let is_token = key.kind() == TokenRows::KIND;
+    let collectable = replica.definitions.require_collectable();
+    assert_eq!(collectable.is_ok(), is_token, "{context}");
     if key.kind() != Kind::COMPONENT {
-        let unknown = &replica.definitions.unknown;
-        assert!(unknown.require_deletable(key.name()).is_err(), "{context}");
+        let deletable = replica.definitions.unknown.require_deletable(key.name());
+        assert_eq!(deletable.is_ok(), is_token, "{context}");
     }
 
     let discard = discard(label(key), "n1".to_owned());
@@ -311,8 +314,11 @@ fn an_unknown_snapshot_keeps_its_place_and_its_replicas() {
     assert_eq!(ids, ["newest", "16b6ef1b", "a9cc0f6b"]);
 
     let volume = key.name().to_owned();
-    let kept: Vec<_> = replica.definitions.unknown_replicas(&volume).collect();
-    assert_eq!(kept, ["f9bc8342", "42b69e72"]);
+    let kept: Vec<_> = replica
+        .definitions
+        .restic_ids(&volume, Location::Offsite)
+        .collect();
+    assert_eq!(kept, ["42b69e72"]);
 }
 
 #[test]
@@ -373,7 +379,9 @@ fn nothing_starts_on_a_volume_whose_location_is_unreadable() {
         let bind = write(&binding_key, Some(json_row(&binding)));
         assert!(replica.edit(bind).is_err(), "{name}");
 
-        let changed = replica.definitions.announce(std::slice::from_ref(&unreadable));
+        let changed = replica
+            .definitions
+            .announce(std::slice::from_ref(&unreadable));
         assert!(changed.iter().any(|it| it.as_str() == "db"), "{name}");
 
         replica.store(vec![put(&unreadable, None)]);
