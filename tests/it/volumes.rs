@@ -236,8 +236,9 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     check(node, &["stop", "db"], 0, "");
     check(node, &move_away, 0, "moved to");
     machines.engines[other].call("DELETE", "/volumes/data", None);
-    check(node, &["start", "db"], 0, "");
-    wait_for_event(node, &format!("volume data is missing on node n{other}"));
+    let missing = format!("volume data is missing on node n{other}");
+    check(node, &["start", "db"], 1, &missing);
+    wait_for_event(node, &missing);
     assert!(!machines.volume_dir(other, "data").exists());
 
     let remove_old_copy = [
