@@ -159,6 +159,7 @@ impl Hosts {
         let resolver = Resolver {
             file,
             services,
+            hosts: self,
             project_host: flags.first().map_or("", |flag| &flag.name),
             is_preview,
             diagnostics,
@@ -222,15 +223,15 @@ impl Hosts {
     }
 }
 
-fn is_same_route(old: &Json, new: &Json) -> bool {
-    let parse = |doc| -> Option<Http> {
-        match Source::parse(&"route".parse().ok()?, doc).ok()?.trigger {
-            Trigger::Http(http) => Some(http),
-            Trigger::Tcp(_) | Trigger::Cron(_) | Trigger::Sqs(_) => None,
-        }
-    };
+fn parse_route(doc: &Json) -> Option<Http> {
+    match Source::parse(&"route".parse().ok()?, doc).ok()?.trigger {
+        Trigger::Http(http) => Some(http),
+        Trigger::Tcp(_) | Trigger::Cron(_) | Trigger::Sqs(_) => None,
+    }
+}
 
-    let routes = parse(old).zip(parse(new));
+fn is_same_route(old: &Json, new: &Json) -> bool {
+    let routes = parse_route(old).zip(parse_route(new));
     old["component"] == new["component"]
         && routes.is_some_and(|(old, new)| old.host == new.host && old.has_same_pattern(&new))
 }
@@ -239,6 +240,7 @@ fn is_same_route(old: &Json, new: &Json) -> bool {
 struct Resolver<'a, 'n> {
     file: &'a Node,
     services: &'a [Service<'n>],
+    hosts: &'a Hosts,
     project_host: &'a str,
     is_preview: bool,
     diagnostics: &'a Diagnostics,
@@ -320,7 +322,7 @@ impl Resolver<'_, '_> {
     fn complete(&self, host: &str, named: &Target) -> Option<Target> {
         let Some(service) = self.service(named) else {
             let text = format!(
-                "{host} cannot be served, because the project has no service {}; {}, or pass only the other `--host` flags with `--prune`",
+                "{host} cannot be served, because the project has no service {}; repeat any other `--host` flags, and {}, or drop {host} with `--prune`",
                 named.service,
                 remedy(host, self.services)
             );
@@ -341,19 +343,7 @@ impl Resolver<'_, '_> {
             && !declared.is_empty()
             && !declared.contains(&port)
         {
-            let mut entries = service.ports().into_iter();
-            if let Some(entry) = entries.find(|it| it.has_number(port)) {
-                let text = format!(
-                    "{port} is a port of the host; use the container's: `--host {host}={}:{}`",
-                    service.name, entry.target
-                );
-                self.diagnostics.error(&entry.node, text);
-            } else {
-                let text = format!(
-                    "{host} leads to port {port}, which is in neither `ports` nor `expose`"
-                );
-                self.diagnostics.warn(&service.node, text);
-            }
+            self.check_undeclared_port(host, service, port);
         }
 
         if ports.len() > 1 || (ports.is_empty() && !declared.is_empty()) {
@@ -371,6 +361,36 @@ impl Resolver<'_, '_> {
             service: named.service.clone(),
             port: ports.first().copied(),
         })
+    }
+
+    /// Reports a `port` that is not among those that `service` declares.
+    fn check_undeclared_port(&self, host: &str, service: &Service<'_>, port: u16) {
+        let mut entries = service.ports().into_iter();
+        if let Some(entry) = entries.find(|it| it.has_number(port)) {
+            let text = format!(
+                "{port} is a port of the host; use the container's: `--host {host}={}:{}`",
+                service.name, entry.target
+            );
+            self.diagnostics.error(&entry.node, text);
+            return;
+        }
+
+        // No readiness check covers such a port, so a typo would take down a site that is served.
+        // A deployed route has no `port` if that was the service's main one.
+        let deployed = self.hosts.last_sources.values();
+        let is_in_use = deployed
+            .filter(|doc| doc["component"] == service.component)
+            .filter_map(parse_route)
+            .any(|http| http.port == NonZeroU16::new(port));
+
+        let text = format!("{host} leads to port {port}, which is in neither `ports` nor `expose`");
+        if is_in_use || self.hosts.last_target(host).is_none() {
+            self.diagnostics.warn(&service.node, text);
+        } else {
+            let remedy = remedy(host, std::slice::from_ref(service));
+            let text = format!("{text}; add it to `expose`, or {remedy}");
+            self.diagnostics.error(&service.node, text);
+        }
     }
 
     /// Chooses `site`, or else the only entry of `ports` that could serve `host`, unless the file has a

@@ -238,3 +238,21 @@ fn a_further_hostname_leads_to_the_site_and_a_host_port_is_refused() {
     let refusal = deploy_with(&file, "a.test=store:7001", &none).expect_err("a host port");
     assert!(refusal.contains("`--host a.test=store:7000`"), "{refusal}");
 }
+
+#[test]
+fn a_served_hostname_does_not_move_to_an_undeclared_port() {
+    let file = |port: &str| json!({"services": {"web": {"image": "web", "ports": [port]}}});
+    let none = ProjectSpec::default();
+    let served = deploy_with(&file("3000"), "a.test=web:3000", &none).expect("valid");
+
+    let typo = deploy_with(&file("3000"), "a.test=web:300", &served).expect_err("a typo");
+    assert!(typo.contains("`--host a.test=web:3000`"), "{typo}");
+    let stale = deploy_with(&file("4000"), "", &served).expect_err("the port has changed");
+    assert!(stale.contains("`--host a.test=web:4000`"), "{stale}");
+
+    // A new hostname takes nothing down, and keeps its port.
+    let flags = "a.test=web:3000 admin.test=web:9000";
+    let added = deploy_with(&file("3000"), flags, &served).expect("valid");
+    assert!(routes(&added)["admin.test/"].ends_with("p-web:9000"));
+    assert_eq!(deploy_with(&file("3000"), "", &added).as_ref(), Ok(&added));
+}
