@@ -537,6 +537,10 @@ fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String>
         );
     }
     all.extend(new.orphaned_data_warning(old));
+    if !is_undo {
+        all.extend(new.moved_volume_warnings(old));
+    }
+
     for name in new.named_volumes().map(|volume| &volume.source) {
         if old.named_volumes().any(|volume| volume.source == *name)
             && old.volume_driver(name) != new.volume_driver(name)

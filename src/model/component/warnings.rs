@@ -76,6 +76,24 @@ impl Component {
         })
     }
 
+    /// Returns a warning for each data volume that this definition mounts at another path than before.
+    pub fn moved_volume_warnings(&self, before: &Self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for old in before.named_volumes().filter(|volume| !volume.read_only) {
+            let mounts = self.named_volumes().filter(|new| new.source == old.source);
+            let targets: Vec<_> = mounts.map(|new| &new.target).collect();
+            if let Some(target) = targets.first()
+                && !targets.contains(&&old.target)
+            {
+                warnings.push(format!(
+                    "volume {} moves to {target}; new instances no longer find its data in {}",
+                    old.source, old.target
+                ));
+            }
+        }
+        warnings
+    }
+
     /// Returns warnings for reapplying an unchanged definition.
     pub fn unchanged_warnings(&self) -> Vec<String> {
         // Jobs need no restart warning, because they start a fresh process for each event.

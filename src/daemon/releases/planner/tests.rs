@@ -166,6 +166,16 @@ fn changed_service_shows_its_image_but_not_its_environment() {
 }
 
 #[test]
+fn a_volume_that_moves_to_another_path_is_a_warning() {
+    let db = |path: &str| json!({"shop-db": {"image": "db", "volumes": [format!("data:{path}")]}});
+    let deployed = project_rows(&db("/var/lib/db"), Stage::Done);
+
+    let plan = plan(deployed, target(&db("/var/db"))).unwrap();
+    let expected = "shop-db: volume data moves to /var/db; new instances no longer find its data in /var/lib/db";
+    assert!(plan.warnings.iter().any(|it| it == expected), "{plan:?}");
+}
+
+#[test]
 fn dropped_service_is_removed_only_by_pruning() {
     let mut target = target(&json!({"web": {"image": "web:1"}}));
     let kept = plan(deployed(), target.clone()).unwrap();
