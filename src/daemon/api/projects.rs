@@ -273,7 +273,7 @@ pub(super) async fn roll_back_project(
 
     if !kept.is_empty() {
         plan.warnings.push(format!(
-            "these secrets have changed since release {to}, and keep their current values: {}",
+            "these secrets have changed since release {to}, and keep their current values: {}; to undo that too, restore them in `.env` or their files, and run `maelctl deploy`",
             kept.into_iter().collect::<Vec<_>>().join(", ")
         ));
     }
