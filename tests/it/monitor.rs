@@ -314,7 +314,7 @@ fn a_stopped_node_is_one_problem_that_lists_what_it_takes_down() {
     node.until("the node's problem lists both components", || {
         assert_eq!(send_request(node, "GET", "/status/500", 1), 500);
         let text = problems(node)["node/n1"]["text"].to_string();
-        text.contains("It takes down api, db.")
+        text.contains("It affects api, db.")
     });
     let all = problems(node);
     assert!(
@@ -324,7 +324,7 @@ fn a_stopped_node_is_one_problem_that_lists_what_it_takes_down() {
     let (code, text) = maelctl(node, &["status"]);
     assert_eq!(code, 10, "{text}");
     assert!(
-        text.contains("It takes down api, db.") && text.contains("maelctl help runbook node"),
+        text.contains("It affects api, db.") && text.contains("maelctl help runbook node"),
         "{text}"
     );
     let (code, text) = maelctl(node, &["help", "runbook", "node"]);

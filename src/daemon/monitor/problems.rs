@@ -625,7 +625,8 @@ fn node_problem(fault: &Fault) -> Option<ProblemCause> {
     })
 }
 
-/// Makes the problem of each dead node or Docker list the components that it takes down.
+/// Makes the problem of each dead node or Docker list the components that it affects. The containers
+/// of a dead Docker may still serve.
 fn attribute_to_nodes(
     facts: &Facts,
     views: &mut BTreeMap<String, ProblemView>,
@@ -661,7 +662,7 @@ fn attribute_to_nodes(
         if components.len() > LISTED_MAX {
             names.push(format!("and {} more", components.len() - LISTED_MAX));
         }
-        view.text = format!("It takes down {}. {}", names.join(", "), view.text);
+        view.text = format!("It affects {}. {}", names.join(", "), view.text);
     }
 }
 

@@ -384,7 +384,7 @@ impl Observation {
 /// Whether this is the problem of a dead node, and lists the component.
 fn takes_down(problem: &Value, component: &str) -> bool {
     let text = problem["text"].as_str().unwrap_or_default();
-    text.strip_prefix("It takes down ")
+    text.strip_prefix("It affects ")
         .and_then(|rest| rest.split_once('.'))
         .is_some_and(|(names, _)| names.split(", ").any(|name| name == component))
 }

@@ -256,7 +256,7 @@ fn a_dead_node_is_blamed_for_what_it_takes_down_until_that_had_time_to_recover()
     monitor.report(ProblemKind::Errors, "web", 0);
     assert_eq!(monitor.open_at(0), ["errors/web", "node/n2"]);
     let text = &monitor.get("node/n2").text;
-    assert!(text.starts_with("It takes down db, web. "), "{text}");
+    assert!(text.starts_with("It affects db, web. "), "{text}");
 
     monitor.facts.reported.remove(0);
     monitor.facts.faults.clear();
@@ -381,5 +381,5 @@ fn a_dead_docker_explains_the_crashes_and_errors_on_its_node() {
     let docker = Some(ProblemKind::Docker);
     assert_eq!(causes, [None, docker, docker]);
     let text = &monitor.get("docker/n2").text;
-    assert!(text.starts_with("It takes down web. "), "{text}");
+    assert!(text.starts_with("It affects web. "), "{text}");
 }

@@ -317,7 +317,7 @@ fn a_published_port_moves_only_if_an_operator_agrees() {
         laptop
             .run(node, "status")
             .1
-            .contains("takes down shop-api, shop-web")
+            .contains("affects shop-api, shop-web")
     });
     consistently(Duration::from_secs(3), "the port stays", || !is_open(first));
     laptop.expect(0, node, &format!("node rm n{second} --yes"));
