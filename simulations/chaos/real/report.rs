@@ -256,7 +256,7 @@ fn property_table(out: &mut String, history: &History, violations: &[Violation])
 }
 
 fn repro_command(out: &mut String, history: &History) {
-    let command = "cargo chaos real";
+    let command = "cargo chaos-real";
     let _ = writeln!(out, "## Again\n\n```sh");
     if !history.commit.is_empty() {
         let _ = writeln!(out, "git checkout {}", escape_cell(&history.commit));
