@@ -6,7 +6,6 @@
 pub mod clock;
 pub mod connections;
 pub mod disk;
-pub mod tcp_peer;
 pub mod telemetry;
 pub mod wake;
 pub mod workers;

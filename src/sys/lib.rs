@@ -4,4 +4,6 @@
 
 pub mod atomic_file;
 pub mod error;
+#[cfg(target_os = "linux")]
+pub mod tcp_peer;
 pub mod tcp_table;

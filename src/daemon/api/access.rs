@@ -22,10 +22,11 @@ use maelstrom_admin::api::{ApiError, ApiToken, ErrorCode, Role};
 use maelstrom_admin::server::{ConnectionInfo, Origin, StreamOwner};
 use maelstrom_catalog::Catalog;
 use maelstrom_io::clock::Clock;
-use maelstrom_io::{tcp_peer, telemetry};
+use maelstrom_io::telemetry;
 use maelstrom_registry::access::covers;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::tokens::TokenGrant;
+use maelstrom_sys::tcp_peer;
 use ring::digest::{SHA256, digest};
 
 use super::{ApiContext, Endpoint};
