@@ -11,6 +11,7 @@ pub mod api;
 pub mod client;
 #[cfg(feature = "server")]
 pub mod dashboard;
+pub mod origin_check;
 #[cfg(feature = "server")]
 pub mod server;
 

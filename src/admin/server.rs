@@ -30,8 +30,8 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{ApiError, ErrorCode};
+use crate::origin_check;
 
-mod origin_check;
 mod query;
 mod remote;
 mod request;

@@ -1,4 +1,4 @@
-//! Protects the API against CSRF and DNS rebinding.
+//! Protects the API and `maelctl ui` against CSRF and DNS rebinding.
 //!
 //! A web page can make the user's browser send requests to loopback, and can read the responses if
 //! its host name is rebound to loopback. Both are detectable from headers that scripts cannot set.
@@ -12,7 +12,7 @@ use crate::api::{ApiError, ErrorCode};
 ///
 /// # Errors
 /// Names the offending header.
-pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
+pub fn check(headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(host) = headers.get(HOST) else {
         return Err(ApiError::invalid("the request has no Host header")
             .hint("set the header `Host: localhost`"));
@@ -52,7 +52,7 @@ pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// Names the offending header.
-pub(super) fn check_public(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
+pub fn check_public(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
     let text = |name: &str| Some(headers.get(name)?.to_str().unwrap_or_default());
     let is_link = method == Method::GET && text("sec-fetch-mode") == Some("navigate");
     match (text("origin"), text("sec-fetch-site")) {
