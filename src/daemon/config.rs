@@ -225,6 +225,9 @@ pub struct Config {
     #[arg(long, env = "MAEL_LOG", value_name = "FILTER")]
     #[arg(default_value = "info")]
     pub log: String,
+    /// Set by the demo; see [`maelstrom_runtime::docker::DockerRuntime::into_guest`].
+    #[arg(skip)]
+    pub guest_image_list: Option<PathBuf>,
 }
 
 impl Config {

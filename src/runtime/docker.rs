@@ -12,6 +12,7 @@ use bollard::models::SystemInfo;
 use bollard::query_parameters::RemoveImageOptions;
 use maelstrom_base::id::{InstanceId, NodeId};
 use maelstrom_io::disk::on_disk;
+use maelstrom_model::Component;
 use maelstrom_model::component::{GPU_LABEL, Image, runtime_label};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::ResourceUsage;
@@ -42,6 +43,7 @@ mod events;
 mod exec;
 mod firewall;
 mod former_volumes;
+mod guest;
 mod image;
 mod image_load;
 mod instance;
@@ -66,6 +68,7 @@ pub use volumes::undeclared as undeclared_volumes;
 
 pub use super::volume::CopyError;
 pub use copier::{PendingImport, StagedSet, VolumeCopier, VolumeSet};
+pub use create::LABEL_CLUSTER;
 pub use inventory::{ExistingNetwork, Inventory};
 pub use parking::ParkedContainers;
 pub use project_networks::{NetworkOwner, ProjectNetworks};
@@ -113,6 +116,8 @@ struct Shared {
     /// Whether `adopt` was called. Until then, untracked containers must not be removed as orphans.
     adopted: AtomicBool,
     exited_before_adoption: std::sync::OnceLock<Vec<InstanceId>>,
+    /// Set if this node is a [`guest`].
+    guest_image_list: std::sync::OnceLock<PathBuf>,
     /// Canceled when the daemon stops, to end all tasks of the runtime.
     closed: CancellationToken,
 }
@@ -185,11 +190,20 @@ impl DockerRuntime {
             },
             adopted: AtomicBool::new(false),
             exited_before_adoption: std::sync::OnceLock::new(),
+            guest_image_list: std::sync::OnceLock::new(),
             closed: CancellationToken::new(),
         });
 
         maelstrom_io::telemetry::spawn_critical("docker-events", events::run(Arc::clone(&shared)));
         Ok(Self(shared))
+    }
+
+    /// Makes the runtime refuse the volumes, networks and containers of others, and remove no image.
+    /// It appends the names of the images that it may bring to the file `image_list`.
+    #[must_use]
+    pub fn into_guest(self, image_list: PathBuf) -> Self {
+        _ = self.0.guest_image_list.set(image_list);
+        self
     }
 
     /// Checks whether Docker is reachable on `host`.
@@ -325,6 +339,7 @@ impl Runtime for DockerRuntime {
         name: &'a str,
     ) -> BoxFuture<'a, Result<VolumeState, RuntimeError>> {
         Box::pin(async move {
+            guest::check_volume(&self.0, name).await?;
             let state = marker::mark(&self.0.client, name).await;
             state.map_err(|error| error.at(Phase::Start))
         })
@@ -352,10 +367,15 @@ impl Runtime for DockerRuntime {
 
     fn remove_volume<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(async move {
+            guest::check_volume(&self.0, name).await?;
             retention::unmount(&self.0, name).await?;
             let removed = volumes::remove(&self.0.client, name).await;
             removed.map_err(|error| error.at(Phase::Start))
         })
+    }
+
+    fn admit<'a>(&'a self, components: &'a [Component]) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(guest::admit(&self.0, components))
     }
 
     fn copier(&self) -> Option<VolumeCopier> {
@@ -375,6 +395,11 @@ impl Runtime for DockerRuntime {
 
     fn remove_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(async move {
+            if self.0.guest_image_list.get().is_some() {
+                let reason = "the image may belong to another cluster".to_owned();
+                return Err(RuntimeError::new(Phase::Pull, reason));
+            }
+
             let options: Option<RemoveImageOptions> = None;
             let call = self
                 .0

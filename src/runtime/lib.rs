@@ -472,6 +472,15 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
+    /// Checks the components of a release before it is planned.
+    ///
+    /// # Errors
+    /// This node is a [guest](docker::DockerRuntime::into_guest), and they name what is not its own.
+    fn admit<'a>(&'a self, components: &'a [Component]) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        let _ = components;
+        Box::pin(async { Ok(()) })
+    }
+
     /// Returns the volume copier. `None` if volumes are unsupported.
     fn copier(&self) -> Option<docker::VolumeCopier> {
         None

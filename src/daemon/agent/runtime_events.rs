@@ -126,7 +126,11 @@ async fn connect(
     Ok(if config.runtime == RuntimeChoice::Docker {
         let connected =
             DockerRuntime::connect(host, &config.data_dir, owner, Arc::clone(logs), events).await;
-        Arc::new(connected.map_err(failed("docker"))?)
+        let runtime = connected.map_err(failed("docker"))?;
+        Arc::new(match &config.guest_image_list {
+            Some(path) => runtime.into_guest(path.clone()),
+            None => runtime,
+        })
     } else {
         Arc::new(
             ProcessRuntime::open(&config.data_dir, owner, Arc::clone(logs), events)

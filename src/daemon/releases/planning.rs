@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom_admin::api::{ApiError, EventView, ProjectPlan, ReleaseQuery};
+use maelstrom_admin::api::{ApiError, ErrorCode, EventView, ProjectPlan, ReleaseQuery};
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_deploy::plan::Scope;
 use maelstrom_deploy::release::{Project, Release, SnapshotState};
@@ -95,6 +95,10 @@ pub(crate) async fn plan_release(
     let planner = ReleasePlanner::of(context);
     planner.check_names(&owner, &target)?;
     let outside = api.authorize(&owner, &target)?;
+
+    let wanted = planner.target_components(&target);
+    let admitted = context.runtime.admit(&wanted).await;
+    admitted.map_err(|error| ApiError::new(ErrorCode::Conflict, error.reason))?;
 
     let (findings, takeovers) = gather(context, &planner, &owner, &mut target).await;
 

@@ -11,7 +11,7 @@ use futures_util::Stream;
 use maelstrom_model::component::{Image, PullPolicy};
 
 use super::client::CallError;
-use super::{Shared, local_image, pull};
+use super::{Shared, guest, local_image, pull};
 use crate::ProgressCallback;
 use crate::volume::{self, CopyError, DiskSpace, Usage, archive, blocking};
 
@@ -21,8 +21,8 @@ mod stage;
 
 pub use stage::{StagedSet, VolumeSet};
 
-pub(super) use import::HELPER_PREFIX;
 pub use import::PendingImport;
+pub(super) use import::{EMPTY_IMAGE, HELPER_PREFIX};
 
 impl From<CallError> for CopyError {
     fn from(error: CallError) -> Self {
@@ -48,6 +48,7 @@ impl VolumeCopier {
     /// # Errors
     /// Docker is unreachable, or the volume is not a plain local directory.
     pub async fn has(&self, name: &str) -> Result<bool, CopyError> {
+        guest::check_volume(&self.0, name).await?;
         match self.0.client.inspect_volume(name).await {
             Ok(volume) if volume.driver == "local" && volume.options.is_empty() => Ok(true),
             Ok(_) => Err(CopyError::CustomDriver(name.to_owned())),

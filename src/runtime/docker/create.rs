@@ -11,7 +11,7 @@ use bollard::models::{
     MountVolumeOptionsDriverConfig, NetworkingConfig, PortBinding, ResourcesUlimits, RestartPolicy,
     RestartPolicyNameEnum,
 };
-use maelstrom_base::id::InstanceId;
+use maelstrom_base::id::{ClusterId, InstanceId};
 use maelstrom_model::cfg::DIRECTORY_VARIABLE;
 use maelstrom_model::component::{
     CREATE, Component, ContainerOptions, Image, Kind, NOCOPY, Volume, VolumeKind, ulimit,
@@ -29,8 +29,8 @@ use crate::mesh_names::qualified_hostname;
 
 /// The label with the id of the node that started a container.
 pub(crate) const LABEL_NODE: &str = "maelstrom.node";
-/// The label with the id of the cluster.
-pub(crate) const LABEL_CLUSTER: &str = "maelstrom.cluster";
+/// The label with the id of the cluster that created a container, a volume or a network.
+pub const LABEL_CLUSTER: &str = "maelstrom.cluster";
 /// The label with the name of the component.
 pub(crate) const LABEL_COMPONENT: &str = "maelstrom.component";
 /// The label with the id of the instance.
@@ -144,7 +144,7 @@ pub(super) fn body(
     }
 
     let container = &image.container;
-    let mut host_config = build_host_config(component, image, default_driver);
+    let mut host_config = build_host_config(component, image, owner.cluster, default_driver);
 
     // A temporary container runs next to the instance that has the ports.
     if !spec.is_temporary() {
@@ -192,7 +192,12 @@ pub(super) fn body(
 }
 
 /// The resource limits, container options and mounts of a component.
-fn build_host_config(component: &Component, image: &Image, default_driver: &str) -> HostConfig {
+fn build_host_config(
+    component: &Component,
+    image: &Image,
+    cluster: ClusterId,
+    default_driver: &str,
+) -> HostConfig {
     let limit = component.memory_limit.map(signed);
     let mut host_config = HostConfig {
         memory: limit,
@@ -226,7 +231,7 @@ fn build_host_config(component: &Component, image: &Image, default_driver: &str)
         .iter()
         .chain(component.persistent_image_volumes())
     {
-        mount(volume, &mut host_config);
+        mount(volume, cluster, &mut host_config);
     }
     add_volume_drivers(&image.container, &mut host_config);
     host_config
@@ -646,7 +651,7 @@ fn labels<'a>(
 
 /// Adds a mount. tmpfs options, relabeling and creation of missing paths require Docker's legacy
 /// mount syntax.
-fn mount(volume: &Volume, host_config: &mut HostConfig) {
+fn mount(volume: &Volume, cluster: ClusterId, host_config: &mut HostConfig) {
     let Volume {
         source,
         target,
@@ -689,7 +694,7 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
             ..MountBindOptions::default()
         }),
         volume_options: (volume.kind == VolumeKind::Volume)
-            .then(|| marker::label(volume.read_only)),
+            .then(|| marker::label(cluster, volume.read_only)),
         ..Mount::default()
     };
     if volume.is_single_file() {

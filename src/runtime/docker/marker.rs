@@ -13,10 +13,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bollard::models::{MountVolumeOptions, Volume};
+use maelstrom_base::id::ClusterId;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::volume_state::VolumeState;
 
 use super::client::{CallError, Client};
+use super::create::LABEL_CLUSTER;
 
 /// The name of both the label and the file.
 const MARKER: &str = "maelstrom.claimed";
@@ -25,10 +27,14 @@ const MARKER: &str = "maelstrom.claimed";
 const CREATED_EMPTY: &str = "maelstrom.empty";
 
 /// Returns mount options that label the volume if the mount creates it.
-pub(super) fn label(is_read_only: bool) -> MountVolumeOptions {
+pub(super) fn label(cluster: ClusterId, is_read_only: bool) -> MountVolumeOptions {
     let label = if is_read_only { CREATED_EMPTY } else { MARKER };
+    let labels = [
+        (label.to_owned(), "true".to_owned()),
+        (LABEL_CLUSTER.to_owned(), cluster.to_string()),
+    ];
     MountVolumeOptions {
-        labels: Some([(label.to_owned(), "true".to_owned())].into()),
+        labels: Some(labels.into()),
         ..MountVolumeOptions::default()
     }
 }

@@ -1,7 +1,7 @@
 //! Default container network: a bridge with inter-container communication disabled, unlike Docker's
 //! default bridge, and without access to the cloud metadata service.
 //!
-//! Shared by all nodes and clusters on an engine, and never removed.
+//! Shared by all nodes and clusters on an engine, and removed only by a demo that has created it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use bollard::models::NetworkCreateRequest;
 use ipnet::Ipv4Net;
+use maelstrom_base::id::ClusterId;
 use maelstrom_base::time::Backoff;
 use maelstrom_model::component::{BRIDGE_NAME_OPTION, MTU_OPTION};
 use tokio::sync::Mutex;
 
 use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
-use super::firewall;
+use super::{LABEL_CLUSTER, firewall};
 use crate::mesh_names::{INTERNAL_NETWORK, SHARED_NETWORK};
 
 /// The option of the bridge driver that lets containers of one network reach each other.
@@ -60,6 +61,7 @@ impl PrivateNetwork {
     pub(super) async fn name(
         &self,
         client: &Client,
+        cluster: ClusterId,
         is_internal: bool,
     ) -> Result<Option<String>, CallError> {
         let name = if is_internal {
@@ -78,7 +80,7 @@ impl PrivateNetwork {
             let _guard = self.creation_lock.lock().await;
             found = find().await;
             if found.is_err() {
-                let created = create_network(client, name, is_internal).await;
+                let created = create_network(client, cluster, name, is_internal).await;
                 found = find().await;
                 // Another node on this engine may be creating the network concurrently.
                 let is_taken = created
@@ -176,7 +178,12 @@ pub(super) async fn default_options(client: &Client) -> BTreeMap<String, String>
         .collect()
 }
 
-async fn create_network(client: &Client, name: &str, is_internal: bool) -> Result<(), CallError> {
+async fn create_network(
+    client: &Client,
+    cluster: ClusterId,
+    name: &str,
+    is_internal: bool,
+) -> Result<(), CallError> {
     let interface = if is_internal {
         INTERNAL_INTERFACE
     } else {
@@ -189,6 +196,7 @@ async fn create_network(client: &Client, name: &str, is_internal: bool) -> Resul
         internal: Some(is_internal),
         driver: Some("bridge".to_owned()),
         options: Some(options.into_iter().collect()),
+        labels: Some([(LABEL_CLUSTER.to_owned(), cluster.to_string())].into()),
         ..NetworkCreateRequest::default()
     };
 

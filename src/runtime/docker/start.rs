@@ -389,6 +389,11 @@ pub(super) async fn prepare(
         return Err(RuntimeError::new(Phase::Start, reason));
     };
 
+    for volume in spec.component.named_volumes() {
+        let checked = super::guest::check_volume(shared, &volume.source).await;
+        checked.map_err(|error| error.at(Phase::Start))?;
+    }
+
     let (image, metadata, fetched) = if let Some(id) = image_id
         && let Ok(metadata) = shared.images.metadata_of(&shared.client, id).await
     {
@@ -480,7 +485,11 @@ async fn attach_networks(
     if spec.component.network.is_none() && endpoints.subnets.is_empty() {
         let network = shared
             .network
-            .name(&shared.client, image.container.internal)
+            .name(
+                &shared.client,
+                shared.owner.cluster,
+                image.container.internal,
+            )
             .await?;
         body.host_config.get_or_insert_default().network_mode = network;
     }

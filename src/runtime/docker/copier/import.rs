@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{VolumeCopier, private_dir};
 use crate::docker::client::{CallError, LONG_TIMEOUT};
-use crate::docker::{marker, volumes};
+use crate::docker::{LABEL_CLUSTER, marker, volumes};
 use crate::volume::extract::{Origin, extract};
 use crate::volume::writer::{create_private_dir, remove_tree};
 use crate::volume::{CopyError, blocking, check_canceled, consume};
@@ -41,7 +41,7 @@ const LABEL_IMPORT: &str = "maelstrom.import";
 pub(crate) const HELPER_PREFIX: &str = "maelstrom_import_";
 
 /// Empty image for helper containers.
-const EMPTY_IMAGE: &str = "maelstrom-empty:1";
+pub(crate) const EMPTY_IMAGE: &str = "maelstrom-empty:1";
 
 /// Timeout for Docker to extract a seed from a local file.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -125,7 +125,7 @@ impl VolumeCopier {
         }
         if !missing.is_empty() {
             let options = MountVolumeOptions {
-                labels: Some([(LABEL_IMPORT.to_owned(), self.0.owner.node.to_string())].into()),
+                labels: Some(self.import_labels().into()),
                 ..MountVolumeOptions::default()
             };
             self.create_helper(&missing, options).await?;
@@ -175,7 +175,8 @@ impl VolumeCopier {
         }
 
         let names = [name.to_owned()];
-        let helper = self.create_helper(&names, marker::label(false)).await?;
+        let options = marker::label(self.0.owner.cluster, false);
+        let helper = self.create_helper(&names, options).await?;
 
         // Docker has to write the files if this daemon cannot, or if Docker remaps their owners.
         let live = self.data_dir(name).await.ok();
@@ -248,6 +249,13 @@ impl VolumeCopier {
             }
         }
         Ok(())
+    }
+
+    fn import_labels(&self) -> [(String, String); 2] {
+        [
+            (LABEL_IMPORT.to_owned(), self.0.owner.node.to_string()),
+            (LABEL_CLUSTER.to_owned(), self.0.owner.cluster.to_string()),
+        ]
     }
 
     /// The name of this node's directory in each private directory. Nodes can share an engine.
@@ -329,7 +337,7 @@ impl VolumeCopier {
         let body = ContainerCreateBody {
             image: Some(EMPTY_IMAGE.to_owned()),
             cmd: Some(vec!["never-started".to_owned()]),
-            labels: Some([(LABEL_IMPORT.to_owned(), self.0.owner.node.to_string())].into()),
+            labels: Some(self.import_labels().into()),
             host_config: Some(HostConfig {
                 mounts: Some(names.iter().map(mount).collect()),
                 ..HostConfig::default()
