@@ -18,6 +18,7 @@ use maelstrom_model::units::parse_duration;
     after_help = "\
 Examples:
   maelstromd demo                                  # try Maelstrom locally, without Docker
+  maelstromd demo --docker                         # try your own Compose project
   maelstromd serve                                 # run a node with the default configuration
   maelstromd serve --data-dir /srv/m --runtime docker
   maelstromd token > token                         # create a join token
@@ -96,6 +97,9 @@ pub(crate) struct Serve {
     /// Exit when the parent process exits (used by the demo)
     #[arg(long, hide = true)]
     pub(crate) end_with_parent: bool,
+    /// Use nothing of others in Docker, and list the images of projects in FILE (used by the demo)
+    #[arg(long, hide = true, value_name = "FILE")]
+    pub(crate) guest: Option<PathBuf>,
     /// Node configuration file in TOML format
     #[arg(long, value_name = "FILE", env = "MAEL_CONFIG")]
     pub(crate) config: Option<PathBuf>,
@@ -171,6 +175,10 @@ pub(crate) struct Join {
 
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
+    /// Run containers on the local Docker, with a single node. The demo refuses a project whose
+    /// volumes, networks or containers exist already, and removes its own when it ends
+    #[arg(long, conflicts_with = "nodes")]
+    pub(crate) docker: bool,
     /// Number of nodes, from 1 to 9
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(crate) nodes: u16,
@@ -182,10 +190,6 @@ pub(crate) struct Demo {
     pub(crate) api: SocketAddr,
     /// Log level of the daemon, with optional per-module overrides such as
     /// `warn,maelstrom_proxy=debug`
-    #[arg(
-        long,
-        value_name = "FILTER",
-        default_value = "error,maelstrom_daemon::agent::instance_worker=info"
-    )]
+    #[arg(long, value_name = "FILTER", default_value = "error")]
     pub(crate) log: String,
 }

@@ -1,12 +1,12 @@
-//! `maelstromd demo`: starts a cluster on loopback with a sample component, prints commands to try,
-//! and cleans up at the end.
+//! `maelstromd demo`: starts a cluster on loopback, prints commands to try, and cleans up at the end.
 //!
 //! Each node is a separate `maelstromd serve`, so that users can kill one; this process starts it
 //! again.
 
-use std::net::SocketAddr;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -16,16 +16,16 @@ use maelstrom_admin::client::{Client, DefinitionKind, Target};
 use maelstrom_sys::atomic_file;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::Demo;
+use crate::cli;
+
+mod docker;
 
 /// Idle timeouts after which the sample component is frozen and then stopped. Both are short, so
 /// that users can observe them.
 const IDLE_FREEZE_AFTER: &str = "10s";
 const IDLE_STOP_AFTER: &str = "60s";
-
-/// Cron schedule of the demo, infrequent enough that the sample component stops between runs.
-const SCHEDULE: &str = "@every 2m";
 
 /// Delay before restarting a killed node, so that users can watch the others react.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
@@ -42,42 +42,71 @@ struct ScratchDir(PathBuf);
 impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            eprintln!("cannot remove {}: {error}", self.0.display());
+            say(&format!("cannot remove {}: {error}", self.0.display()));
         }
     }
 }
 
-struct Node {
+/// The name and the addresses of a node.
+#[derive(Clone)]
+struct Site {
     name: String,
     http: SocketAddr,
     api: SocketAddr,
-    dir: PathBuf,
+}
+
+impl Site {
+    fn new(flags: &cli::Demo, index: u16) -> anyhow::Result<Self> {
+        let place = |base: SocketAddr| {
+            let port = base.port().checked_add(index).context(
+                "the demo would use ports above 65535; use lower ports for --http and --api",
+            )?;
+            anyhow::Ok(SocketAddr::new(base.ip(), port))
+        };
+        Ok(Self {
+            name: format!("demo{}", index + 1),
+            http: place(flags.http)?,
+            api: place(flags.api)?,
+        })
+    }
+
+    fn check_ports(&self) -> anyhow::Result<()> {
+        let taken = |address| {
+            format!(
+                "cannot listen on {address}; stop the other demo, or choose other ports with --http and --api"
+            )
+        };
+        TcpListener::bind(self.http).with_context(|| taken(self.http))?;
+        TcpListener::bind(self.api).with_context(|| taken(self.api))?;
+        UdpSocket::bind(self.api).with_context(|| taken(self.api))?;
+        Ok(())
+    }
+}
+
+struct Node {
+    site: Site,
     child: Child,
     /// Poll intervals remaining until the exited node is restarted. `None` while the node is
     /// running.
     restart_in: Option<u128>,
 }
 
-impl Node {
-    fn client(&self) -> anyhow::Result<Client> {
-        let target: Target = format!("http://{}", self.api)
-            .parse()
-            .context("invalid admin API address")?;
-        Client::new([target], None).context("cannot create the admin API client")
-    }
-
-    fn terminate(&mut self) {
-        if matches!(self.child.try_wait(), Ok(None)) {
-            // Fails harmlessly if the process has already exited.
-            let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
-        }
-    }
+struct Demo<'a> {
+    flags: &'a cli::Demo,
+    binary: PathBuf,
+    dir: ScratchDir,
+    engine: Option<docker::Engine>,
 }
 
-pub(crate) fn run(flags: &Demo) -> anyhow::Result<()> {
-    let dir = std::env::temp_dir().join(format!("maelstrom-demo-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let scratch = ScratchDir(dir);
+pub(crate) fn run(flags: &cli::Demo) -> anyhow::Result<()> {
+    // Nodes that share an engine would share its volumes, and only pretend to fail over.
+    let count = if flags.docker { 1 } else { flags.nodes };
+    let mut sites = Vec::new();
+    for index in 0..count {
+        let site = Site::new(flags, index)?;
+        site.check_ports()?;
+        sites.push(site);
+    }
 
     // Spawn the nodes from this thread: the parent-death signal fires when the spawning thread
     // exits.
@@ -86,309 +115,296 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<()> {
         .build()?;
     runtime.block_on(async {
         let mut signals = maelstrom_daemon::Signals::new()?;
+        let mut hangup = signal(SignalKind::hangup())?;
+
+        let demo = Demo::new(flags)?;
+        let seeds = sites.iter().map(|site| site.api.to_string()).collect();
+        let token = maelstrom_daemon::new_token(seeds)?;
+        atomic_file::create_new(&demo.token_file(), token.to_string().as_bytes())?;
+
         let mut nodes = Vec::new();
-        let done = tokio::select! {
+        let served = tokio::select! {
             _ = signals.end() => Ok(()),
-            done = serve(flags, &scratch.0, &mut nodes) => done,
+            _ = hangup.recv() => Ok(()),
+            served = demo.serve(sites, &mut nodes) => served,
         };
 
-        println!("\nStopping the demo nodes and instances, and deleting the demo data.");
-        let stopped = stop(&mut nodes, flags, &scratch.0).await;
-        done.and(stopped)
+        say("\nStopping the demo, and deleting its data.");
+        let mut result = served.and(demo.stop(&mut nodes).await);
+        if let Some(engine) = &demo.engine {
+            let cleaned = engine.clean(token.cluster);
+            result = result.and(cleaned.context("cannot remove all of the demo from Docker"));
+        }
+        result
     })
 }
 
-/// Starts the nodes, prints example commands to try, and restarts any node that exits.
-async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
-    start_cluster(flags, dir, nodes).await?;
-
-    let binary =
-        std::env::current_exe().context("cannot determine the path of the current executable")?;
-    set_up(nodes, &binary).await?;
-    print_tour(nodes, &binary);
-
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        for node in nodes.iter_mut() {
-            restart_if_exited(node, flags).await?;
-        }
-    }
+/// Prints a line. Unlike `println!`, it does not panic once the terminal is closed.
+fn say(line: &str) {
+    _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// Adds each node to `nodes` as it starts, so that the caller can stop it even after an error.
-async fn start_cluster(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
-    let place = |base: SocketAddr, index: u16| {
-        let port = base
-            .port()
-            .checked_add(index)
-            .context("port out of range: the demo nodes would use ports above 65535; use lower ports for --http and --api")?;
-        anyhow::Ok(SocketAddr::new(base.ip(), port))
-    };
+impl<'a> Demo<'a> {
+    fn new(flags: &'a cli::Demo) -> anyhow::Result<Self> {
+        let binary = std::env::current_exe()
+            .context("cannot determine the path of the current executable")?;
+        let dir = std::env::temp_dir().join(format!("maelstrom-demo-{}", std::process::id()));
+        let engine = if flags.docker {
+            Some(docker::Engine::open(&binary, &dir)?)
+        } else {
+            None
+        };
 
-    let mut seeds = Vec::new();
-    for index in 0..flags.nodes {
-        seeds.push(place(flags.api, index)?.to_string());
+        // The name is predictable, so an existing directory may be another user's.
+        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        Ok(Self {
+            flags,
+            binary,
+            dir: ScratchDir(dir),
+            engine,
+        })
     }
-    let token = maelstrom_daemon::new_token(seeds)?;
-    atomic_file::create_new(&dir.join("token"), token.to_string().as_bytes())?;
 
-    for index in 0..flags.nodes {
-        let name = format!("demo{}", index + 1);
-        let http = place(flags.http, index)?;
-        let api = place(flags.api, index)?;
-        let dir = dir.join(&name);
-        std::fs::create_dir_all(&dir)?;
-        let child = start(flags, &name, http, api, &dir)?;
-        nodes.push(Node {
-            name,
-            http,
-            api,
-            dir,
+    fn token_file(&self) -> PathBuf {
+        self.dir.0.join("token")
+    }
+
+    /// Uses the node's socket, because another program may answer on its port.
+    fn client(&self, node: &Node) -> anyhow::Result<Client> {
+        let socket = self.dir.0.join(&node.site.name).join("maelstrom.sock");
+        let target: Target = format!("unix:{}", socket.display())
+            .parse()
+            .context("invalid admin API address")?;
+        Client::new([target], None).context("cannot create the admin API client")
+    }
+
+    /// Starts the nodes, prints commands to try, and restarts any node that exits. Adds each node to
+    /// `nodes` as it starts, so that the caller can stop it even after an error.
+    async fn serve(&self, sites: Vec<Site>, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
+        for site in sites {
+            nodes.push(self.start(site)?);
+        }
+        for node in nodes.iter_mut() {
+            self.wait_until_ready(node).await?;
+        }
+
+        let (first, last) = nodes.first().zip(nodes.last()).context("no nodes")?;
+        if self.engine.is_some() {
+            say(&self.docker_tour());
+        } else {
+            self.create_sample(first, last).await?;
+            say(&self.tour(last)?);
+        }
+
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            for node in nodes.iter_mut() {
+                self.restart_if_exited(node).await?;
+            }
+        }
+    }
+
+    fn start(&self, site: Site) -> anyhow::Result<Node> {
+        let mut command = Command::new(&self.binary);
+        for (key, _) in
+            std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("MAEL_"))
+        {
+            command.env_remove(key);
+        }
+
+        command
+            .args(["serve", "--end-with-parent", "--drain-timeout", "5s"])
+            .args(["--name", &site.name])
+            .args(["--http", &site.http.to_string()])
+            .args(["--api", &site.api.to_string()])
+            .args(["--peer", &site.api.to_string()])
+            .args(["--log", &self.flags.log])
+            .arg("--token-file")
+            .arg(self.token_file())
+            .arg("--data-dir")
+            .arg(self.dir.0.join(&site.name))
+            .stdin(Stdio::null())
+            // Use a separate process group, so that Ctrl-C reaches only the demo process, which then
+            // stops the nodes gracefully.
+            .process_group(0);
+        match &self.engine {
+            Some(engine) => command
+                .args(["--docker-host", &engine.host, "--guest"])
+                .arg(&engine.image_list),
+            None => command.args(["--runtime", "process"]),
+        };
+
+        let child = command
+            .spawn()
+            .with_context(|| format!("cannot start {}", site.name))?;
+        Ok(Node {
+            site,
             child,
             restart_in: None,
-        });
+        })
     }
 
-    for node in nodes.iter_mut() {
-        wait_until_ready(node).await?;
-    }
-    Ok(())
-}
-
-/// Restarts a node [`RESTART_DELAY`] after it has exited. Must be called once per [`POLL_INTERVAL`].
-async fn restart_if_exited(node: &mut Node, flags: &Demo) -> anyhow::Result<()> {
-    match node.restart_in {
-        None => {
-            if let Some(status) = node.child.try_wait()? {
-                println!(
-                    "{} exited ({status}); restarting in {} s",
-                    node.name,
-                    RESTART_DELAY.as_secs()
-                );
-                node.restart_in = Some(RESTART_DELAY.as_millis() / POLL_INTERVAL.as_millis());
+    async fn wait_until_ready(&self, node: &mut Node) -> anyhow::Result<()> {
+        let client = self.client(node)?;
+        let name = &node.site.name;
+        let wait = async {
+            while client.version().await.is_err() {
+                if let Some(status) = node.child.try_wait()? {
+                    bail!("{name} failed to start ({status}); see the error above");
+                }
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
             }
-        }
-        Some(0) => {
-            node.child = start(flags, &node.name, node.http, node.api, &node.dir)?;
-            node.restart_in = None;
-            wait_until_ready(node).await?;
-            println!("{} restarted with PID {}", node.name, node.child.id());
-        }
-        Some(polls) => node.restart_in = Some(polls - 1),
-    }
-    Ok(())
-}
-
-fn start(
-    flags: &Demo,
-    name: &str,
-    http: SocketAddr,
-    api: SocketAddr,
-    dir: &Path,
-) -> anyhow::Result<Child> {
-    let binary =
-        std::env::current_exe().context("cannot determine the path of the current executable")?;
-    let mut command = Command::new(binary);
-    for (key, _) in
-        std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("MAEL_"))
-    {
-        command.env_remove(key);
+            Ok(())
+        };
+        tokio::time::timeout(START_TIMEOUT, wait)
+            .await
+            .with_context(|| format!("{name} is not responding"))?
     }
 
-    let token = dir.parent().unwrap_or(dir).join("token");
-    command
-        .args([
-            "serve",
-            "--end-with-parent",
-            "--runtime",
-            "process",
-            "--drain-timeout",
-            "5s",
-            "--name",
-            name,
-        ])
-        .args([
-            "--http",
-            &http.to_string(),
-            "--api",
-            &api.to_string(),
-            "--peer",
-            &api.to_string(),
-        ])
-        .args(["--log", &flags.log])
-        .arg("--token-file")
-        .arg(token)
-        .arg("--data-dir")
-        .arg(dir)
-        .stdin(Stdio::null())
-        // Use a separate process group, so that Ctrl-C reaches only the demo process, which then
-        // stops the nodes gracefully.
-        .process_group(0);
+    async fn restart(&self, node: &mut Node) -> anyhow::Result<()> {
+        *node = self.start(node.site.clone())?;
+        self.wait_until_ready(node).await
+    }
 
-    command
-        .spawn()
-        .with_context(|| format!("cannot start {name}"))
-}
-
-async fn wait_until_ready(node: &mut Node) -> anyhow::Result<()> {
-    let client = node.client()?;
-    let wait = async {
-        while client.version().await.is_err() {
-            if let Some(status) = node.child.try_wait()? {
-                bail!(
-                    "{} failed to start ({status}); see the error above",
-                    node.name
-                );
+    /// Restarts a node [`RESTART_DELAY`] after it has exited. Must be called once per [`POLL_INTERVAL`].
+    async fn restart_if_exited(&self, node: &mut Node) -> anyhow::Result<()> {
+        let name = node.site.name.clone();
+        match node.restart_in {
+            None => {
+                if let Some(status) = node.child.try_wait()? {
+                    say(&format!(
+                        "{name} exited ({status}); restarting in {RESTART_DELAY:?}"
+                    ));
+                    node.restart_in = Some(RESTART_DELAY.as_millis() / POLL_INTERVAL.as_millis());
+                }
             }
-            tokio::time::sleep(POLL_INTERVAL / 10).await;
+            Some(0) => {
+                self.restart(node).await?;
+                say(&format!("{name} restarted with PID {}", node.child.id()));
+            }
+            Some(polls) => node.restart_in = Some(polls - 1),
         }
         Ok(())
-    };
-    tokio::time::timeout(START_TIMEOUT, wait)
-        .await
-        .with_context(|| format!("{} is not responding", node.name))?
-}
-
-/// Stops all nodes. A node that was killed is started again first, to stop its instances.
-async fn stop(nodes: &mut [Node], flags: &Demo, dir: &Path) -> anyhow::Result<()> {
-    debug_assert!(dir.exists(), "removed after the nodes");
-    for node in nodes.iter_mut() {
-        if node.child.try_wait()?.is_some() {
-            node.child = start(flags, &node.name, node.http, node.api, &node.dir)?;
-            wait_until_ready(node).await?;
-        }
-        node.terminate();
     }
 
-    for node in nodes.iter_mut() {
-        while node.child.try_wait()?.is_none() {
-            tokio::time::sleep(POLL_INTERVAL / 10).await;
+    /// Stops all nodes. A node that was killed is started again first, to stop its instances.
+    async fn stop(&self, nodes: &mut [Node]) -> anyhow::Result<()> {
+        let mut result = Ok(());
+        for node in nodes.iter_mut() {
+            if node.child.try_wait()?.is_some() {
+                result = result.and(self.restart(node).await);
+            }
+            if node.child.try_wait()?.is_none() {
+                // Fails harmlessly if the process has just exited.
+                _ = kill_process(Pid::from_child(&node.child), Signal::TERM);
+            }
         }
+
+        for node in nodes.iter_mut() {
+            while node.child.try_wait()?.is_none() {
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
+            }
+        }
+        result
     }
-    Ok(())
-}
 
-/// Creates the sample component and its event sources through the first node's admin API, and waits
-/// for replication to the last node.
-async fn set_up(nodes: &[Node], binary: &Path) -> anyhow::Result<()> {
-    let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
-        return Ok(());
-    };
+    /// Creates the sample component and its route through the first node, and waits for replication
+    /// to the last.
+    async fn create_sample(&self, first: &Node, last: &Node) -> anyhow::Result<()> {
+        let idle = json!({"freeze": IDLE_FREEZE_AFTER, "stop": IDLE_STOP_AFTER});
+        let component = json!({"command": [self.binary, "hello"], "idle": idle});
+        let route = json!({"component": "hello", "http": {"host": "hello.localhost"}});
+        for (kind, document) in [
+            (DefinitionKind::Component, component),
+            (DefinitionKind::Source, route),
+        ] {
+            self.client(first)?
+                .put(kind, "hello", &document, &VersionPrecondition::Any, false)
+                .await
+                .context("cannot create the sample component")?;
+        }
 
-    let component = json!({"command": [binary, "hello"], "idle": {"freeze": IDLE_FREEZE_AFTER, "stop": IDLE_STOP_AFTER}});
-    let web = json!({"component": "hello", "http": {"host": "hello.localhost"}});
-    let queue = json!({"component": "hello", "http": {"host": "hello.localhost", "path": "/later", "async": true}});
-    let schedule = json!({"component": "hello", "cron": {"schedule": SCHEDULE, "path": "/tick"}});
-    for (kind, name, document) in [
-        (DefinitionKind::Component, "hello", component),
-        (DefinitionKind::Source, "later", queue),
-        (DefinitionKind::Source, "hello", web),
-        (DefinitionKind::Source, "every-two-minutes", schedule),
-    ] {
-        let put = first.client()?;
-        put.put(kind, name, &document, &VersionPrecondition::Any, false)
+        let client = self.client(last)?;
+        let replicated = async {
+            while client.source("hello").await.is_err() {
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
+            }
+        };
+        tokio::time::timeout(START_TIMEOUT, replicated)
             .await
-            .context("cannot create the sample component")?;
+            .context("the demo nodes failed to form a cluster")
     }
 
-    let client = last.client()?;
-    let replicated = async {
-        while client.source("hello").await.is_err() {
-            tokio::time::sleep(POLL_INTERVAL / 10).await;
-        }
-    };
-    tokio::time::timeout(START_TIMEOUT, replicated)
-        .await
-        .context("the demo nodes failed to form a cluster")
-}
+    /// The first steps of both tours. Without `MAEL_NODE`, `maelctl` could choose a real cluster.
+    fn client_setup(&self) -> String {
+        let dir = self.binary.parent().unwrap_or(&self.binary);
+        // `cargo run` builds only the binary that it runs.
+        let build = if dir.join("maelctl").exists() {
+            ""
+        } else {
+            "\n  cargo build --bin maelctl"
+        };
+        format!(
+            "In a second terminal:{build}
+  export PATH=\"{}:$PATH\"
+  export MAEL_NODE=http://{}",
+            dir.display(),
+            self.flags.api
+        )
+    }
 
-fn print_tour(nodes: &[Node], binary: &Path) {
-    let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
-        return;
-    };
+    /// Must fit a terminal of 80 by 24, with a line to spare for a long path.
+    fn tour(&self, last: &Node) -> anyhow::Result<String> {
+        let next = Site::new(self.flags, self.flags.nodes)?;
+        Ok(format!(
+            "\
+Maelstrom demo, without containers. Ctrl-C stops it and deletes its data.
+{setup}
 
-    let sibling = binary.with_file_name("maelctl");
-    // `cargo run` builds only the binary it runs, so `maelctl` may be missing.
-    let maelctl = if sibling.exists() {
-        sibling.display().to_string()
-    } else {
-        "cargo run --bin maelctl --".to_owned()
-    };
-    let at = |node: &Node| format!("{maelctl} --node http://{}", node.api);
-    let ctl = if first.api.port() == 8374 {
-        maelctl.clone()
-    } else {
-        at(first)
-    };
-
-    let port = first.http.port();
-    let list: Vec<String> = nodes
-        .iter()
-        .map(|node| {
-            format!(
-                "  {}  HTTP {}  admin API {}  PID {}",
-                node.name,
-                node.http,
-                node.api,
-                node.child.id()
-            )
-        })
-        .collect();
-    println!(
-        "Maelstrom demo: {} nodes, which run components as processes. All data is deleted on exit.\n\n{}",
-        nodes.len(),
-        list.join("\n")
-    );
-
-    println!(
-        "
-The component `hello` is deployed and scaled to zero. This request starts it:
-
+A request starts the component `hello`, which stops after {IDLE_STOP_AFTER} without use:
   curl http://hello.localhost:{port}/
+  maelctl ui    # opens the dashboard
 
-Inspect it. When idle, it freezes after {IDLE_FREEZE_AFTER} and stops after {IDLE_STOP_AFTER}:
+Kill node {victim}. It comes back after {RESTART_DELAY:?}:
+  kill -9 {pid}; sleep 5; maelctl node ls
 
-  {ctl} ps
-  {ctl} logs -f hello
-  {ctl} invoke hello --show-timing
-  {ctl} comp show hello
+Join another node. `kill $!` stops it:
+  maelstromd serve --join {seed} --name {name} --runtime process \\
+    --token-file {token} --data-dir \"$(mktemp -d)\" \\
+    --http {http} --peer {peer} --log warn &
 
-A schedule ({SCHEDULE}) also starts it, and so does a delayed request:
-
-  {ctl} es show every-two-minutes
-  {ctl} invoke hello --in 20s
-  {ctl} events -f
-
-Its queue accepts messages immediately and delivers them with retries:
-
-  curl -d 'a message' http://hello.localhost:{port}/later
-  {ctl} invoke hello --async -d 'another message'
-  {ctl} queue ls
-
-Deploy your own application (anything that serves HTTP on $PORT):
-
-  {ctl} comp put files --command \"sh -c 'exec python3 -u -m http.server \\$PORT'\"
-  {ctl} es put files --component files --http-host files.localhost"
-    );
-
-    if nodes.len() > 1 {
-        println!(
-            "
-There is no leader, and every node can serve every component. Try another node:
-
-  {other} comp ls
-  {other} node ls
-  curl http://hello.localhost:{other_port}/
-
-Kill that node and watch the others react. It restarts {restart_in} s later with all its data:
-
-  kill -9 {pid}
-  {ctl} node ls",
-            other = at(last),
-            other_port = last.http.port(),
+Next, deploy a project that sleeps: docs/getting-started/quickstart.md
+To try your own Compose project, restart the demo with --docker.",
+            setup = self.client_setup(),
+            port = self.flags.http.port(),
+            victim = last.site.name,
             pid = last.child.id(),
-            restart_in = RESTART_DELAY.as_secs(),
-        );
+            seed = self.flags.api,
+            name = next.name,
+            token = self.token_file().display(),
+            http = next.http,
+            peer = next.api,
+        ))
     }
-    println!("\nPress Ctrl-C to stop the demo and delete its data.");
+
+    fn docker_tour(&self) -> String {
+        format!(
+            "\
+Maelstrom demo on your Docker. It has one node, so nothing can fail over.
+{setup}
+
+In the directory of your Compose project:
+  maelctl -p demo deploy --host app.localhost --idle 30s
+  curl http://app.localhost:{port}/
+  maelctl ui    # opens the dashboard
+
+After 30s without use, the project sleeps. The next request wakes it.
+Details and limits: docs/getting-started/quickstart.md
+
+The demo refuses the volumes, networks and containers that you already have.
+Ctrl-C stops it, and deletes those that it has created, with their data.",
+            setup = self.client_setup(),
+            port = self.flags.http.port(),
+        )
+    }
 }

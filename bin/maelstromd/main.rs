@@ -91,10 +91,11 @@ fn main() -> ExitCode {
 }
 
 fn serve(flags: cli::Serve) -> Result<(), ServeError> {
-    let config = flags
+    let mut config = flags
         .settings
         .resolve(flags.config.as_deref())
         .unwrap_or_else(|error| error.exit());
+    config.guest_image_list = flags.guest;
     if flags.end_with_parent {
         end_with_parent();
     }

@@ -2,4 +2,5 @@
 
 mod compatibility;
 mod daemon;
+mod demo;
 mod upgrade;
