@@ -49,7 +49,8 @@ fn the_plans_of_the_readme_and_the_examples_have_no_warning() {
     for entry in fs::read_dir(laptop.path("examples")).expect("the examples") {
         let dir = entry.expect("an entry").path();
         let flags = match dir.file_name().and_then(|name| name.to_str()) {
-            Some("README.md") => continue,
+            // `sleepy` is for the demo's nodes, on which `scripts/smoke` deploys it.
+            Some("README.md" | "sleepy") => continue,
             Some("readme") => "--host shop.example.com --idle 1m",
             Some("postgres-app") => "--host shop.example.com",
             _ => "",
