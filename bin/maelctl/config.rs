@@ -65,13 +65,11 @@ impl ClientConfig {
         }
 
         let all = Contexts::read()?;
-        let stored = all
-            .tokens
-            .get(context.or(all.current.as_deref()).unwrap_or(DEFAULT));
+        let name = context.or(all.current.as_deref()).unwrap_or(DEFAULT);
         Ok(Self {
             nodes: all.nodes(context)?,
-            token: token.or_else(|| stored.cloned()),
-            context: context.or(all.current.as_deref()).map(str::to_owned),
+            token: token.or_else(|| all.tokens.get(name).cloned()),
+            context: Some(name.to_owned()),
         })
     }
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use crate::cli::{Format, GlobalOptions};
-use crate::config::ClientConfig;
+use crate::config::{ClientConfig, DEFAULT};
 use crate::exit::{Exit, Failure};
 use crate::output::{Style, Table, age};
 
@@ -24,7 +24,7 @@ pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) token: Option<String>,
     /// The name of the context in use.
-    name: Option<String>,
+    pub(crate) name: Option<String>,
     /// The value of `-p`.
     pub(crate) project: Option<String>,
     pub(crate) format: Format,
@@ -96,8 +96,8 @@ impl Context {
     /// Names the cluster that the command acts on.
     pub(crate) fn cluster(&self) -> String {
         match &self.name {
-            Some(name) => format!("context {name}"),
-            None => self.client.target().to_string(),
+            Some(name) if name != DEFAULT => format!("context {name}"),
+            _ => self.client.target().to_string(),
         }
     }
 

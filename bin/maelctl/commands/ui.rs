@@ -1,15 +1,15 @@
 //! `maelctl ui`: opens a node's dashboard in the local browser.
 //!
-//! A loopback port proxies dashboard requests to the node. Other local users and websites can reach
-//! that port, so every path starts with a random key. A cookie is insufficient: browsers send it to
-//! all ports of a host.
+//! A loopback port proxies dashboard requests to the node, and runs [`actions`]. Other local users
+//! and websites can reach that port, so every path starts with a random key. A cookie is
+//! insufficient: browsers send it to all ports of a host.
 //!
-//! One key only reads, and a second one also runs [`actions`]. The second is printed, and is never
-//! put on a command line or into a response.
+//! The key can still leak, as when a click on the printed URL puts it on a browser's command line.
+//! So the request's origin is checked too, and on Linux the user who connects.
 
-use std::cell::RefCell;
 use std::convert::Infallible;
-use std::net::Ipv4Addr;
+use std::io::Write as _;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Stdio;
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,11 +26,12 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use maelstrom_admin::api::Role;
 use maelstrom_admin::client::{Client, ClientError};
-use maelstrom_admin::{ApiError, ErrorCode};
+use maelstrom_admin::{ApiError, ErrorCode, origin_check};
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
+use tempfile::NamedTempFile;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, LocalSet};
 
@@ -50,9 +51,8 @@ Examples:
 
 const AFTER_HELP: &str = "\
     maelctl serves the dashboard on 127.0.0.1 until you press Ctrl-C. Keep the URL that it prints \
-    private: with it, any local user can read logs and definitions, and start, stop, restart and \
-    roll back in your name. The tab that maelctl opens by itself is read-only, because other users \
-    can see the browser's command line.";
+    private, because it contains the key to read logs, and to start, stop, restart and roll back in \
+    your name. On Linux, only you and root can connect.";
 
 const NOT_ALLOWED: &str = "`maelctl ui` does not allow this request";
 
@@ -108,36 +108,40 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         .map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
 
-    let read_key = random_key()?;
-    let action_key = may_act.then(random_key).transpose()?;
-    let ticket = random_key()?;
-    let url = |key: &str| format!("http://{address}/{key}/#{}", args.path);
-    context.print(url(action_key.as_ref().unwrap_or(&read_key)))?;
-    let is_opened = !args.no_open && open_browser(&url(&ticket));
-
-    context.print_status(match (is_opened, may_act) {
-        (true, true) => {
-            "opening a read-only tab; to start, stop, restart or roll back, paste this URL into \
-             your browser; press Ctrl-C to stop the dashboard"
-        }
-        (true, false) => "opening this URL in your browser; press Ctrl-C to stop the dashboard",
-        (false, _) => "open this URL in a browser; press Ctrl-C to stop the dashboard",
+    let key = random_key()?;
+    let url = format!("http://{address}/{key}/#{}", args.path);
+    context.print(&url)?;
+    let redirect_file = if args.no_open {
+        None
+    } else {
+        open_browser(&url)
+    };
+    context.print_status(if redirect_file.is_some() {
+        "opening your browser; if no dashboard appears, open this URL; press Ctrl-C to stop"
+    } else {
+        "open this URL in a browser; press Ctrl-C to stop the dashboard"
     });
 
     let proxy = Rc::new(DashboardProxy {
         client: context.client.clone(),
-        read_key,
-        action_key,
-        ticket: RefCell::new(is_opened.then_some(ticket)),
+        key,
+        session: Session::new(context, may_act),
     });
 
     let mut connections = JoinSet::new();
+    let mut has_warned = false;
     let accept = async {
         loop {
             tokio::select! {
                 accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                    let (stream, _) = accepted.map_err(failed)?;
-                    connections.spawn_local(serve(Rc::clone(&proxy), stream));
+                    let (stream, peer) = accepted.map_err(failed)?;
+                    // Checked before reading, so that another user cannot hold connections open.
+                    if is_own_connection(peer, address) {
+                        connections.spawn_local(serve(Rc::clone(&proxy), stream));
+                    } else if !has_warned {
+                        has_warned = true;
+                        context.warn_all(["refusing connections that are not from your user or root"]);
+                    }
                 }
                 Some(_) = connections.join_next() => {}
             }
@@ -159,22 +163,46 @@ fn random_key() -> Result<String, Failure> {
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 
-/// Launches a browser. Returns whether it started.
-fn open_browser(url: &str) -> bool {
+/// Launches a browser, if there is one. Command lines are world-readable, so it gets a private file
+/// that redirects to `url`, as in Jupyter. The caller must keep that file.
+fn open_browser(url: &str) -> Option<NamedTempFile> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let has_screen = variable("DISPLAY").is_some() || variable("WAYLAND_DISPLAY").is_some();
     let program = match variable("BROWSER") {
         Some(browser) => browser,
         None if cfg!(target_os = "macos") => "open".into(),
         None if has_screen => "xdg-open".into(),
-        None => return false,
+        None => return None,
     };
+
+    let mut file = NamedTempFile::with_suffix(".html").ok()?;
+    let page = format!(r#"<!doctype html><meta http-equiv="refresh" content="0;url={url}">"#);
+    file.write_all(page.as_bytes()).ok()?;
 
     let mut command = tokio::process::Command::new(program);
     // A separate process group lets the browser survive Ctrl-C.
-    command.arg(url).process_group(0).stdin(Stdio::null());
+    command.process_group(0).stdin(Stdio::null());
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    command.spawn().is_ok()
+    command.arg(file.path()).spawn().ok()?;
+    Some(file)
+}
+
+/// Whether a connection comes from root or from the user who ran `maelctl`, possibly with sudo.
+/// True if the kernel cannot tell.
+#[cfg(target_os = "linux")]
+fn is_own_connection(peer: SocketAddr, local: SocketAddr) -> bool {
+    use maelstrom_sys::tcp_peer;
+
+    let Ok(user) = tcp_peer::user_of(peer, local) else {
+        return !tcp_peer::is_supported(local);
+    };
+    [0, rustix::process::geteuid().as_raw()].contains(&user)
+        || std::env::var("SUDO_UID") == Ok(user.to_string())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_own_connection(_peer: SocketAddr, _local: SocketAddr) -> bool {
+    true
 }
 
 async fn serve(proxy: Rc<DashboardProxy>, stream: TcpStream) {
@@ -204,21 +232,33 @@ type ProxyResponse = Response<Either<Incoming, Either<Full<Bytes>, actions::Outp
 /// Authenticates and filters requests before proxying them to the node.
 struct DashboardProxy {
     client: Client,
-    read_key: String,
-    /// Absent with `--read-only`, and for a role that cannot change anything.
-    action_key: Option<String>,
-    /// Single-use token that redirects to the URL containing `read_key`. The browser is launched
-    /// with this token instead of a key, because command lines are world-readable.
-    ticket: RefCell<Option<String>>,
+    key: String,
+    session: Session,
 }
 
-/// Tells the page whether to offer actions.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-enum ActionAccess {
-    Allowed,
-    NeedsPrintedUrl,
-    Disabled,
+/// What the page cannot learn from the node.
+#[derive(Serialize)]
+struct Session {
+    /// The option that makes another `maelctl` command go to the same cluster.
+    flag: &'static str,
+    /// The value of `flag`, by which the page also names the cluster.
+    target: String,
+    /// False with `--read-only`, and for a role that cannot change anything.
+    may_act: bool,
+}
+
+impl Session {
+    fn new(context: &Context, may_act: bool) -> Self {
+        let (flag, target) = match &context.name {
+            Some(name) => ("--context", name.clone()),
+            None => ("--node", context.client.target().to_string()),
+        };
+        Self {
+            flag,
+            target,
+            may_act,
+        }
+    }
 }
 
 impl DashboardProxy {
@@ -231,54 +271,31 @@ impl DashboardProxy {
             .trim_start_matches('/');
         let (key, target) = target.split_at(target.find('/').unwrap_or(target.len()));
 
-        if self.redeem_ticket(key) {
-            return Ok(redirect(&self.read_key));
-        }
-        let Some(access) = self.access(key) else {
+        if !timing_safe_eq(key, &self.key) {
             return denied("invalid dashboard access key; open the URL printed by `maelctl ui`");
-        };
+        }
+        // The redirect file counts as another site. The document that it leads to holds no data.
+        if !matches!(target, "" | "/") {
+            origin_check::check(request.headers())?;
+        }
 
         match (request.method(), target) {
             (_, "") => Ok(redirect(key)),
-            (&Method::GET, "/actions") => Ok(json_response(&access)),
+            (&Method::GET, "/session") => Ok(json_response(&self.session)),
             (&Method::GET, _) if is_dashboard_path(target) => {
                 let response = self.client.page(target).await.map_err(api_error)?;
                 Ok(response.map(Either::Left))
             }
-            (method, _) if access == ActionAccess::Allowed && !is_cross_origin(&request) => {
+            (method, _) if self.session.may_act => {
                 actions::handle(method, target, &self.client).await
             }
             _ => denied(NOT_ALLOWED),
         }
     }
-
-    /// What a key allows beyond reading. `None` if the key is wrong.
-    fn access(&self, key: &str) -> Option<ActionAccess> {
-        match &self.action_key {
-            Some(action_key) if timing_safe_eq(key, action_key) => Some(ActionAccess::Allowed),
-            _ if !timing_safe_eq(key, &self.read_key) => None,
-            Some(_) => Some(ActionAccess::NeedsPrintedUrl),
-            None => Some(ActionAccess::Disabled),
-        }
-    }
-
-    fn redeem_ticket(&self, key: &str) -> bool {
-        self.ticket
-            .borrow_mut()
-            .take_if(|it| timing_safe_eq(key, it))
-            .is_some()
-    }
 }
 
-/// Whether the browser says that another page caused the request (W3C Fetch Metadata). This holds
-/// even if the key has leaked to that page.
-fn is_cross_origin(request: &Request<Incoming>) -> bool {
-    let site = request.headers().get("sec-fetch-site");
-    site.is_some_and(|site| site != "same-origin")
-}
-
-/// Redirects to the URL that contains a key. The browser preserves the fragment, which selects the
-/// dashboard view.
+/// Adds the final slash, which the page's relative URLs need. The browser preserves the fragment,
+/// which selects the dashboard view.
 fn redirect(key: &str) -> ProxyResponse {
     let mut response = Response::new(Either::Right(Either::Left(Full::default())));
     *response.status_mut() = StatusCode::SEE_OTHER;

@@ -2,7 +2,7 @@
 //
 // `maelctl ui` runs the commands. Only a click in the dialog sends one: no address or text can.
 
-import { cluster, redraw, resource } from './cluster.js';
+import { cluster, redraw } from './cluster.js';
 import { h } from './dom.js';
 import { icon } from './parts.js';
 
@@ -36,24 +36,13 @@ dialog.addEventListener('close', () => {
 /** The action in the dialog. Its `stage` is `planning`, `asking`, `running`, `done` or `failed`. */
 let shown = null;
 
-/** `allowed`, `needs-printed-url` or `disabled`. A node that serves the page itself has no actions. */
-function access() {
-  return resource('actions', Infinity, async (signal) => {
-    const response = await fetch('actions', { signal });
-    return response.ok ? response.json() : 'disabled';
-  }).value;
-}
-
 /** `kind` is `project` or `component`. `to` is the release that a rollback restores. */
 export function actionButton(kind, name, verb, to) {
   const attributes = { key: verb, onclick: () => ask({ kind, name, verb, to }), disabled: cluster.isSilent ? '' : null };
-  return access() === 'allowed' && h('button', attributes, to ? `Roll back to ${to}` : LABELS[verb]);
+  return cluster.session.may_act && h('button', attributes, to ? `Roll back to ${to}` : LABELS[verb]);
 }
 
 export function actionButtons(kind, name, verbs) {
-  if (access() === 'needs-printed-url') {
-    return h('span.soft', 'This tab is read-only. For actions, open the URL that ', h('code', 'maelctl ui'), ' printed.');
-  }
   return verbs.filter(Boolean).map((verb) => actionButton(kind, name, verb));
 }
 
@@ -134,7 +123,9 @@ export function actionDialog() {
   const action = shown;
   const { kind, name, verb, stage, plan, output, error } = action;
   const isAsking = stage === 'asking';
+  const { flag, target } = cluster.session;
   const title = `${LABELS[verb]} ${kind} ${name}${plan?.undo_to ? ` to release ${plan.undo_to}` : ''}`;
+  const where = flag === '--context' ? ` in context ${target}` : ` on ${target}`;
   const status = {
     planning: 'Planning…',
     running: 'In progress. It continues if you close this dialog.',
@@ -143,7 +134,7 @@ export function actionDialog() {
   };
   const hasEffect = !plan || plan.release || plan.changes.length > 0;
   return [
-    h('h2', { id: 'action-title' }, title, isAsking && '?'),
+    h('h2', { id: 'action-title' }, title, where, isAsking && '?'),
     isAsking && h('div.effects', plan ? rollbackEffects(action) : h('p', EFFECTS[kind][verb])),
     (output || error) && h('pre', { tabindex: 0 }, output?.replace(EXIT, ''), error),
     h('p', { role: 'status', class: stage === 'failed' && 'bad', 'data-stage': stage }, status[stage]),

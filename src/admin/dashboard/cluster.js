@@ -17,6 +17,8 @@ export const cluster = {
   isSilent: false,
   /** The problems that are not over, newest first. */
   problems: [],
+  /** How `maelctl` selects this cluster, and whether it runs actions. These hold if a node serves the page itself. */
+  session: { flag: '--node', target: location.origin, may_act: false },
 };
 
 /** The time of the node. The clock of the browser may be wrong, or jump. */
@@ -28,8 +30,11 @@ let failures = 0;
 /** Asks for the page to be drawn again. */
 export const redraw = () => onChange();
 
-export function start(listener) {
+export async function start(listener) {
   onChange = listener;
+  const session = await fetch('session');
+  if (session.ok) cluster.session = await session.json();
+
   document.addEventListener('visibilitychange', () => {
     dropResources();
     expectNews();

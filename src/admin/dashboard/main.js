@@ -83,7 +83,7 @@ function draw() {
 /** The title and the icon of the tab tell of problems, also while it is hidden. */
 function showStateInTab() {
   const count = cluster.isSilent || cluster.overview?.health.verdict === 'unknown' ? '?' : cluster.problems.length;
-  const title = `${count ? `(${count}) ` : ''}${lastTitle} – Maelstrom`;
+  const title = `${count ? `(${count}) ` : ''}${lastTitle} – ${cluster.session.target} – Maelstrom`;
   if (document.title === title) return;
   document.title = title;
   const shape = count ? '<path d="M8 1l7 14H1z" fill="#e0512c"/>' : '<circle cx="8" cy="8" r="7" fill="#1d9c88"/>';
@@ -92,7 +92,7 @@ function showStateInTab() {
 }
 
 function header(route) {
-  const { overview, isSilent, problems } = cluster;
+  const { overview, isSilent, problems, session } = cluster;
   const tabs = TABS.map((tab) =>
     h('a', { href: `#/${tab[0]}`, 'aria-current': tab === route?.tab ? 'page' : null }, tab[1]),
   );
@@ -104,7 +104,8 @@ function header(route) {
         .join('. ') || overview?.health.summary;
   return [
     h('button.skip', { onclick: () => element('main').focus() }, 'Skip to content'),
-    h('a.brand', { href: '#/' }, icon('logo'), 'Maelstrom'),
+    h('a.brand', { href: '#/', 'aria-label': 'Maelstrom' }, icon('logo'), h('span', 'Maelstrom')),
+    h('b.context', { title: `${session.flag} ${session.target}` }, session.target),
     h('nav', { 'aria-label': 'Views' }, tabs),
     h('span.unseen', { role: 'status' }, overview && state),
     !isSilent && problems.length > 0 && h('a.count', { href: '#/' }, icon('bad', 'Problems:'), problems.length),

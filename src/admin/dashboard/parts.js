@@ -2,7 +2,7 @@
 
 import { cluster, redraw } from './cluster.js';
 import { h } from './dom.js';
-import { ago, clock, day, exactClock, parseTime, utcMinute, when } from './words.js';
+import { ago, clock, day, exactClock, parseTime, shell, utcMinute, when } from './words.js';
 
 /**
  * The address of a view, as in `link(['c', 'shop'], { at })`.
@@ -49,8 +49,15 @@ async function copy(text) {
   }, 1200);
 }
 
+/** Makes a `maelctl` command name this cluster, because the terminal that gets it may use another context. */
+function withCluster(text) {
+  const { flag, target } = cluster.session;
+  return text.replace(/^maelctl(?= )(?! --node )/, () => shell('maelctl', flag, target));
+}
+
 /** A command with a button that copies it. Browsers have a clipboard only for loopback addresses and HTTPS. */
-export function command(text) {
+export function command(line) {
+  const text = withCluster(line);
   const label = copied === text ? 'Copied' : `Copy ${text}`;
   const button = h(
     'button.plain',
@@ -83,8 +90,14 @@ export function problemCard(problem, heading) {
 }
 
 export function advice(commands) {
-  const items = commands.map(([text, why]) => h('li', command(text), h('span.soft', why)));
+  const items = commands.map((step) => h('li.step', nextStep(step)));
   return h('div.advice', h('b', 'Next steps'), h('ul', items));
+}
+
+/** A command and its purpose. Logs need no terminal, so that purpose is a link. */
+function nextStep([text, why]) {
+  const [, component] = text.match(/^maelctl logs (\S+)$/) ?? [];
+  return [command(text), component ? h('a.more', { href: link(['logs', component]) }, why) : h('span.soft', why)];
 }
 
 /** A problem that is over, with a link to its time. */
@@ -99,7 +112,7 @@ export function pastProblem(problem) {
       h('a.name', { href: problemLink(problem) }, problem.title),
       h('span.soft', problem.text && `. ${problem.text}`),
       // A failed release is over at once, but still has to be fixed.
-      problem.kind === 'rollback' && h('p', command(problem.commands[0][0])),
+      problem.kind === 'rollback' && h('p.step', nextStep(problem.commands[0])),
     ),
   );
 }

@@ -4,14 +4,16 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::support::assert_root;
 use crate::support::daemon::{Daemon, KillOnDrop, exchange, request};
 use crate::support::maelctl::{address, command};
 use crate::support::tokens::{call, token};
-use crate::support::workstation::{Workstation, assert_has};
+use crate::support::workstation::{Workstation, assert_has, outcome};
 
 /// Splits a dashboard URL into its socket address, access key and view path.
 fn parts(url: &str) -> (SocketAddr, String, String) {
@@ -24,7 +26,6 @@ fn parts(url: &str) -> (SocketAddr, String, String) {
 struct Ui {
     _process: KillOnDrop,
     address: SocketAddr,
-    /// The key of the printed URL.
     key: String,
     view: String,
 }
@@ -59,15 +60,24 @@ impl Ui {
         response
     }
 
-    /// Calls a path below `actions` with the printed key.
+    /// Calls a path below the key.
+    fn call(&self, method: &str, path: &str) -> String {
+        let line = format!("{method} /{}/{path}", self.key);
+        self.send(&line, "Host: localhost\r\n")
+    }
+
     fn act(&self, method: &str, path: &str) -> String {
-        self.send(&format!("{method} /{}/actions{path}", self.key), "")
+        self.call(method, &format!("actions{path}"))
+    }
+
+    fn get_json(&self, path: &str) -> Value {
+        let response = self.call("GET", path);
+        let (_, body) = response.split_once("\r\n\r\n").expect("a body");
+        serde_json::from_str(body).expect("JSON")
     }
 
     fn rollback_plan(&self, project: &str, to: &str) -> Value {
-        let response = self.act("GET", &format!("/project/{project}/rollback/{to}"));
-        let (_, body) = response.split_once("\r\n\r\n").expect("a body");
-        serde_json::from_str(body).expect("JSON")
+        self.get_json(&format!("actions/project/{project}/rollback/{to}"))
     }
 }
 
@@ -104,7 +114,7 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     assert!(written.expect("sh runs").success());
     std::fs::set_permissions(&browser, std::fs::Permissions::from_mode(0o755)).expect("its mode");
     let mut command = command(&address(&daemon), &["ui", "/c/shop?at=yesterday 14:05"]);
-    command.env("BROWSER", &browser);
+    command.env("BROWSER", &browser).env("TMPDIR", &daemon.dir);
     let ui = Ui::start(command);
     let Ui { key, view, .. } = &ui;
     let ask = |method: &str, path: &str| {
@@ -141,38 +151,33 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
         assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 403, "{path}");
     }
 
-    // The browser must get a single-use ticket instead of the key, because other users can read its
-    // command line.
+    // Other users can read the browser's command line, so it must not have the key.
     let read = || std::fs::read_to_string(&opened).unwrap_or_default();
     daemon.until("the browser is opened", || read().ends_with('\n'));
-    let (_, ticket, _) = parts(&read());
-    let redirect = ui.send(&format!("GET /{ticket}/"), "");
-    let (_, location) = redirect.split_once("location: /").expect("a redirect");
-    let (read_key, _) = location.split_once('/').expect("a key");
-    assert_eq!(ask("GET", &format!("/{ticket}/")).0, 403);
+    let file = read().trim().to_owned();
+    assert!(!file.contains(key), "{file}");
+    let metadata = std::fs::metadata(&file).expect("a file");
+    assert_eq!(metadata.permissions().mode() & 0o777, 0o600);
+    let redirect = std::fs::read_to_string(&file).expect("its content");
+    assert_has(
+        &redirect,
+        &[&format!("url=http://{}/{key}/{view}", ui.address)],
+    );
 
-    // Another local user who redeems the ticket first can only read.
+    // Not even the key helps another site, a link, or a write that is not an action.
     let stop = "actions/component/shop/stop";
-    assert_eq!(ask("GET", &format!("/{read_key}/v1/overview")).0, 200);
-    for path in [
-        stop.to_owned(),
-        format!("{ticket}/{stop}"),
-        format!("{read_key}/{stop}"),
+    for headers in [
+        "Host: localhost\r\nSec-Fetch-Site: cross-site\r\n",
+        "Host: localhost\r\nSec-Fetch-Site: same-site\r\n",
+        "Host: localhost\r\nOrigin: http://evil.example\r\n",
+        // Browsers send no Sec-Fetch-Site to a name that was rebound to loopback.
+        "Host: evil.example\r\nOrigin: http://evil.example\r\n",
     ] {
-        assert_eq!(ask("POST", &format!("/{path}")).0, 403, "{path}");
+        for line in [format!("POST /{key}/{stop}"), format!("GET /{key}/v1/logs")] {
+            assert_has(&ui.send(&line, headers), &[" 403 "]);
+        }
     }
-    for path in ["", "/", "/actions"] {
-        let response = ui.send(&format!("GET /{read_key}{path}"), "");
-        assert!(!response.contains(key), "{response}");
-    }
-    // Not even the printed key helps another site, a link, or a write that is not an action.
-    for site in ["cross-site", "same-site", "none"] {
-        let header = format!("Sec-Fetch-Site: {site}\r\n");
-        assert_has(
-            &ui.send(&format!("POST /{key}/{stop}"), &header),
-            &[" 403 "],
-        );
-    }
+    assert_eq!(ask("POST", &format!("/{stop}")).0, 403);
     for (method, path) in [
         ("GET", stop),
         ("POST", "actions/component/shop/rm"),
@@ -191,6 +196,39 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
 }
 
 #[test]
+#[ignore = "requires root"]
+fn another_user_can_neither_use_nor_block_the_dashboard() {
+    assert_root();
+    let node = &Daemon::start("process");
+    let mut command = command(&address(node), &["ui", "--no-open"]);
+    command.env("SUDO_UID", "2");
+    let ui = Ui::start(command);
+    let output_as = |user: u32, script: &str| {
+        let mut shell = Command::new("bash");
+        outcome(shell.args(["-c", script]).uid(user)).1
+    };
+
+    let curl = format!(
+        "curl -sS --noproxy '*' {}/{}/v1/overview",
+        ui.address, ui.key
+    );
+    assert_has(&output_as(2, &curl), &["verdict"]);
+    let refused = output_as(1, &curl);
+    assert!(
+        refused.contains("curl: (") && !refused.contains("verdict"),
+        "{refused}"
+    );
+
+    // More idle connections than `maelctl ui` serves at once. `read` fails with 1 at the end of its
+    // input, and with more than 128 if it times out.
+    let port = ui.address.port();
+    let idle = format!(
+        "for _ in {{1..40}}; do exec {{fd}}</dev/tcp/127.0.0.1/{port}; done; read -t 10 -u $fd; echo status=$?."
+    );
+    assert_has(&output_as(1, &idle), &["status=1."]);
+}
+
+#[test]
 fn actions_have_the_role_scope_and_name_of_the_caller() {
     let node = &Daemon::start("process");
     deploy(node, "shop", "1");
@@ -198,7 +236,7 @@ fn actions_have_the_role_scope_and_name_of_the_caller() {
     let read_only = command(&address(node), &["ui", "--no-open", "--read-only"]);
     let viewer = token(node, "viewer", "view", &[]);
     for ui in [Ui::start(read_only), Ui::with_token(node, &viewer)] {
-        assert_has(&ui.act("GET", ""), &["disabled"]);
+        assert_eq!(ui.get_json("session")["may_act"], false);
         assert_has(&ui.act("POST", "/project/shop/stop"), &[" 403 "]);
     }
 
@@ -207,7 +245,7 @@ fn actions_have_the_role_scope_and_name_of_the_caller() {
     let (_, created) = node.api("POST", "/v1/tokens/alice", grant);
     let created: Value = serde_json::from_str(&created).expect("JSON");
     let ui = Ui::with_token(node, created["token"].as_str().expect("a token"));
-    assert_has(&ui.act("GET", ""), &["allowed"]);
+    assert_eq!(ui.get_json("session")["may_act"], true);
     assert_has(
         &ui.act("POST", "/project/bank/stop"),
         &["alice", "may not", "exit code 4"],
