@@ -179,6 +179,9 @@ pub struct ComponentSummary {
     /// The project to which the component belongs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
+    /// The image reference of the current definition; absent for a host process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
     /// Counts the definitions of the component. Outside a project, this is its release number.
     pub revision: u32,
     /// Updated and total instance counts. Present while instances of an earlier definition run.

@@ -21,8 +21,8 @@ import {
   timeField,
   titleBar,
 } from './parts.js';
-import { loadReleases, RELEASE_STATES, releaseList } from './project.js';
-import { filledSteps, fittingRange, place, rangeLinks, RANGES, timeline } from './timeline.js';
+import { loadReleases, releaseList, releaseMarks } from './project.js';
+import { filledSteps, fittingRange, historyAge, metricsNotes, place, rangeLinks, RANGES, spanOf, timeline } from './timeline.js';
 import { bytes, DAY, duration, exactClock, HOUR, MINUTE, percent, shell, utcMinute, when, whole } from './words.js';
 
 /** How many events, log lines, releases and runs are shown. */
@@ -46,7 +46,7 @@ export const componentView = {
       ];
     }
     const range = at ? null : chosenRange(route, component);
-    const span = at ? spanAround(at) : { from: now() - RANGES[range].ms, to: now(), step: RANGES[range].step };
+    const span = at ? spanAround(at) : spanOf(range);
     const history = loadReleases(component.project ?? name);
     const problems = allProblems().filter((problem) => problem.component === name);
     const schedules = named(cluster.overview.schedules).filter((schedule) => schedule.component === name);
@@ -79,7 +79,7 @@ export const componentView = {
 
 function chosenRange({ name, query }, component) {
   if (Object.hasOwn(RANGES, query.range)) return query.range;
-  return fittingRange(name, component.kind === 'job' ? '2d' : '6h');
+  return fittingRange(historyAge(name), component.kind === 'job' ? '2d' : '6h');
 }
 
 /** The nodes keep minutes for two days, and hours after that. */
@@ -103,7 +103,7 @@ function numbers({ name, at }, span, releases, problems) {
   const { value: history, error } = resource(key, refreshMs, (signal) => fetchJson('history', query, signal));
   const rates = cluster.overview.rates[name] ?? { requests: 0, errors: 0 };
   const count = Object.values(cluster.overview.instances).filter((instance) => instance.component === name).length;
-  const inSpan = releases.filter((release) => release.at > span.from && release.at <= span.to);
+  const { marks, lines } = releaseMarks(releases, span, ['c', name]);
   const shade = ({ since, until = span.to }) => {
     const width = place(span, span.from + Math.min(until, span.to) - Math.max(since, span.from));
     return until > span.from && since < span.to && h('i.shade', { style: { left: place(span, since), width } });
@@ -115,16 +115,11 @@ function numbers({ name, at }, span, releases, problems) {
       span,
       at,
       present: { requests, errors, p50_ms, p95_ms, instances: count },
-      marks: releaseMarks(name, inSpan, span),
-      overlays: [
-        problems.map(shade),
-        inSpan.map((release) => h('i.release', { style: { left: place(span, release.at) } })),
-      ],
+      marks,
+      overlays: [problems.map(shade), lines],
       open: (time) => (location.hash = link(['c', name], { at: time })),
     }),
-    error && h('p.note.bad', `Failed to load metrics: ${error}`),
-    history?.missing.length > 0 &&
-      h('p.note.bad', `Metrics are incomplete: no response from ${history.missing.join(', ')}.`),
+    metricsNotes(history, error),
   ];
 }
 
@@ -151,23 +146,6 @@ function paths(name) {
     h('div.halves.paths', list('Slowest paths', value.slowest), list('Top failing paths', value.failing)),
     value.missing.length > 0 && h('p.note.bad', `Path metrics are incomplete: no response from ${value.missing.join(', ')}.`),
   ];
-}
-
-/** Releases that would cover each other share a box. */
-function releaseMarks(name, releases, span) {
-  const groups = [];
-  for (const release of releases) {
-    const group = groups.at(-1);
-    if (group && group.at(-1).at - release.at < (span.to - span.from) / 20) group.unshift(release);
-    else groups.push([release]);
-  }
-  const mark = ({ number, at, state, problem }) =>
-    h(
-      'a',
-      { href: link(['c', name], { at }), class: problem && 'bad', title: `${when(at)}: release ${number}, ${RELEASE_STATES[state]}` },
-      number,
-    );
-  return groups.map((group) => h('span', { style: { left: place(span, group.at(-1).at) } }, group.slice(-3).map(mark)));
 }
 
 function releasesUpTo(history, project, at, owner) {
@@ -224,7 +202,7 @@ function log({ name, at }) {
   const lines = resource(`log ${name} ${at}`, at ? MINUTE : 5000, (signal) => fetchLines('logs', query, signal));
   const list = loaded(lines, 'No logs found.', (value) =>
     h(
-      'ol.log',
+      'ol.log.brief',
       value.map((line) => logItem(line)),
     ),
   );

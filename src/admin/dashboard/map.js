@@ -360,5 +360,7 @@ function legend() {
     sign('frozen', 'frozen'),
     sign('ready old', 'old release'),
     sign('stopping', 'stopping'),
+    h('li', h('i.dot'), 'requests'),
+    h('li', h('i.dot.bad'), 'errors'),
   );
 }

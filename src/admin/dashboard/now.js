@@ -17,7 +17,7 @@ import {
   section,
 } from './parts.js';
 import { area, axis, filledSteps, place, rangeLinks, RANGES } from './timeline.js';
-import { clock, counted, DAY, day, errorShare, isFailing, MINUTE, percent, rate, when } from './words.js';
+import { clock, counted, DAY, day, errorShare, isFailing, MINUTE, percent, rate, sum, when } from './words.js';
 
 /** Further problems take one line each, so that the map stays in sight. */
 const CARDS_MAX = 2;
@@ -61,8 +61,6 @@ function answer() {
     h('div.answer', checks()),
   ];
 }
-
-const sum = (items, field) => items.reduce((total, item) => total + item[field], 0);
 
 /** What was looked at, so that "green" can be believed. Only the node decides what a problem is. */
 function checks() {
@@ -115,6 +113,7 @@ function traffic(rangeName) {
   const history = resource(`all ${range.ms}`, range.ms / 100, (signal) => fetchJson('history', query, signal)).value;
   const steps = filledSteps(history, span);
   const most = Math.max(0, ...steps.map((step) => step.requests));
+  const peak = Math.max(most, sum(Object.values(cluster.overview.rates), 'requests'));
   const changes = latestEvents().filter((event) => event.kind === 'rollout' && event.component && event.at > span.from);
   const changeMark = (event) => {
     const title = `${when(event.at)} ${eventSentence(event)}`;
@@ -126,7 +125,7 @@ function traffic(rangeName) {
     'section.traffic',
     h(
       'div.bar',
-      h('h2', `Requests, last ${range.name}`, most > 0 && ` (peak ${rate(most)} req/s)`, missing),
+      h('h2', `Requests, last ${range.name}`, peak > 0 && ` (peak ${rate(peak)} req/s)`, missing),
       rangeLinks([], rangeName),
     ),
     h(

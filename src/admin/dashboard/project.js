@@ -1,4 +1,4 @@
-// One project: where it is, what it does, its services, releases, recovery points and logs.
+// One project: where it is, what it does, its services, numbers over time, releases, recovery points and logs.
 
 import { actionButton, actionButtons } from './actions.js';
 import { cluster, fetchJson, fetchLines, named, now, resource } from './cluster.js';
@@ -17,18 +17,19 @@ import {
   table,
   titleBar,
 } from './parts.js';
-import { ago, bytes, duration, errorShare, isFailing, percent, rate, shell, when } from './words.js';
+import { filledSteps, fittingRange, metricsNotes, place, rangeLinks, RANGES, spanOf, timeline } from './timeline.js';
+import { ago, bytes, duration, errorShare, isFailing, MINUTE, percent, rate, shell, sum, when } from './words.js';
 
 const LOG_LINES = 14;
 /** `maelctl volume show` lists the older ones. */
 const RECOVERY_POINTS = 10;
 
-export const RELEASE_STATES = { rolling: 'in progress', 'going-back': 'rolling back', done: 'done', failed: 'failed' };
+const RELEASE_STATES = { rolling: 'in progress', 'going-back': 'rolling back', done: 'done', failed: 'failed' };
 
 export const projectView = {
   title: ({ name }) => name,
   command: ({ name }) => shell('maelctl', 'project', 'show', name),
-  draw({ name }) {
+  draw({ name, query }) {
     const project = cluster.overview.projects[name];
     if (!project) {
       return [titleBar(name), emptyView('Project not found', 'It may have been removed.', 'maelctl project ls')];
@@ -38,6 +39,7 @@ export const projectView = {
     const path = `projects/${encodeURIComponent(name)}`;
     const details = resource(path, 2000, (signal) => fetchJson(path, {}, signal));
     const history = loadReleases(name);
+    const range = chosenRange(query, history.value);
     const problems = cluster.problems.filter((problem) => members.some((member) => member.name === problem.component));
     const verbs = members.length === 0 ? [] : [
       (status === 'asleep' || members.some((member) => member.stopped)) && 'start',
@@ -45,12 +47,14 @@ export const projectView = {
       status !== 'stopped' && 'restart',
       (latest.in_progress || history.value?.some(isRestorable)) && 'rollback',
     ];
+    const subtitle = current ? `project · release ${current.number}` : 'project';
     return [
-      titleBar(name, current ? `project · release ${current.number}` : 'project', actionButtons('project', name, verbs)),
+      titleBar(name, subtitle, rangeLinks(['p', name], range), actionButtons('project', name, verbs)),
       problems.map((problem) => problemCard(problem, 'h2')),
       latest.problem && failure(latest, details.value),
       facts(project, members, details),
       services(members, latest, details.value),
+      members.length > 0 && numbers(name, members, spanOf(range), history.value ?? []),
       h(
         'div.halves',
         h('div', releaseList(history, 'Releases', ['project', name]), recoveryPoints(details.value)),
@@ -59,6 +63,12 @@ export const projectView = {
     ];
   },
 };
+
+function chosenRange(query, releases) {
+  if (Object.hasOwn(RANGES, query.range)) return query.range;
+  const first = releases?.find((release) => release.number === 1);
+  return fittingRange(first ? now() - first.at : Infinity, '6h');
+}
 
 const membersOf = (name) => named(cluster.overview.components).filter((component) => component.project === name);
 
@@ -110,14 +120,15 @@ export const isTroubled = (status) => status === 'down' || status === 'degraded'
 
 function services(members, latest, details) {
   const { instances, rates } = cluster.overview;
-  const cells = ({ name, completed, unavailable, source }) => {
+  const cells = ({ name, image, completed, unavailable, source }) => {
     const own = Object.values(instances).filter((instance) => instance.component === name);
-    const memory = own.reduce((sum, instance) => sum + (instance.memory ?? 0), 0);
+    const memory = sum(own, 'memory');
     // A release in progress may run a job again.
     const state = completed && !latest.in_progress ? 'completed' : details?.components[name];
     return [
       componentLink(name),
       h('p.reason', { class: unavailable && 'bad', 'data-service': name }, state),
+      image ? h('code.path', image) : h('span.soft', 'host process'),
       source && h('span.soft', source[1]),
       [...new Set(own.map((instance) => instance.node))].sort().join(', '),
       memory > 0 && bytes(memory),
@@ -125,8 +136,71 @@ function services(members, latest, details) {
       rates[name] && h('span', { class: isFailing(rates[name]) && 'bad' }, percent(errorShare(rates[name]))),
     ];
   };
-  const columns = ['Service', 'State', 'Event source', 'Nodes', '>Memory', '>Req/s', '>Errors'];
+  const columns = ['Service', 'State', 'Image', 'Event source', 'Nodes', '>Memory', '>Req/s', '>Errors'];
   return members.length > 0 && h('div.services', table('Services', columns, members.map(cells)));
+}
+
+/** The requests, errors and memory of all services together. */
+function numbers(name, members, span, releases) {
+  const names = members.map((member) => member.name);
+  const query = { since: span.from, until: span.to, step: span.step };
+  const key = `history ${names} ${span.to - span.from}`;
+  const { value: history, error } = resource(key, Math.min(span.step / 6, MINUTE), async (signal) =>
+    combined(await Promise.all(names.map((component) => fetchJson('history', { ...query, component }, signal)))),
+  );
+
+  const { instances, rates } = cluster.overview;
+  const own = Object.values(instances).filter((instance) => names.includes(instance.component));
+  const present = totals([...names.flatMap((name) => rates[name] ?? []), ...own]);
+  const { marks, lines } = releaseMarks(releases, span, ['logs', name]);
+  return [
+    timeline({
+      steps: filledSteps(history, span),
+      span,
+      at: 0,
+      present,
+      marks,
+      overlays: lines,
+      open: (at) => (location.hash = link(['logs', name], { at })),
+      only: ['Requests/s', 'Error rate', 'Memory'],
+    }),
+    metricsNotes(history, error),
+  ];
+}
+
+const totals = (items) => ({ requests: sum(items, 'requests'), errors: sum(items, 'errors'), memory: sum(items, 'memory') });
+
+/** Adds up histories of the same span and step. */
+function combined(histories) {
+  const pointsAt = Map.groupBy(histories.flatMap((history) => history.points), (point) => point.at);
+  return {
+    step_ms: histories[0].step_ms,
+    points: [...pointsAt].map(([at, points]) => ({ at, ...totals(points) })),
+    missing: [...new Set(histories.flatMap((history) => history.missing))],
+  };
+}
+
+/** The `marks` above a timeline, which link to the view at `parts`, and the `lines` through it. */
+export function releaseMarks(releases, span, parts) {
+  const inSpan = releases.filter((release) => release.at > span.from && release.at <= span.to);
+  // Releases that would cover each other share a box.
+  const groups = [];
+  for (const release of inSpan) {
+    const group = groups.at(-1);
+    if (group && group.at(-1).at - release.at < (span.to - span.from) / 20) group.unshift(release);
+    else groups.push([release]);
+  }
+
+  const mark = ({ number, at, state, problem }) =>
+    h(
+      'a',
+      { href: link(parts, { at }), class: problem && 'bad', title: `${when(at)}: release ${number}, ${RELEASE_STATES[state]}` },
+      number,
+    );
+  return {
+    marks: groups.map((group) => h('span', { style: { left: place(span, group.at(-1).at) } }, group.slice(-3).map(mark))),
+    lines: inSpan.map((release) => h('i.release', { style: { left: place(span, release.at) } })),
+  };
 }
 
 /** The releases of a project, or of a component outside any project, newest first. */
@@ -193,5 +267,5 @@ function log(name) {
   const query = { components, tail: LOG_LINES };
   const lines = resource(`log ${components}`, 5000, (signal) => fetchLines('logs', query, signal));
   const item = (line) => logItem(line, h('span.origin', line.component?.replace(`${name}-`, '')));
-  return section('Logs', link(['logs', name]), loaded(lines, 'No logs found.', (value) => h('ol.log', value.map(item))));
+  return section('Logs', link(['logs', name]), loaded(lines, 'No logs found.', (value) => h('ol.log.brief', value.map(item))));
 }

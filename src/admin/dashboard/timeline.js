@@ -30,13 +30,18 @@ export const RANGES = {
   '30d': { name: '30 days', ms: 30 * DAY, step: HOUR },
 };
 
-/** `longest`, or a shorter range if the history is so young that it would be a sliver of that one. */
-export function fittingRange(component, longest) {
+/** For how long a component has had metrics, up to two days. Infinity until that is loaded. */
+export function historyAge(component) {
   const query = { component, since: now() - 2 * DAY, until: now(), step: 10 * MINUTE };
   const { value } = resource(`age ${component}`, 5 * MINUTE, (signal) => fetchJson('history', query, signal));
-  const age = value ? now() - (value.points[0]?.at ?? now()) : Infinity;
-  return Object.keys(RANGES).find((name) => name === longest || RANGES[name].ms >= age);
+  return value ? now() - (value.points[0]?.at ?? now()) : Infinity;
 }
+
+/** `longest`, or a shorter range if the history is so young that it would be a sliver of that one. */
+export const fittingRange = (age, longest) =>
+  Object.keys(RANGES).find((name) => name === longest || RANGES[name].ms >= age);
+
+export const spanOf = (range) => ({ from: now() - RANGES[range].ms, to: now(), step: RANGES[range].step });
 
 /** Links that show the view at `parts` with another range. */
 export function rangeLinks(parts, current) {
@@ -84,6 +89,13 @@ export function filledSteps(history, span) {
   if (steps.length > 1 && !points.has(steps.at(-1).at)) steps.at(-2).end = steps.pop().end;
   return steps;
 }
+
+/** Why a chart may lack something. */
+export const metricsNotes = (history, error) => [
+  error && h('p.note.bad', `Failed to load metrics: ${error}`),
+  history?.missing.length > 0 &&
+    h('p.note.bad', `Metrics are incomplete: no response from ${history.missing.join(', ')}.`),
+];
 
 const x = (span, at) => (share(span, at) * 1000).toFixed(1);
 const y = (height) => (100 - Math.max(0, Math.min(1, height)) * 90).toFixed(1);
@@ -156,10 +168,12 @@ function latencyChart(steps, span) {
  * Each strip: its name, its height, its chart, and the value of one step in words.
  * @returns {[string, string, any, (step: any) => string][]}
  */
-function strips(steps, span) {
+function strips(steps, span, latest) {
   const scaled = (draw, value, format, least, tone) => {
     const most = Math.max(least, ...steps.map(value));
-    const label = steps.some(value) && h('span.most', `peak ${format(Math.max(...steps.map(value)))}`);
+    // A step is the mean of a minute or more, so the last seconds can exceed them all.
+    const peak = Math.max(...[latest, ...steps].map(value));
+    const label = peak > 0 && h('span.most', `peak ${format(peak)}`);
     return [draw(steps, span, (step) => (value(step) / most) * 0.75, tone), label];
   };
   const latency = (step) => (step.requests ? `${duration(step.p50_ms)} / ${duration(step.p95_ms)}` : '–');
@@ -191,21 +205,17 @@ function pointAt(at) {
 }
 
 /**
- * The numbers of a component, one strip below the other. The labels tell of the time that is pointed at, else of the
- * time `at`, else of the `present`. `marks` stand above the strips, `overlays` lie behind them, and `open(at)` goes to
- * a time.
+ * The numbers of a component or a project, one strip below the other. The labels tell of the time that is pointed at,
+ * else of the time `at`, else of the `present`. `marks` stand above the strips, `overlays` lie behind them, and
+ * `open(at)` goes to a time. `only` names the strips to show, if not all.
  */
-export function timeline({ steps, span, at, present, marks, overlays, open }) {
+export function timeline({ steps, span, at, present, marks, overlays, open, only = null }) {
   const cursor = pointed ?? at;
-  const step = cursor
-    ? steps.find((step) => step.at <= cursor && cursor < step.end)
-    : { ...QUIET, ...steps.at(-1), ...present };
-  const rows = strips(steps, span).map(([name, size, plot, words]) => ({
-    name,
-    size,
-    plot,
-    text: words(step ?? QUIET),
-  }));
+  const latest = at ? QUIET : { ...QUIET, ...steps.at(-1), ...present };
+  const step = cursor ? steps.find((step) => step.at <= cursor && cursor < step.end) : latest;
+  const rows = strips(steps, span, latest)
+    .filter(([name]) => !only || only.includes(name))
+    .map(([name, size, plot, words]) => ({ name, size, plot, text: words(step ?? QUIET) }));
   const label = cursor ? when(cursor) : 'now';
   const position = share(span, cursor || span.to);
   const timeOf = ({ clientX, currentTarget }) => {
@@ -224,7 +234,7 @@ export function timeline({ steps, span, at, present, marks, overlays, open }) {
   const slider = {
     role: 'slider',
     tabindex: 0,
-    'aria-label': 'Timeline. Use the arrow keys to select a time, and press Enter to view its events and logs',
+    'aria-label': 'Timeline. Use the arrow keys to select a time, and press Enter to view what happened then',
     'aria-valuenow': Math.round(position * 100),
     // The present changes every second, which a screen reader would read again and again.
     'aria-valuetext': cursor ? `${label}. ${rows.map((row) => `${row.name}: ${row.text}`).join('. ')}` : label,

@@ -59,6 +59,8 @@ export function percent(share) {
   return `${(share * 100).toFixed(share < 0.1 ? 1 : 0)}%`;
 }
 
+export const sum = (items, field) => items.reduce((total, item) => total + (item[field] ?? 0), 0);
+
 export const errorShare = (rates) => (rates?.requests ? Math.min(1, rates.errors / rates.requests) : 0);
 /** Whether so many requests fail that their rate must not look fine. */
 export const isFailing = (rates) => errorShare(rates) >= 0.01;

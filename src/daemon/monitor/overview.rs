@@ -12,6 +12,7 @@ use maelstrom_base::time::{Mono, Wall, millis};
 use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_gossip::State as MemberState;
 use maelstrom_io::clock::Clock;
+use maelstrom_model::component::Workload;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::source::Trigger;
 use maelstrom_observe::events::{EventRecord, Filter};
@@ -332,6 +333,10 @@ impl Monitor {
             let summary = ComponentSummary {
                 kind: component.kind.into(),
                 project: project.map(|(project, _)| project.to_string()),
+                image: match &component.workload {
+                    Workload::Image(image) => Some(image.reference.clone()),
+                    Workload::Command(_) => None,
+                },
                 revision: revisions.number_of(&revisions.current),
                 rolling: (new < all).then_some([new, all]),
                 source: sources
@@ -473,6 +478,7 @@ mod tests {
             let summary = ComponentSummary {
                 kind: Kind::Service.into(),
                 project: None,
+                image: None,
                 revision: 1,
                 rolling: None,
                 source: None,
