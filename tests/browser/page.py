@@ -34,8 +34,12 @@ await buildApp({ logger: false }).listen({ port: Number(process.argv.at(-1)), ho
 """
 
 # The HTTP services, by component: instances that always run, milliseconds for an answer, and requests a second.
-SERVICES = {'shop-checkout': (2, 40, 8), 'shop-web': (3, 15, 12), 'wiki-web': (0, 10, 0)}
-MORE_FOR_PICTURES = {'shop-search': (2, 30, 5), 'wiki-web': (1, 10, 3)}
+SERVICES = {'crm-web': (1, 20, 0), 'shop-checkout': (2, 40, 8), 'shop-web': (2, 15, 12), 'wiki-web': (1, 10, 0),
+            'thumbs': (3, 30, 5)}
+# The node of each project. `thumbs` is outside a project, and runs on all nodes.
+NODES = {'crm': 'node2', 'shop': 'node1', 'wiki': 'node0'}
+
+CONTEXT = 'live'
 
 APP = [sys.executable, '-S', str(Path(__file__).resolve().with_name('page_app.py'))]
 
@@ -46,7 +50,7 @@ class Play:
     def __init__(self, options, processes, http, page):
         self.options, self.processes, self.http, self.page = options, processes, http, page
         self.cluster = Cluster(processes)
-        self.services = SERVICES | (MORE_FOR_PICTURES if options.screenshots else {})
+        self.services = dict(SERVICES)
         self.sqs = f'http://127.0.0.1:{free_ports(1)}'
         self.broken = set()
         self.delays = {}
@@ -60,47 +64,60 @@ class Play:
                                    self.sqs.rpartition(':')[2], cwd=fauxqs)
         await self.cluster.start()
         folder, first = self.cluster.folder, self.cluster.first
-        node0 = f'http://127.0.0.1:{first + 1}'
-        await self.processes.start('ui', folder / 'maelctl', '--node', node0, 'ui', '--no-open')
+        os.environ['XDG_CONFIG_HOME'] = str(folder / 'config')
+        await run(folder / 'maelctl', 'context', 'add', CONTEXT, f'http://127.0.0.1:{first + 1}')
+        await self.processes.start('ui', folder / 'maelctl', '--context', CONTEXT, 'ui', '--no-open')
         self.url = (await until(lambda: re.search(r'(http\S+)#', (folder / 'ui.log').read_text()), PATIENCE, 'ui'))[1]
         self.cluster.api = first + 4
-        await self.open('/')
-        await self.shows('h1:has-text("No components are deployed yet")')
-        await asyncio.gather(self.deploy('shop'), self.deploy('wiki'))
+
+    async def populate(self):
+        await asyncio.gather(self.deploy('crm'), self.deploy('shop'), self.deploy('wiki', '--idle', '10s'))
+        count, ms, _ = self.services['thumbs']
+        await self.cluster.ctl('comp', 'put', 'thumbs', '--command', ' '.join(APP), '--env', f'MS={ms}',
+                               '--min', count, '--max', count)
+        await self.cluster.ctl('es', 'put', 'thumbs', '--component', 'thumbs', '--http-host', host('thumbs'))
         await self.cluster.ctl('comp', 'put', 'mailer', '--command', ' '.join(APP), '--env', 'MS=500', '--max', 1)
         self.queue = (await until(lambda: self.call_sqs('CreateQueue', QueueName='mails'), PATIENCE, 'SQS'))['QueueUrl']
         await self.cluster.ctl('es', 'put', 'mails', '--component', 'mailer', '--sqs', 'mails', '--endpoint', self.sqs,
                                '--concurrency', 1, '--poll-wait', '1s')
-        script = f'test ! -e {folder}/full || {{ echo "no space left for {MARKUP}" >&2; exit 1; }}'
+        script = f'test ! -e {self.cluster.folder}/full || {{ echo "no space left for {MARKUP}" >&2; exit 1; }}'
         await self.cluster.ctl('comp', 'put', 'backup', '--kind', 'job', '--command', f"sh -c '{script}'")
         # Half a day away, so that only the test starts it.
         hour = (time.gmtime().tm_hour + 12) % 24
         await self.cluster.ctl('es', 'put', 'nightly', '--component', 'backup', '--cron', f'0 {hour} * * *')
         await self.cluster.ctl('es', 'run', 'nightly')
+
+    async def first_screen(self):
+        await self.shows(f'header .context:text-is("{CONTEXT}")')
         await self.shows('.side :text("last success")')
+        await self.shows('[data-component=wiki-web] .rest:text-is("asleep")')
         for name, (count, _, _) in self.services.items():
-            if count:
+            if name != 'wiki-web':
                 await self.shows(f'[data-component={name}] .pill.ready >> nth={count - 1}')
         rows = await self.page.locator('[data-project], [data-component]').evaluate_all(
             'all => all.map(row => row.dataset.project ?? row.dataset.component)')
-        if rows != [*sorted(['shop', 'shop-db', 'wiki', *self.services]), 'backup', 'mailer']:
+        if rows != ['crm', 'crm-web', 'shop', 'shop-checkout', 'shop-db', 'shop-web', 'wiki', 'wiki-web',
+                    'backup', 'mailer', 'thumbs']:
             raise Failure(f'the rows are not grouped by project: {rows}')
+        await self.shows('[data-component=shop-web] .flow')
+        await self.shows('h2:has-text("Requests, last hour")')
 
-    async def deploy(self, project, check=True):
-        """Deploys the services of a project. The shop also has a database, which only node2 can run."""
-        services = {}
+    async def deploy(self, project, *flags, check=True):
+        """Deploys the services of a project. The shop also has a database."""
+        services, placement = {}, {'constraints': [f'node={NODES[project]}']}
         for name, (count, ms, _) in self.services.items():
             if name.startswith(f'{project}-'):
                 services[name.removeprefix(f'{project}-')] = {
                     'command': APP,
                     'environment': {'MS': str(ms)} | ({'BROKEN': '1'} if name in self.broken else {}),
-                    'x-maelstrom': {'http': {'host': host(name)}, 'instances': {'min': count, 'max': max(count, 1)}},
+                    'x-maelstrom': {'http': {'host': host(name)}, 'instances': {'min': count, 'max': count},
+                                    **placement},
                 }
         if project == 'shop':
-            services['db'] = {'command': ['sleep', 'infinity'], 'x-maelstrom': {'constraints': ['node=node2']}}
+            services['db'] = {'command': ['sleep', 'infinity'], 'x-maelstrom': placement}
         file = self.cluster.folder / f'{project}.yaml'
         file.write_text(json.dumps({'name': project, 'services': services}))
-        await self.cluster.ctl('deploy', '-f', file, '--allow', 'host-process', check=check, cwd=file.parent)
+        await self.cluster.ctl('deploy', '-f', file, '--allow', 'host-process', *flags, check=check, cwd=file.parent)
 
     async def call_sqs(self, action, **arguments):
         headers = {'X-Amz-Target': f'AmazonSQS.{action}', 'Content-Type': 'application/x-amz-json-1.0'}
@@ -170,13 +187,13 @@ class Play:
         await self.page.set_viewport_size({'width': 1280, 'height': 800})
 
     async def good_release(self):
-        self.services['shop-web'] = (3, 12, 12)
+        self.services['shop-web'] = (2, 12, 12)
         await asyncio.gather(
             self.shows('[data-project=shop]:has-text("Release 2 is in progress") code:text("--wait")'),
             self.see('a release', '[data-project=shop][data-release="2"]', 'projects/shop',
                      lambda project: (project['number'], project['state']) == (2, 'done'), self.deploy('shop')))
-        await self.shows('[data-component=shop-web] .pill.ready:not(.old) >> nth=2')
-        await self.shows_at_a_glance('[data-project=shop] code:text-is("maelctl project show shop")')
+        await self.shows('[data-component=shop-web] .pill.ready:not(.old) >> nth=1')
+        await self.shows_at_a_glance(f'[data-project=shop] {command("project show shop")}')
 
     async def node_dies(self):
         def has_state(state):
@@ -184,13 +201,13 @@ class Play:
 
         self.processes.cut('node2')
         await self.see('a node dies', '[data-node=node2][data-state=down]', 'nodes', has_state('down'))
-        await self.shows_at_a_glance('[data-problem="node/node2"] code:text-is("maelctl help runbook node")',
-                                     '[data-component=shop-db].unavailable')
+        await self.shows_at_a_glance(f'[data-problem="node/node2"] {command("help runbook node")}',
+                                     '[data-component=crm-web].unavailable')
         await self.picture('dead-node')
         await self.see('the node returns', '[data-node=node2][data-state=alive]', 'nodes', has_state('alive'),
                        self.cluster.start_node(2))
         await self.shows('main:not(:has([data-problem="node/node2"]))')
-        await self.shows('[data-component=shop-db]:not(.unavailable) .pill.ready')
+        await self.shows('[data-component=crm-web]:not(.unavailable) .pill.ready')
 
     async def bad_release(self):
         self.broken.add('shop-checkout')
@@ -203,7 +220,7 @@ class Play:
                            lambda overview: error_share(overview, 'shop-checkout') >= 0.01)
         await asyncio.gather(failing, no_tick, going_back, self.deploy('shop', check=False))
         await self.shows_at_a_glance('[data-project=shop] .bad:has-text("Release 3")',
-                                     '[data-project=shop] code:text-is("maelctl logs shop-checkout")')
+                                     f'[data-project=shop] {command("logs shop-checkout")}')
         await self.shows('.side .entry:has-text("shop-checkout failed") code')
         await self.picture('problem', 'dark')
         await self.page.click('[data-component=shop-checkout] .name')
@@ -213,7 +230,40 @@ class Play:
         await self.shows('.timeline .bars.bad[d^=M]')
         await self.shows('.strip:has-text("CPU") .most:has-text("cores")')
         await self.shows('[aria-label="Top failing paths"] .path:text-is("POST /orders/:id")')
+        await self.peak_covers_the_present('Error rate')
+        if self.options.screenshots:
+            await self.open('/c/shop-checkout?range=15m')
         await self.picture('component', height=1000)
+        await self.page.click('.past a:text-is("view logs")')
+        await self.shows('.view:has(h1:text-is("Logs for shop-checkout")) .log :text("PAYMENT_KEY")')
+
+    async def peak_covers_the_present(self, strip):
+        text = await self.page.inner_text(f'.strip:has-text("{strip}")')
+        present, peak = map(float, re.findall(r'[\d.]+', text))
+        if present > peak:
+            raise Failure(f'the present value is above the peak: {text}')
+
+    async def project_numbers(self):
+        await self.open('/p/shop')
+        for strip, shape in ('Requests/s', '.line'), ('Error rate', '.bars'), ('Memory', '.line'):
+            await self.shows(f'.strip:has-text("{strip}"):has(.most) {shape}[d^=M]')
+        await self.shows('.marks a.bad:text-is("3")')
+        await self.picture('project', height=1200)
+        await self.picture('phone-project', width=390, height=1600)
+        await self.page.click('.slider')
+        await self.shows('.title:has-text("Logs for shop"):has-text("up to")')
+
+    async def phone(self):
+        for width in 320, 390, 768:
+            await self.page.set_viewport_size({'width': width, 'height': 800})
+            for path, selector in ('/', '.map'), ('/p/shop', '.log li'), ('/c/shop-web', '.timeline'):
+                await self.open(path)
+                await self.shows(selector)
+                too_wide = await self.page.locator('html, header, nav, nav a').evaluate_all(
+                    'all => all.filter(it => it.scrollWidth > it.clientWidth).map(it => it.tagName)')
+                if too_wide:
+                    raise Failure(f'{path}: these do not fit into {width} pixels: {too_wide}')
+        await self.page.set_viewport_size({'width': 1280, 'height': 800})
 
     async def queue_fills(self):
         async def send():
@@ -252,24 +302,35 @@ class Play:
         self.processes.cut('node0')
         await self.shows('h1:has-text("Health unknown: no response from node0")')
 
+    async def incidents(self):
+        await self.good_release()
+        await self.picture('green', height=880)
+        await self.picture('phone', width=390, height=800)
+        for step in (self.node_dies, self.bad_release, self.project_numbers, self.phone, self.queue_fills,
+                     self.backup_fails, self.other_views):
+            await step()
+
     async def play(self):
         await self.start()
+        await self.open('/')
+        await self.shows('h1:has-text("No components are deployed yet")')
+        await self.populate()
         visitors = [asyncio.create_task(self.visit(name, rate)) for name, (_, _, rate) in self.services.items()]
         try:
-            await self.shows('[data-component=shop-web] .flow')
-            await self.shows('h2:has-text("Requests, last hour")')
+            await self.first_screen()
             if self.options.screenshots:
                 print('the charts get some minutes of history', flush=True)
                 await asyncio.sleep(self.options.minutes * 60)
                 await self.open('/?range=15m')
-            await self.good_release()
-            await self.picture('green')
-            await self.picture('phone', width=390, height=800)
-            for step in self.node_dies, self.bad_release, self.queue_fills, self.backup_fails, self.other_views:
-                await step()
+            await self.incidents()
         finally:
             for visitor in visitors:
                 visitor.cancel()
+
+
+def command(words):
+    """The selector of a command to copy, which must name the context."""
+    return f'code:text-is("maelctl --context {CONTEXT} {words}")'
 
 
 def host(component):
@@ -308,7 +369,7 @@ async def main():
     parser.add_argument('--queues', type=Path, required=True, help='where scripts/tools has installed fauxqs')
     parser.add_argument('--within', type=float, default=float('inf'), metavar='SECONDS', help='fail at a longer delay')
     parser.add_argument('--screenshots', type=Path, metavar='FOLDER', help='write the pictures of the docs there')
-    parser.add_argument('--minutes', type=float, default=10, help='of history before the first picture')
+    parser.add_argument('--minutes', type=float, default=14, help='of history before the first picture')
     options = parser.parse_args()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     processes, begin = Processes(Path(tempfile.mkdtemp(prefix='maelstrom-page-'))), time.monotonic()

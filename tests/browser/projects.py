@@ -1,7 +1,8 @@
 """A part of page.py: the rows and the page of a project, and the four actions, by mouse and by keyboard."""
 import asyncio
 import json
-import re
+import os
+from pathlib import Path
 
 from processes import Failure, until
 
@@ -16,6 +17,7 @@ class Projects:
     def __init__(self, play, app, patience):
         self.play, self.app, self.patience = play, app, patience
         self.page, self.cluster, self.shows = play.page, play.cluster, play.shows
+        self.node = f'http://127.0.0.1:{self.cluster.api}'
 
     async def deploy(self, name, services, check=True):
         file = self.cluster.folder / f'{name}.yaml'
@@ -71,7 +73,7 @@ class Projects:
         await self.shows('.row[data-project=tasks] .pill.ready')
         await self.shows('.row[data-project=shop] small:text("release 3 failed")')
         rows = await self.page.locator('.row[data-project]').evaluate_all('all => all.map(row => row.dataset.project)')
-        if rows[0] != 'shop' or sorted(rows) != sorted(['shop', 'tasks', 'wiki', *SMALL_PROJECTS]):
+        if rows[0] != 'shop' or sorted(rows) != sorted(['crm', 'shop', 'tasks', 'wiki', *SMALL_PROJECTS]):
             raise Failure(f'expected one row for each project, and the failed release first: {rows}')
         if await self.page.locator('[data-component=shop-web]').count():
             raise Failure('the services of a project have rows of their own')
@@ -103,19 +105,19 @@ class Projects:
         await self.expect('running', 1)
 
     async def stop_start_restart(self, push):
-        await self.ask(push, 'Stop', 'Stop project tasks?', 'stay stopped')
+        await self.ask(push, 'Stop', 'Stop project tasks in context live?', 'stay stopped')
         # A second Enter must not confirm.
         await self.page.keyboard.press('Enter')
         await self.shows('body:not(:has(dialog[open]))')
         await self.expect('running', 1)
-        await self.ask(push, 'Stop', 'Stop project tasks?')
-        await self.confirm(push, 'done', 'tasks-web is stopped')
+        await self.ask(push, 'Stop', 'Stop project tasks in context live?')
+        await self.confirm(push, 'done', 'tasks-web: stopped')
         await self.expect('stopped', 1)
-        await self.ask(push, 'Start', 'Start project tasks?')
-        await self.confirm(push, 'done', 'tasks-web started')
+        await self.ask(push, 'Start', 'Start project tasks in context live?')
+        await self.confirm(push, 'done', 'tasks-web: 1 ready')
         await self.expect('running', 1)
         before = await self.cluster.ready('tasks-web')
-        await self.ask(push, 'Restart', 'Restart project tasks?')
+        await self.ask(push, 'Restart', 'Restart project tasks in context live?')
         await self.confirm(push, 'done', 'tasks-web')
         after = await self.cluster.ready('tasks-web')
         if not after or after.keys() & before.keys():
@@ -124,26 +126,57 @@ class Projects:
     async def roll_back(self):
         await self.deploy_tasks(2)
         await self.shows('[data-release="2"] code:has-text("env.MS")')
-        await self.ask(self.page.click, 'Roll back', 'Roll back project tasks to release 1?', 'env.MS')
+        await self.ask(self.page.click, 'Roll back', 'Roll back project tasks to release 1 in context live?',
+                       'environment.MS')
         await self.deploy_tasks(3, migration='false', check=False)
         await self.confirm(self.page.click, 'failed', 'has changed since')
         await self.expect('running', 2)
         await self.shows('.failure:has-text("Release 3"):has-text("was rolled back")')
-        await self.ask(self.press, 'Roll back', 'to release 1?', 'release 3 failed and was already rolled back')
+        await self.ask(self.press, 'Roll back', 'to release 1 in', 'release 3 failed and was already rolled back')
         await self.confirm(self.press, 'done', 'release 4 is done')
         await self.expect('running', 1)
-        await self.ask(self.page.click, 'Roll back to 2', 'to release 2?')
+        await self.ask(self.page.click, 'Roll back to 2', 'to release 2 in')
         await self.confirm(self.page.click, 'done', 'release 5 is done')
         await self.expect('running', 2)
 
-    async def read_only(self):
+    async def image_and_long_line(self):
+        await self.deploy('blog', {
+            'job': {'command': ['sh', '-c', 'seq -s " " 6000'], 'x-maelstrom': {'kind': 'job'}},
+            # Nothing runs it, so the nodes need no Docker.
+            'export': {'image': 'localhost:1/blog:7', 'x-maelstrom': {'kind': 'job', 'run': False}},
+        })
+        await self.play.open('/p/blog')
+        await self.shows('tr:has([data-service=blog-export]) code:text-is("localhost:1/blog:7")')
+        await self.shows('tr:has([data-service=blog-job]) :text-is("host process")')
+        for path in '/p/blog', '/c/blog-job', '/logs/blog':
+            await self.play.open(path)
+            await self.shows(f'footer code:has-text("ui {path}")')
+            box = await self.page.locator('.log li:has-text("1 2 3 4")').first.bounding_box()
+            if box['height'] > 200:
+                raise Failure(f'{path}: one log line is {box["height"]} pixels tall')
+            await self.play.picture(f'long-line-{path.split("/")[1]}')
+
+    async def open_like_a_user(self, name, *flags):
+        """Starts another `maelctl ui`, and opens what it passes to the browser."""
         folder = self.cluster.folder
-        await self.play.processes.start('read-only', folder / 'maelctl', '--node', f'http://127.0.0.1:{self.cluster.api}',
-                                        'ui', '--no-open', '--read-only', '/p/tasks')
-        url = await until(lambda: re.search(r'http\S+', (folder / 'read-only.log').read_text()), self.patience, 'ui')
-        async with self.page.expect_response('**/actions'):
-            await self.page.goto(url[0])
+        browser, opened = folder / f'{name}.sh', folder / f'{name}.opened'
+        browser.write_text(f'#!/bin/sh\necho "$1" >{opened}\n')
+        browser.chmod(0o755)
+        await self.play.processes.start(name, folder / 'maelctl', '--node', self.node, 'ui', *flags, '/p/tasks',
+                                        env=os.environ | {'BROWSER': str(browser), 'TMPDIR': str(folder)})
+        file = await until(lambda: opened.exists() and opened.read_text().strip(), self.patience, 'a browser starts')
+        await self.page.goto(Path(file).as_uri(), wait_until='commit')
         await self.shows('[data-release="1"]')
+
+    async def opens_ready_to_use(self):
+        await self.open_like_a_user('opened')
+        await self.shows(f'footer code:text-is("maelctl --node {self.node} project show tasks")')
+        await self.ask(self.page.click, 'Restart', f'Restart project tasks on {self.node}?')
+        await self.play.picture('question')
+        await self.confirm(self.page.click, 'done', 'tasks-web')
+
+    async def read_only(self):
+        await self.open_like_a_user('read-only', '--read-only')
         if await self.page.locator('main button:not(.plain)').count():
             raise Failure('--read-only shows actions')
 
@@ -153,4 +186,6 @@ class Projects:
         for push in self.page.click, self.press:
             await self.stop_start_restart(push)
         await self.roll_back()
+        await self.image_and_long_line()
+        await self.opens_ready_to_use()
         await self.read_only()
