@@ -21,5 +21,6 @@ def app(request, start_response):
 # The default listen backlog of 5 drops connections under load.
 WSGIServer.request_queue_size = 1024
 
-with suppress(KeyboardInterrupt):
-    make_server("", 8000, app).serve_forever()
+if __name__ == "__main__":
+    with suppress(KeyboardInterrupt):
+        make_server("", 8000, app).serve_forever()
