@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Imports stand-ins for public images, made of this machine's programs and AWS's runtime interface clients.
 #
-# Usage: base-images.sh TOOLS_DIR python|bench|wake|node|postgres...
+# Usage: base-images.sh TOOLS_DIR python|bench|wake|node|postgres|alpine|provided|redis|fauxqs...
 set -euo pipefail
 tools=$1
 tests=$(realpath "$(dirname "$0")/..")
@@ -82,14 +82,36 @@ for name in "${@:2}"; do
         ;;
     postgres)
         home=$(printf '%s\n' /usr/lib/postgresql/* | tail -n 1)
-        add "$home"/bin/{initdb,pg_isready,postgres} "$home"/lib/{dict_snowball,plpgsql}.so "/usr/share/postgresql/${home##*/}" /usr/share/zoneinfo/UTC
-        ln -s "$home/bin/pg_isready" bin/pg_isready
-        install -d -o postgres -m 700 var/lib/postgresql/data
-        import postgres:17 "export PGDATA=/var/lib/postgresql/data
+        add "$home"/bin/{initdb,pg_isready,postgres,psql} "$home"/lib/{dict_snowball,plpgsql}.so "/usr/share/postgresql/${home##*/}" /usr/share/zoneinfo/UTC
+        ln -s "$home"/bin/{pg_isready,psql} bin/
+        install -d -o postgres -m 700 var/lib/postgresql/data var/run/postgresql
+        import postgres:17 "[ \$# = 0 ] || exec \"\$@\"
+            export PGDATA=/var/lib/postgresql/data
             echo \"\$POSTGRES_PASSWORD\" >/tmp/password
             [ -e \$PGDATA/PG_VERSION ] || $home/bin/initdb --no-sync --wal-segsize 1 --pwfile /tmp/password
-            echo 'host all all all scram-sha-256' >\$PGDATA/pg_hba.conf
-            exec $home/bin/postgres -h 0.0.0.0 -k ''" -c 'USER postgres' -c 'EXPOSE 5432'
+            printf '%s\n' 'local all all trust' 'host all all all scram-sha-256' >\$PGDATA/pg_hba.conf
+            exec $home/bin/postgres -h 0.0.0.0" -c 'USER postgres' -c 'EXPOSE 5432' -c 'STOPSIGNAL SIGINT'
+        ;;
+    alpine)
+        for applet in echo sleep; do ln -s busybox "bin/$applet"; done
+        tar -c . | docker import -c 'ENV PATH=/bin' -c 'CMD ["sh"]' - alpine
+        ;;
+    provided)
+        add /usr/bin/curl
+        for applet in sed tr; do ln -s busybox "bin/$applet"; done
+        import public.ecr.aws/lambda/provided:al2023 '_HANDLER=$1 exec /var/task/bootstrap' -c 'WORKDIR /var/task'
+        ;;
+    redis)
+        add /usr/bin/{redis-cli,redis-server,sleep}
+        import redis:7 'exec "$@"' -c 'CMD ["redis-server", "--protected-mode", "no"]' -c 'EXPOSE 6379'
+        ;;
+    fauxqs)
+        node=$(readlink -f "$(command -v node)")
+        add "$node"
+        if [ -e /usr/share/nodejs ]; then add /usr/share/nodejs; fi
+        cp -r "$tools/fauxqs/node_modules" opt/
+        # scripts/tools has removed its persistence.
+        import kibertoad/fauxqs "unset FAUXQS_PERSISTENCE; exec $node /opt/node_modules/fauxqs/dist/cli.js" -c 'EXPOSE 4566'
         ;;
     esac
 done
