@@ -1,6 +1,7 @@
 //! `maelstromd demo`. `scripts/smoke` runs the commands that it prints, and those of the quickstart.
 
 use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
@@ -13,6 +14,9 @@ use crate::support::engine::IMAGE;
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl::maelctl_at;
 use crate::support::workstation::{Workstation, assert_has, outcome};
+
+/// The last words of the first screen, without and with Docker.
+const SCREEN_ENDS: [&str; 2] = ["with --docker.", "with their data."];
 
 /// A demo with one node.
 struct Demo {
@@ -38,21 +42,23 @@ impl Demo {
         let mut command = Self::command(http, api, &tmp);
         let spawned = change(&mut command).stdout(Stdio::piped()).spawn();
         let mut child = spawned.expect("it starts");
-
-        // The screen is one write, and shorter than what a pipe transfers atomically.
-        let mut screen = [0; 4096];
-        let mut output = child.stdout.take().expect("a pipe");
-        let length = std::io::Read::read(&mut output, &mut screen).expect("output");
-        let screen = String::from_utf8_lossy(&screen[..length]).into_owned();
-        assert_has(&screen, &["Ctrl-C"]);
-
+        let output = BufReader::new(child.stdout.take().expect("a pipe"));
         let demo = Self {
             child,
             http,
             api,
             tmp,
         };
-        (demo, screen)
+
+        let mut screen = String::new();
+        for line in output.lines() {
+            let line = line.expect("output");
+            screen += &format!("{line}\n");
+            if SCREEN_ENDS.iter().any(|end| line.ends_with(end)) {
+                return (demo, screen);
+            }
+        }
+        panic!("the demo has ended:\n{screen}");
     }
 
     fn url(&self) -> String {
@@ -214,12 +220,14 @@ fn with_docker_a_project_sleeps_wakes_and_leaves_nothing() {
         &format!("comp put alone --image {IMAGE} --env BIND=0.0.0.0 --wait"),
     );
 
+    // A project is listed as asleep while its containers are still stopping.
     let start = Instant::now();
-    while !laptop.expect(0, &node, "project ls").contains("asleep") {
+    while !laptop.expect(0, &node, "project ls").contains("asleep")
+        || !laptop.docker("ps --quiet --filter name=front").is_empty()
+    {
         assert!(start.elapsed() < 2 * TEST_TIMEOUT, "the project is awake");
         back_off(start);
     }
-    assert_eq!(laptop.docker("ps --quiet --filter name=front"), "");
     assert_eq!(get(demo.http, "app.localhost"), 200);
     assert_has(
         &laptop.objects().join("\n"),
