@@ -568,7 +568,7 @@ def _(reader):
 def _(reader):
     reader.run(f'AWS_ACCESS_KEY_ID=backup AWS_SECRET_ACCESS_KEY=secret {reader.take().text}')
     # Without Docker, so that the workstation does not run a copy of everything.
-    daemon = reader.hosts.spawn('restored', f'env DOCKER_HOST=unix:///run/none {reader.take().text}')
+    daemon = reader.hosts.spawn('restored', f'{reader.take().text} --runtime process')
     try:
         until('the restored node is up', lambda: reader.ask(reader.blocks[0].text))
         has(reader.next(), 'shop-db')
