@@ -17,6 +17,7 @@ use maelstrom_sys::atomic_file;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
 
 use crate::cli;
 
@@ -32,6 +33,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 
 /// Node startup timeout. Startup takes about 10 ms, or a hundred times that under load.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long the nodes may take to stop their instances, before they are killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval for polling the node processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -300,8 +304,13 @@ impl<'a> Demo<'a> {
             }
         }
 
+        // A node that hangs must not keep the demo from cleaning up.
+        let deadline = Instant::now() + STOP_TIMEOUT;
         for node in nodes.iter_mut() {
             while node.child.try_wait()?.is_none() {
+                if Instant::now() >= deadline {
+                    node.child.kill()?;
+                }
                 tokio::time::sleep(POLL_INTERVAL / 10).await;
             }
         }

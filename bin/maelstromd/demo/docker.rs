@@ -47,7 +47,7 @@ impl Engine {
         })
     }
 
-    /// Removes what the stopped `cluster` has created. A failure does not keep it from the rest.
+    /// Removes what the stopped `cluster` has created. Continues past what cannot be removed.
     pub(super) fn clean(&self, cluster: ClusterId) -> anyhow::Result<()> {
         let mut result = Ok(());
         for (list, remove) in [

@@ -19,7 +19,7 @@ use maelstrom_model::image::ImageRef;
 use super::client::CallError;
 use super::copier::EMPTY_IMAGE;
 use super::create::{HOST, LABEL_CLUSTER};
-use super::{ProjectNetworks, Shared};
+use super::{ProjectNetworks, Shared, network};
 use crate::RuntimeError;
 
 /// See [`crate::Runtime::admit`].
@@ -76,6 +76,31 @@ pub(super) async fn check_volume(shared: &Shared, name: &str) -> Result<(), Call
     }
 }
 
+/// Fails if this node is a guest, and the default network of containers is that of another cluster.
+pub(super) async fn check_default_network(
+    shared: &Shared,
+    is_internal: bool,
+) -> Result<(), CallError> {
+    if shared.guest_image_list.get().is_none() {
+        return Ok(());
+    }
+
+    let name = network::default_name(is_internal);
+    let labels = match network::inspect(&shared.client, name).await {
+        Ok(network) => network.labels.unwrap_or_default(),
+        Err(error) if error.is_missing() => return Ok(()),
+        Err(error) => return Err(error),
+    };
+
+    if labels.get(LABEL_CLUSTER) == Some(&shared.owner.cluster.to_string()) {
+        return Ok(());
+    }
+    Err(CallError::other(format!(
+        "Docker already has the network {name}, and the demo uses only what it has created; remove \
+         it with `docker network rm {name}`, unless a node on this machine uses it"
+    )))
+}
+
 fn refusal(kind: &str, name: &str) -> CallError {
     CallError::other(format!(
         "Docker already has the {kind} {name}, and the demo uses only what it has created; deploy \
@@ -89,10 +114,14 @@ async fn list_images(path: PathBuf, components: &[Component]) -> Result<(), Runt
     for component in components {
         if let Workload::Image(image) = &component.workload
             && let Ok(reference) = ImageRef::parse(&image.resolved_reference())
-            && let Some(kept) = reference.kept()
         {
+            // Without a digest, the node pulls the tag itself.
+            let pulled = reference
+                .clone()
+                .kept()
+                .unwrap_or_else(|| reference.listed());
             // As with `docker compose down --rmi local`, a build counts only under its default name.
-            names += &format!("{kept}\n{}:latest\n", component.name);
+            names += &format!("{pulled}\n{}:latest\n", component.name);
         }
     }
 

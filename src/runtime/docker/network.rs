@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bollard::models::NetworkCreateRequest;
+use bollard::models::{NetworkCreateRequest, NetworkInspect};
 use ipnet::Ipv4Net;
 use maelstrom_base::id::ClusterId;
 use maelstrom_base::time::Backoff;
@@ -64,16 +64,8 @@ impl PrivateNetwork {
         cluster: ClusterId,
         is_internal: bool,
     ) -> Result<Option<String>, CallError> {
-        let name = if is_internal {
-            INTERNAL_NETWORK
-        } else {
-            SHARED_NETWORK
-        };
-        let find = || {
-            client.call("inspect network", SHORT_TIMEOUT, async |docker| {
-                docker.inspect_network(name, None).await
-            })
-        };
+        let name = default_name(is_internal);
+        let find = || inspect(client, name);
 
         let mut found = find().await;
         if found.as_ref().is_err_and(CallError::is_missing) {
@@ -176,6 +168,21 @@ pub(super) async fn default_options(client: &Client) -> BTreeMap<String, String>
         .flatten()
         .filter(is_custom_mtu)
         .collect()
+}
+
+pub(super) fn default_name(is_internal: bool) -> &'static str {
+    if is_internal {
+        INTERNAL_NETWORK
+    } else {
+        SHARED_NETWORK
+    }
+}
+
+pub(super) async fn inspect(client: &Client, name: &str) -> Result<NetworkInspect, CallError> {
+    let call = client.call("inspect network", SHORT_TIMEOUT, async |docker| {
+        docker.inspect_network(name, None).await
+    });
+    call.await
 }
 
 async fn create_network(

@@ -483,13 +483,11 @@ async fn attach_networks(
 ) -> Result<Endpoints, CallError> {
     let endpoints = Endpoints::prepare(shared, spec, body).await?;
     if spec.component.network.is_none() && endpoints.subnets.is_empty() {
+        let is_internal = image.container.internal;
+        super::guest::check_default_network(shared, is_internal).await?;
         let network = shared
             .network
-            .name(
-                &shared.client,
-                shared.owner.cluster,
-                image.container.internal,
-            )
+            .name(&shared.client, shared.owner.cluster, is_internal)
             .await?;
         body.host_config.get_or_insert_default().network_mode = network;
     }

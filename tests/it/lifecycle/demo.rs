@@ -248,6 +248,8 @@ fn with_docker_it_refuses_and_keeps_what_others_have_created() {
     laptop.files.write(".env", "NAME=live");
     laptop.expect(0, &real_address, "-p live deploy --host live.localhost");
     laptop.files.write(".env", "NAME=front");
+    let put_alone = format!("comp put alone --image {IMAGE} --env BIND=0.0.0.0 --min 1 --wait");
+    laptop.expect(0, &real_address, &put_alone);
 
     let label = "--label com.docker.compose.project=stopped";
     laptop.docker(&format!("create --name stopped-web-1 {label} {IMAGE}"));
@@ -274,6 +276,7 @@ fn with_docker_it_refuses_and_keeps_what_others_have_created() {
     laptop.files.write(".env", "NAME=mine");
     refuses("-p named deploy", "container mine");
     laptop.files.write(".env", "NAME=front");
+    assert_has(&laptop.expect(1, &node, &put_alone), &["network maelstrom"]);
     laptop.expect(0, &node, "-p other deploy --host app.localhost");
     assert_eq!(get(demo.http, "app.localhost"), 200);
 
