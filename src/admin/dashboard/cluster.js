@@ -32,8 +32,9 @@ export const redraw = () => onChange();
 
 export async function start(listener) {
   onChange = listener;
-  const session = await fetch('session');
-  if (session.ok) cluster.session = await session.json();
+  // If this fails, so does the stream, which says so.
+  const session = await fetch('session').catch(() => null);
+  if (session?.ok) cluster.session = await session.json();
 
   document.addEventListener('visibilitychange', () => {
     dropResources();
