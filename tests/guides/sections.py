@@ -396,7 +396,10 @@ def _(reader):
     reader.write('dump.sql', 'INSERT INTO visits VALUES (now());\n')
     reader.deploy()
     has(reader.next(), 'Ran createsuperuser')
+
+    # The page says to pass the deployment's `--allow`, which the subnet of an earlier page needs.
     reader.visits += 1
+    reader.next(replace={'--rm': '--rm --allow network'})
 
 
 @section('jobs-and-cron: Run a one-off task')
