@@ -41,7 +41,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let Args { volume, to, .. } = args;
     let prompt = format!(
-        "Move volume {volume} to node {to}? Components that mount it are stopped during the copy."
+        "Move volume {volume} to node {to}? Components that mount it, and the services that run beside them, are stopped during the copy."
     );
     context.require_confirmation(&prompt, args.confirm.yes)?;
     let moved = move_volume(volume, to, context).await?;

@@ -214,8 +214,10 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
             context.print_status(&format!("volume {}: {content}, {effect}", volume.name));
         }
 
-        if !step.components.is_empty() {
-            let components = step.components.join(", ");
+        let mut restarted = step.restarted.clone();
+        restarted.extend(step.components.iter().cloned());
+        if !restarted.is_empty() {
+            let components = Vec::from_iter(restarted).join(", ");
             context.print_status(&format!(
                 "components that will restart on node {to}: {components}"
             ));
