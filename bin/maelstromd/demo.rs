@@ -17,7 +17,6 @@ use maelstrom_sys::atomic_file;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::Instant;
 
 use crate::cli;
 
@@ -136,8 +135,10 @@ pub(crate) fn run(flags: &cli::Demo) -> anyhow::Result<()> {
         say("\nStopping the demo, and deleting its data.");
         let mut result = served.and(demo.stop(&mut nodes).await);
         if let Some(engine) = &demo.engine {
-            let cleaned = engine.clean(token.cluster);
-            result = result.and(cleaned.context("cannot remove all of the demo from Docker"));
+            let cleaned = engine
+                .clean(token.cluster)
+                .context("cannot remove all of the demo from Docker");
+            result = result.and(cleaned);
         }
         result
     })
@@ -305,13 +306,14 @@ impl<'a> Demo<'a> {
         }
 
         // A node that hangs must not keep the demo from cleaning up.
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let mut waited = Duration::ZERO;
         for node in nodes.iter_mut() {
             while node.child.try_wait()?.is_none() {
-                if Instant::now() >= deadline {
+                if waited >= STOP_TIMEOUT {
                     node.child.kill()?;
                 }
-                tokio::time::sleep(POLL_INTERVAL / 10).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
+                waited += POLL_INTERVAL;
             }
         }
         result
@@ -372,7 +374,7 @@ Maelstrom demo, without containers. Ctrl-C stops it and deletes its data.
 
 A request starts the component `hello`, which stops after {IDLE_STOP_AFTER} without use:
   curl http://hello.localhost:{port}/
-  maelctl ui    # opens the dashboard
+  maelctl ui    # serves the dashboard until Ctrl-C
 
 Kill node {victim}. It comes back after {RESTART_DELAY:?}:
   kill -9 {pid}; sleep 5; maelctl node ls
@@ -405,7 +407,8 @@ Maelstrom demo on your Docker. It has one node, so nothing can fail over.
 In the directory of your Compose project:
   maelctl -p demo deploy --host app.localhost --idle 30s
   curl http://app.localhost:{port}/
-  maelctl ui    # opens the dashboard
+  maelctl -p demo ps
+  maelctl ui    # serves the dashboard until Ctrl-C
 
 After 30s without use, the project sleeps. The next request wakes it.
 Details and limits: docs/getting-started/quickstart.md

@@ -2,7 +2,7 @@
 //!
 //! Runs the `docker` CLI, as `maelctl` does to build images, so that both use the same engine.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,7 +15,7 @@ pub(super) struct Engine {
     pub(super) host: String,
     /// The file in which the node lists the images that its projects may have brought.
     pub(super) image_list: PathBuf,
-    images_before: BTreeSet<String>,
+    images_before: BTreeMap<String, String>,
 }
 
 impl Engine {
@@ -49,7 +49,7 @@ impl Engine {
 
     /// Removes what the stopped `cluster` has created. Continues past what cannot be removed.
     pub(super) fn clean(&self, cluster: ClusterId) -> anyhow::Result<()> {
-        let mut result = Ok(());
+        let mut results = Vec::new();
         for (list, remove) in [
             ("ps --all", "rm --force --volumes"),
             ("volume ls", "volume rm"),
@@ -57,24 +57,37 @@ impl Engine {
         ] {
             let filter = format!("--filter label={LABEL_CLUSTER}={cluster}");
             for name in docker(&format!("{list} --quiet {filter}"))?.lines() {
-                result = result.and(docker(&format!("{remove} {name}")).map(drop));
+                results.push(docker(&format!("{remove} {name}")));
             }
         }
 
         // The file is missing if nothing was deployed.
         let listed = std::fs::read_to_string(&self.image_list).unwrap_or_default();
-        for name in images()?.difference(&self.images_before) {
-            if listed.lines().any(|line| line == name) {
-                result = result.and(docker(&format!("image rm {name}")).map(drop));
+        for (name, id) in images()? {
+            if !listed.lines().any(|line| line == name) {
+                continue;
+            }
+
+            // A build takes its name from an earlier image, which gets it back.
+            let before = self.images_before.get(&name);
+            if before != Some(&id) {
+                results.push(docker(&format!("image rm {name}")));
+                if let Some(before) = before {
+                    results.push(docker(&format!("image tag {before} {name}")));
+                }
             }
         }
-        result
+        results.into_iter().try_for_each(|result| result.map(drop))
     }
 }
 
-fn images() -> anyhow::Result<BTreeSet<String>> {
-    let names = docker("image ls --format {{.Repository}}:{{.Tag}}")?;
-    Ok(names.lines().map(str::to_owned).collect())
+/// The ID of each image, by its name.
+fn images() -> anyhow::Result<BTreeMap<String, String>> {
+    let list = docker("image ls --format {{.Repository}}:{{.Tag}}={{.ID}}")?;
+    let pairs = list.lines().filter_map(|line| line.split_once('='));
+    Ok(pairs
+        .map(|(name, id)| (name.to_owned(), id.to_owned()))
+        .collect())
 }
 
 /// Runs `docker` with the words of `line`, and returns its output.

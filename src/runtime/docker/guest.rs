@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::Component;
-use maelstrom_model::component::Workload;
+use maelstrom_model::component::{PullPolicy, Workload};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::image::ImageRef;
 
@@ -112,16 +112,21 @@ fn refusal(kind: &str, name: &str) -> CallError {
 async fn list_images(path: PathBuf, components: &[Component]) -> Result<(), RuntimeError> {
     let mut names = format!("{EMPTY_IMAGE}\n");
     for component in components {
-        if let Workload::Image(image) = &component.workload
-            && let Ok(reference) = ImageRef::parse(&image.resolved_reference())
-        {
+        let Workload::Image(image) = &component.workload else {
+            continue;
+        };
+
+        if let Ok(reference) = ImageRef::parse(&image.resolved_reference()) {
             // Without a digest, the node pulls the tag itself.
-            let pulled = reference
-                .clone()
-                .kept()
-                .unwrap_or_else(|| reference.listed());
-            // As with `docker compose down --rmi local`, a build counts only under its default name.
-            names += &format!("{pulled}\n{}:latest\n", component.name);
+            let pulled = reference.clone().kept();
+            names += &format!("{}\n", pulled.unwrap_or_else(|| reference.listed()));
+        }
+
+        // `maelctl` has built an uploaded image on the same engine.
+        if image.pull == PullPolicy::Cluster
+            && let Ok(built) = ImageRef::parse(&image.reference)
+        {
+            names += &format!("{}\n", built.listed());
         }
     }
 

@@ -256,6 +256,9 @@ fn with_docker_it_refuses_and_keeps_what_others_have_created() {
     laptop.docker(&format!("create --name mine {IMAGE}"));
     laptop.docker("network create routed_back");
     laptop.docker("volume create stored_data");
+    for name in ["stored-web", "other-web"] {
+        laptop.docker(&format!("tag {IMAGE} {name}"));
+    }
     let rows = laptop.machines.volume_dir(0, "stored_data").join("rows");
     fs::write(&rows, "precious").expect("written");
     let before = laptop.objects();

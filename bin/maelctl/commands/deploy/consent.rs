@@ -159,7 +159,10 @@ pub(super) fn offer(
     for permission in requested {
         if is_optional(permission)
             && !consent.covers(permission)
-            && notes.print(&format!("to stay open: {permission}"), context)
+            && notes.print(
+                &format!("note: to keep its port open, {permission}"),
+                context,
+            )
         {
             offered.push(permission.clone());
         }
