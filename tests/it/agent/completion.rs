@@ -170,7 +170,7 @@ services:
     laptop.edit("compose.yaml", "{http:", "{start_timeout: 10s, http:");
     assert_has(
         &laptop.expect(1, node, "deploy"),
-        &["nothing is listening on port 3000"],
+        &["listening on port 8080, not on 3000"],
     );
 }
 

@@ -83,7 +83,7 @@ fn one_service(sample: &SampleProject<'_>) {
     assert_has(
         &sample.apply(0, ""),
         &[
-            "env.APP_NAME",
+            "environment.APP_NAME",
             "notes will be unavailable",
             "volumes are kept",
         ],
