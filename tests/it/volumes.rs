@@ -319,7 +319,7 @@ fn a_foreign_writer_blocks_a_takeover_but_a_sidecar_does_not_block_a_restart() {
 
     stop();
     run("db", "rw");
-    check(node, &["start", "db"], 0, "");
+    check(node, &["start", "db"], 1, "docker stop shop-db-1");
     wait_for_event(node, "docker stop shop-db-1");
 
     // Once its component is removed, the volume may belong to another application again.
