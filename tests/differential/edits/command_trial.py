@@ -82,6 +82,7 @@ class CommandTrial(Trial):
         name = f"commands{seed}"
         commands = [Command(name, *random_command(rng)) for _ in range(edits * COMMANDS_PER_EDIT)]
         super().__init__([Command(name, ["up"]), *commands], *arguments)
+        self.has_run_job = False
 
     def take(self, step):
         command = self.files[step]
@@ -94,6 +95,9 @@ class CommandTrial(Trial):
 
         # When maelctl exits, the services are as requested. Compose does not wait for that.
         running = self.running(self.maelstrom)
+        self.has_run_job |= command.words[0] == "run" and command.words[-1] == JOB and command.input is None
+        if self.has_run_job:  # Difference 10.
+            running -= Counter([JOB])
         if not settles(lambda: self.running(self.compose) == running):
             differences += [f"{self.running(self.compose)} run under Compose, but {running} under Maelstrom"]
         return self.report(step, command, differences, []) if differences else ""
