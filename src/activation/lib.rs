@@ -823,7 +823,7 @@ impl Activation {
         }
     }
 
-    /// Records and logs why a starting instance is not ready yet.
+    /// Records and logs why a starting instance of the current definition is not ready yet.
     fn report_not_ready(
         &mut self,
         id: InstanceId,
@@ -832,7 +832,10 @@ impl Activation {
         now: Now,
         out: &mut Vec<Effect>,
     ) {
-        if let Some(State::Starting(_)) = self.instances.get(&id).map(|instance| instance.state) {
+        if let Some(instance) = self.instances.get(&id)
+            && matches!(instance.state, State::Starting(_))
+            && self.is_current(instance)
+        {
             out.push(Effect::Log(Some(id), None, reason.clone()));
             self.starts
                 .set_problem(StartFailureDetails::new(phase, reason, Vec::new(), now));

@@ -162,7 +162,7 @@ impl Activation {
     }
 
     /// Handles a start failure. Returns false if it is ignored because the start is unknown, was
-    /// abandoned, or is deferred.
+    /// abandoned, is deferred, or is of an earlier definition.
     pub(super) fn start_failed(
         &mut self,
         id: InstanceId,
@@ -189,10 +189,11 @@ impl Activation {
             return false;
         }
 
+        let is_current = instance.fingerprint == self.fingerprint;
         if problem.phase == Phase::Ready {
             // The instance is running, so stop it. Queued events are rejected without waiting for
             // the stop.
-            self.starts.has_run |= instance.fingerprint == self.fingerprint;
+            self.starts.has_run |= is_current;
             instance.stop(out);
             if let Some(UnreadyDependency::Starting(_)) = instance.unready_dependency {
                 self.starts.defer(now.mono);
@@ -202,12 +203,16 @@ impl Activation {
             self.instances.remove(&id);
             out.push(Effect::Forget(id));
         }
-        self.start_backoff(problem, now, rng, out);
-        true
+
+        if is_current {
+            self.start_backoff(problem, now, rng, out);
+        }
+        is_current
     }
 
     /// Records a failed start or early exit and backs off. Rejects all queued events unless another
-    /// instance may still serve them.
+    /// instance may still serve them. Only for instances of the current definition, because its
+    /// rollout is judged by these failures.
     fn start_backoff(
         &mut self,
         problem: StartFailureDetails,
@@ -270,14 +275,17 @@ impl Activation {
         match instance.state {
             State::Starting(phase) => {
                 out.push(Effect::Abandon(id.clone()));
-                let reason = format!("the instance {exit_status} before it was ready");
-                let problem = StartFailureDetails::new(phase, reason, log, now);
-                self.exited_before_ready(&instance, problem, is_success, now, rng, out);
+                if self.is_current(&instance) {
+                    let reason = format!("the instance {exit_status} before it was ready");
+                    let problem = StartFailureDetails::new(phase, reason, log, now);
+                    self.exited_before_ready(&instance, problem, is_success, now, rng, out);
+                }
             }
             State::Ready | State::Freezing { .. } | State::Frozen | State::Thawing => {
                 // Clean up the exited instance's container or directory.
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
-                if now.mono.since(instance.timings.ready) < MIN_UPTIME {
+                let is_early = now.mono.since(instance.timings.ready) < MIN_UPTIME;
+                if is_early && self.is_current(&instance) {
                     let reason = format!("the instance {exit_status} shortly after starting");
                     let problem = StartFailureDetails::new(Phase::Handler, reason, log, now);
                     if instance.is_unhealthy() {

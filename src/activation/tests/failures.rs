@@ -327,3 +327,56 @@ fn an_unhealthy_instance_gets_new_events_only_if_there_is_no_other() {
     fail(harness, &ids[1]);
     assert_eq!(used(harness), ids.iter().cloned().collect());
 }
+
+#[test]
+fn a_failed_start_does_not_count_against_the_next_definition() {
+    let failures: [fn(InstanceId) -> ActivationInput; 3] = [
+        |id| ActivationInput::StartFailed {
+            id,
+            phase: Phase::Ready,
+            reason: "it does not listen".into(),
+            log: Vec::new(),
+        },
+        |id| ActivationInput::Exited {
+            id,
+            how: "exited with code 3".into(),
+            is_success: false,
+            log: Vec::new(),
+        },
+        |id| ActivationInput::Unhealthy(id, "its check cannot run".into()),
+    ];
+
+    for failure in failures {
+        // The old start goes on if it is not yet this node's turn in the rollout.
+        for keep_old in [false, true] {
+            let mut harness = Harness::new(|_| {});
+            harness.handle_input(ActivationInput::SetTarget(NodeTarget {
+                count: 1,
+                placed_total: 1,
+                keep_old,
+                ..NodeTarget::default()
+            }));
+            let old = harness.starts().pop().expect("a start");
+            harness.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
+
+            harness.handle_input(failure(old));
+            assert_eq!(harness.activation.problem(), None);
+            assert_eq!(harness.activation.failures(), 0);
+        }
+    }
+}
+
+#[test]
+fn an_early_crash_does_not_count_against_the_next_definition() {
+    let (mut harness, old) = Harness::warm(|_| {});
+    harness.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
+
+    harness.handle_input(ActivationInput::Exited {
+        id: old,
+        how: "exited with code 3".into(),
+        is_success: false,
+        log: Vec::new(),
+    });
+    assert_eq!(harness.activation.problem(), None);
+    assert_eq!(harness.activation.failures(), 0);
+}
