@@ -698,9 +698,13 @@ impl Activation {
             return out.push(Effect::Reject(waiter.ticket, Failure::Draining));
         }
 
-        let Some(waiter) = self.pass_gate(waiter, out) else {
+        let Some(mut waiter) = self.pass_gate(waiter, out) else {
             return;
         };
+
+        // No other node may run a bound component, so a node that forwarded the event could not
+        // queue it either.
+        waiter.waits_for_memory |= component.home.is_some();
 
         let is_gone = |id: &InstanceId| {
             !self

@@ -35,8 +35,8 @@ pub struct Waiter {
     pub bytes: u64,
     /// Set when the event has reached the forwarding hop limit.
     pub must_not_forward: bool,
-    /// No node had memory for another instance, so the event stays queued until memory is free on
-    /// this node.
+    /// No other node has memory for an instance, or may run one, so the event stays queued until
+    /// memory is free on this node.
     pub waits_for_memory: bool,
     /// The event comes from a schedule, a queue or an invocation, and not from a client.
     pub is_internal: bool,

@@ -67,3 +67,33 @@ fn insufficient_memory_rejects_events_as_forwardable() {
         [(1, Failure::NoRoom { .. })]
     ));
 }
+
+#[test]
+fn events_of_a_bound_component_wait_for_memory_until_their_deadline() {
+    let mut harness = Harness::new(|c| {
+        let home = serde_json::json!({"node": maelstrom_base::id::NodeId(7), "name": "n7"});
+        c.home = Some(Arc::new(serde_json::from_value(home).expect("a home")));
+        c.memory_reserve = 100;
+    });
+    harness.free = 50;
+    harness.wait(1);
+    harness.handle_input(ActivationInput::InsufficientMemory {
+        left: 50,
+        capacity: 150,
+    });
+    assert!(harness.rejections().is_empty());
+
+    harness.pass(Duration::from_secs(30));
+    harness.wait(2);
+    harness.pass(Duration::from_secs(31));
+    assert!(matches!(
+        &harness.rejections()[..],
+        [(1, Failure::NoRoom { .. })]
+    ));
+
+    harness.free = 150;
+    harness.handle_input(ActivationInput::Tick);
+    let id = harness.starts().pop().expect("a start");
+    harness.up(&id);
+    assert!(matches!(&harness.grants()[..], [(2, _)]));
+}
