@@ -39,6 +39,10 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Ping timeout. Pings normally take milliseconds, but took 2 s during a hundred concurrent starts.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How often, and with which pause, an image is inspected while Docker describes it as incomplete.
+const INCOMPLETE_IMAGE_ATTEMPTS: u32 = 6;
+const INCOMPLETE_IMAGE_PAUSE: Duration = Duration::from_millis(500);
+
 /// bollard's response header timeout, in seconds. Longer than every per-call timeout in this
 /// module, so that it never fires first.
 const BOLLARD_TIMEOUT_S: u64 = 300;
@@ -236,11 +240,28 @@ impl Client {
         .await
     }
 
+    /// Inspects an image. One that stays incomplete counts as missing, so that it is fetched again.
+    ///
+    /// The containerd store omits `RootFS.Type` and the configuration while it cannot read a layer
+    /// (moby/moby#51566), which can also happen briefly during the load of another image.
     pub(super) async fn inspect_image(&self, name: &str) -> Result<ImageInspect, CallError> {
-        let call = self.call("inspect", SHORT_TIMEOUT, async |docker| {
-            docker.inspect_image(name).await
-        });
-        call.await
+        for _ in 0..INCOMPLETE_IMAGE_ATTEMPTS {
+            let call = self.call("inspect", SHORT_TIMEOUT, async |docker| {
+                docker.inspect_image(name).await
+            });
+            match call.await {
+                Err(error) if error.message.contains("missing field `Type`") => {
+                    tokio::time::sleep(INCOMPLETE_IMAGE_PAUSE).await;
+                }
+                result => return result,
+            }
+        }
+
+        let message = format!("Docker lacks a layer of image {name}; remove it, or upgrade Docker");
+        Err(CallError {
+            status: Some(404),
+            ..CallError::other(message)
+        })
     }
 
     pub(super) async fn inspect_volume(&self, name: &str) -> Result<Volume, CallError> {

@@ -72,10 +72,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
             ..RuntimeError::new(Phase::Pull, why)
         });
     }
-    let request = client.call("inspect", REGISTRY_TIMEOUT, async |docker| {
-        docker.inspect_image(name).await
-    });
-    let Ok(local) = request.await else {
+    let Ok(local) = client.inspect_image(name).await else {
         let reason = format!("{why}, and this node does not have the image");
         return Err(RuntimeError::new(Phase::Pull, reason));
     };

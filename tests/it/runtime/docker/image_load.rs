@@ -23,9 +23,8 @@ impl Uploads {
         name
     }
 
-    /// Adds an image without files that Docker does not have yet.
-    fn add_image(&self) -> Image {
-        let layer = self.add(&[0; 1024]);
+    /// Adds an image with one layer that Docker does not have yet.
+    fn add_image(&self, layer: Digest) -> Image {
         let config = json!({
             "os": "linux",
             "config": {"Env": [format!("MARK={}-{}", std::process::id(), unique())]},
@@ -70,7 +69,7 @@ async fn daemons_that_share_an_engine_load_an_image_at_the_same_time() {
         })
         .collect();
     for _ in 0..5 {
-        let image = uploads.add_image();
+        let image = uploads.add_image(uploads.add(&[0; 1024]));
         let pinned = ImageRef::parse(&image.resolved_reference()).expect("a reference");
         let name = pinned.kept().expect("a digest").to_string();
         let loaded = TestImage { name };
@@ -80,4 +79,51 @@ async fn daemons_that_share_an_engine_load_an_image_at_the_same_time() {
         assert!(results.iter().all(Result::is_ok), "{results:?}");
         image::json("GET", &format!("/images/{}/json", loaded.name), None);
     }
+}
+
+#[tokio::test]
+#[ignore = "requires Docker"]
+async fn image_that_lacks_a_layer_is_loaded_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let uploads = Arc::new(Uploads(BlobStore::new(dir.path())));
+    let node = RuntimeHarness::new().await;
+    node.runtime.set_blobs(Arc::<Uploads>::downgrade(&uploads));
+    let copier = node.runtime.copier().expect("the Docker runtime");
+
+    // No other test has an empty archive of this length.
+    let layer = uploads.add(&[0; 2048]);
+    let image = uploads.add_image(layer);
+    let pinned = ImageRef::parse(&image.resolved_reference()).expect("a reference");
+    let name = pinned.kept().expect("a digest").to_string();
+    let loaded = TestImage { name };
+    copier.fetch(&image).await.expect("the first load");
+
+    // Only the containerd store can lose a layer of an image that it lists.
+    let info = image::json("GET", "/info", None);
+    if info["DriverStatus"].to_string().contains("io.containerd") {
+        let containerd = &info["Containerd"];
+        let text = |value: &Value| value.as_str().expect("a string").to_owned();
+        let removal = std::process::Command::new("ctr")
+            .args(["--address", &text(&containerd["Address"])])
+            .args([
+                "--namespace",
+                &text(&containerd["Namespaces"]["Containers"]),
+            ])
+            .args(["content", "remove", &layer.to_string()])
+            .status();
+        assert!(removal.expect("ctr runs").success());
+
+        let local = Image {
+            reference: loaded.name.clone(),
+            pinned: None,
+            pull: PullPolicy::Never,
+            ..image.clone()
+        };
+        let error = copier.fetch(&local).await.expect_err("it is incomplete");
+        assert!(!error.to_string().contains("JSON"), "{error}");
+    }
+
+    copier.fetch(&image).await.expect("the second load");
+    let found = image::json("GET", &format!("/images/{}/json", loaded.name), None);
+    assert_eq!(found["RootFS"]["Type"], "layers");
 }
