@@ -167,11 +167,52 @@ services:
     assert_has(&laptop.expect(0, node, "project show p"), &["running"]);
 
     laptop.edit("compose.yaml", "-p 3000", "-p 8080");
-    laptop.edit("compose.yaml", "{http:", "{start_timeout: 10s, http:");
+    laptop.edit("compose.yaml", "{http:", "{start_timeout: 5s, http:");
     assert_has(
         &laptop.expect(1, node, "deploy"),
         &["listening on port 8080, not on 3000"],
     );
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn release_that_leads_a_served_url_to_a_closed_port_is_rolled_back() {
+    let machines = DockerHosts::start("moved-route", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let file = "name: p
+services:
+  web:
+    image: sample-web:1
+    init: true
+    entrypoint: [sh, -c, 'httpd -p 9000 -h /etc; exec httpd -f -p 8080 -h /etc']
+    expose: [8080, 9000, 9229]
+    x-maelstrom: {start_timeout: 12s, rollout: {bake_time: 1s}}
+";
+    laptop.write("compose.yaml", file);
+    let deploy = |site: u16, admin: u16| {
+        format!("deploy --host a.test=web:{site} --host b.test=web:{admin}")
+    };
+    laptop.expect(0, node, &deploy(8080, 9000));
+
+    let expect_rollback = |command: &str, problem: &str| {
+        assert_has(&laptop.expect(1, node, command), &["rolled back", problem]);
+        for host in ["a.test", "b.test"] {
+            assert_eq!(node.ask(host, "/passwd").0, 200, "{host} after {command}");
+        }
+    };
+    // Only a change of the main port starts an instance.
+    expect_rollback(&deploy(9229, 9000), "not on 9229");
+    expect_rollback(&deploy(8080, 9229), "port 9229, to which b.test/");
+
+    // The port leaves the file and the program, but not the remembered flag.
+    laptop.edit("compose.yaml", "httpd -p 9000", "httpd -p 9229");
+    laptop.edit("compose.yaml", "9000, ", "");
+    expect_rollback("deploy", "nothing is listening on port 9000");
+
+    laptop.expect(0, node, &deploy(8080, 9229));
+    assert_eq!(node.ask("b.test", "/passwd").0, 200);
 }
 
 #[test]

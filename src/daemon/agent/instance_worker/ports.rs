@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 
 use super::PORT_POLL_INTERVAL;
 use crate::agent::Agent;
+use crate::agent::kept_routes::KeptRoute;
 use crate::context::Context;
 
 /// How long a starting service may take to open a port, before that counts as idle.
@@ -110,16 +111,22 @@ impl InstancePorts<'_> {
 
     /// Resolves to the substitute once there has been one for `patience`.
     pub(super) async fn until_idle(&self, main: SocketAddr, patience: Duration) -> SocketAddr {
-        let mut waited = Duration::ZERO;
+        let mut idle_since = None;
         loop {
             tokio::time::sleep(PORT_POLL_INTERVAL).await;
             if let Some(other) = self.substitute(main).await {
-                waited += PORT_POLL_INTERVAL;
-                if waited >= patience {
+                let now = self.context.clock.mono();
+                if now.since(*idle_since.get_or_insert(now)) >= patience {
                     return other;
                 }
             }
         }
+    }
+
+    /// Whether a release moves a URL to the main port, for which no other port may then stand in.
+    pub(super) fn takes_over_url(&self) -> bool {
+        let routes = KeptRoute::all(&self.context.catalog.read(), &self.component.name);
+        routes.iter().any(|it| it.has_moved && it.port.is_none())
     }
 
     /// Returns a port that gets traffic, and that the previous revision listened on but this new one
@@ -129,22 +136,34 @@ impl InstancePorts<'_> {
             return None;
         }
 
-        let mut used = BTreeSet::new();
+        let mut used = self.named_by_sources();
         // The service mesh sends its calls to each instance that is ready.
         if self.must_listen() || !self.component.locality().is_direct() {
             used.insert(main.port());
             used.extend(self.component.named_port().map(u16::from));
         }
-        {
-            let definitions = self.context.catalog.read();
-            for trigger in definitions.sources.triggers(&self.component.name) {
-                if let Trigger::Http(Http { port, .. }) | Trigger::Tcp(Tcp { port, .. }) = trigger {
-                    used.extend(port.map(u16::from));
-                }
+
+        // The sources are still those of the previous release. A port that has left the file
+        // counts only if the new release keeps a route to it.
+        let routes = KeptRoute::all(&self.context.catalog.read(), &self.component.name);
+        let kept: BTreeSet<_> = routes.iter().filter_map(|route| route.port).collect();
+        let required = &(&used & &self.declared()) | &kept;
+
+        self.closed(&(&required & &self.recorded()))
+            .await
+            .pop_first()
+    }
+
+    /// The ports that the component's routes and TCP sources name.
+    fn named_by_sources(&self) -> BTreeSet<u16> {
+        let definitions = self.context.catalog.read();
+        let mut ports = BTreeSet::new();
+        for trigger in definitions.sources.triggers(&self.component.name) {
+            if let Trigger::Http(Http { port, .. }) | Trigger::Tcp(Tcp { port, .. }) = trigger {
+                ports.extend(port.map(u16::from));
             }
         }
-
-        self.closed(&(&used & &self.served())).await.pop_first()
+        ports
     }
 
     /// The ports that the file declares, and that were open in the last run.
@@ -181,6 +200,7 @@ impl InstancePorts<'_> {
 
         let recorded = self.recorded();
         let mut declared = &self.declared() | &recorded;
+        declared.extend(self.named_by_sources());
         if let Workload::Image(image) = &component.workload
             && !open.is_subset(&declared)
         {

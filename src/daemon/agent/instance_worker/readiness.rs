@@ -293,6 +293,7 @@ impl InstanceTask {
         let idle_delay = patience
             .or_else(|| ports.is_new_revision().then_some(IDLE_AFTER))
             .unwrap_or_default();
+        let may_be_idle = component.named_port().is_some() && !ports.takes_over_url();
 
         let readiness = loop {
             let target = || self.agent.probe_target(component, address);
@@ -312,7 +313,7 @@ impl InstanceTask {
                 biased;
                 readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
                 found = self.detect_listen_address(component, address, fallback_delay) => found,
-                other = ports.until_idle(address, idle_delay), if component.named_port().is_some() => {
+                other = ports.until_idle(address, idle_delay), if may_be_idle => {
                     let text = format!("nothing is listening on port {}; using port {} for the readiness check instead", address.port(), other.port());
                     self.agent.note(&component.name, Some(&self.id), &text);
                     address = other;

@@ -10,16 +10,22 @@ use maelstrom_base::time::Mono;
 use maelstrom_deploy::release::{Health, Release};
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::Failure;
 use maelstrom_placement::scheduler::needs;
+use maelstrom_proxy::Forwarder;
+use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::ObservedRelease;
 use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::delivery::TerminationSignal;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{ROW_TIMEOUT, put_component, record};
 use crate::agent::Agent;
+use crate::agent::kept_routes::KeptRoute;
 use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
 use crate::agent::rpc::FindJob;
 use crate::agent::rpc::PullImage;
@@ -92,11 +98,12 @@ impl Tasks {
             let probe = entry
                 .as_ref()
                 .and_then(|it| RouteProbe::of(&it.value, target));
+            let forwarder = Arc::clone(&agent.forwarder);
             spawn(async move {
-                match entry.zip(probe) {
-                    Some((entry, probe)) => {
-                        check_route(&context, &observed, &entry.value, &probe).await
-                    }
+                let Some(entry) = entry else { return Ok(()) };
+                check_moved_routes(&context, &forwarder, &entry.value).await?;
+                match probe {
+                    Some(probe) => check_route(&context, &observed, &entry.value, &probe).await,
                     None => Ok(()),
                 }
             })
@@ -171,6 +178,40 @@ impl Tasks {
         let waited = now.since(*self.terminating_since.get_or_insert(now));
         !is_running || waited >= TERMINATION_TIMEOUT
     }
+}
+
+/// Fails if the release moves a URL to a port that accepts no connection within the start timeout.
+/// Such a move may start no instance, so the readiness check does not cover it.
+async fn check_moved_routes(
+    context: &Context,
+    forwarder: &Forwarder,
+    component: &Component,
+) -> Result<(), String> {
+    let live = context.catalog.live(&component.name);
+    let Some(live) = live.filter(|_| component.kind == Kind::Service) else {
+        return Ok(());
+    };
+
+    let routes = KeptRoute::all(&context.catalog.read(), &component.name);
+    for KeptRoute { url, port, .. } in routes.into_iter().filter(|route| route.has_moved) {
+        let accepts = async {
+            loop {
+                match forwarder.connect(&live, port, None, true).await {
+                    // A service that is not meant to run has no ports to check.
+                    Ok(_) | Err(Failure::Stopped(_) | Failure::Asleep { .. }) => return,
+                    Err(_) => tokio::time::sleep(PROBE_INTERVAL).await,
+                }
+            }
+        };
+        if timeout(component.start_timeout, accepts).await.is_err() {
+            let port = port.or_else(|| component.named_port().map(u16::from));
+            let port = port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
+            return Err(format!(
+                "nothing is listening on {port}, to which {url} would move"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Probes a service until it answers well, and records its last answer. Fails if it keeps answering
