@@ -68,9 +68,15 @@ impl Rpc for ListVolumes {
         }
 
         let definitions = context.catalog.read();
+        // A host that has got a new node ID cannot tell whether it is one of the diverged nodes.
+        let may_have_diverged = |volume: &String| {
+            let last = definitions.volume_moves.get(volume);
+            left_behind.contains(volume)
+                && last.is_some_and(|last| !last.stale.contains(&me) && !last.diverged.is_empty())
+        };
         let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
             stale: left_behind.contains(&name) || is_stale(&definitions, &name, me),
-            diverged: is_diverged(&definitions, &name, me),
+            diverged: is_diverged(&definitions, &name, me) || may_have_diverged(&name),
             moving: definitions
                 .volume_moves
                 .get(&name)

@@ -114,7 +114,7 @@ fn restore_in_a_pair_needs_force_and_fences_on_contact() {
     });
     assert_eq!(fleet.read(0, "db"), "saved");
 
-    // The host rejoins with the same name and a new ID. Its copy is still stale.
+    // The host rejoins with the same name and a new ID. Its copy still has writes of its own.
     fleet.power_off(0);
     fleet.await_membership();
     std::fs::remove_dir_all(fleet.data_dir(0)).expect("a data directory");
@@ -126,8 +126,8 @@ fn restore_in_a_pair_needs_force_and_fences_on_contact() {
     });
     let id = &status.split_once("maelctl node rm ").expect(&status).1[..16];
     fleet.ok(1, &format!("node rm {id} --yes"));
-    fleet.until("the copy is listed as stale", || {
-        fleet.run(1, "volume ls").1.contains("stale copy")
+    fleet.until("the copy is listed as diverged", || {
+        fleet.run(1, "volume ls").1.contains("diverged copy")
     });
     fleet.ok(1, "volume rm data --on n0 --yes");
     assert!(fleet.snapshots(1, "data")[0]["expires"].is_null());
