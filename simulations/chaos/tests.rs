@@ -49,6 +49,7 @@ regression_scenarios! {
     frozen_beside_a_slow_start,
     frozen_on_a_peer_during_a_slow_start,
     goodbye_between_two_routers,
+    job_taken_over_between_two_routers,
     job_that_is_always_busy,
     jobs_on_a_full_node,
     jobs_on_one_node,

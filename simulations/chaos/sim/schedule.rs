@@ -347,11 +347,10 @@ impl Simulation {
         };
 
         let machine = &self.machines[job.host];
-        let sees = |a, b| a == b || self.reaches(a, b);
-        let is_present = machine.process.is_some()
-            && machine.paused.is_none()
-            && sees(host, job.host)
-            && sees(job.host, host);
+        // The lookup is an RPC, so a third node relays it if there is no direct route.
+        let has_route =
+            self.are_linked(host, job.host) || self.find_relay(host, job.host).is_some();
+        let is_present = machine.process.is_some() && machine.paused.is_none() && has_route;
         let runs = machine.instances.contains_key(&job.instance);
         let result = job
             .result
