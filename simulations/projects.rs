@@ -424,8 +424,11 @@ impl Simulation {
                 ReleaseAction::Tolerate(name, text) => _ = release.tolerated.insert(name, text),
                 ReleaseAction::Route => driver.is_routed = true,
                 ReleaseAction::Enter(stage) => release.stage = stage,
-                ReleaseAction::Pull(_) | ReleaseAction::Probe(_) | ReleaseAction::Stop(_) => {
-                    unreachable!("the project has neither images nor volumes")
+                ReleaseAction::Pull(_)
+                | ReleaseAction::Probe(_)
+                | ReleaseAction::CheckRoutes(_)
+                | ReleaseAction::Stop(_) => {
+                    unreachable!("the project has no images, routes or volumes")
                 }
             }
             release.generation += u64::from(!written.is_empty());

@@ -1,20 +1,27 @@
 //! The URLs that a release takes over from the previous one, and the ports that must serve them.
 
+use std::num::NonZeroU16;
+
 use maelstrom_base::id::ComponentName;
 use maelstrom_deploy::release::Stage;
 use maelstrom_model::Source;
 use maelstrom_model::source::Trigger;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::releases::{ProjectState, ReleaseSide, is_same_trigger};
+use serde::Deserialize as _;
 
 /// A route whose URL a project had before the release that is in progress, and keeps.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct KeptRoute {
     pub(crate) url: String,
     /// `None` is the main port of each instance.
     pub(crate) port: Option<u16>,
     /// Whether the URL led to another port or service before.
     pub(crate) has_moved: bool,
+    /// The route that had the URL before.
+    pub(crate) previous: Source,
+    /// The port to which that led, if it or its service named one.
+    pub(crate) previous_port: Option<NonZeroU16>,
 }
 
 impl KeptRoute {
@@ -31,6 +38,18 @@ impl KeptRoute {
         }
     }
 
+    /// Those of them that move.
+    pub(crate) fn moved(definitions: &Definitions, name: &ComponentName) -> Vec<Self> {
+        let mut routes = Self::all(definitions, name);
+        routes.retain(|route| route.has_moved);
+        routes
+    }
+
+    /// Whether `stored` is the route that had the URL before.
+    pub(crate) fn replaces(&self, stored: &Source) -> bool {
+        stored.component == self.previous.component && is_same_trigger(stored, &self.previous)
+    }
+
     fn between(before: &ProjectState, target: &ProjectState, name: &ComponentName) -> Vec<Self> {
         let previous: Vec<_> = sources(before).collect();
         let mut kept = Vec::new();
@@ -39,11 +58,14 @@ impl KeptRoute {
                 && http.options.redirect.is_none()
                 && let Some(old) = previous.iter().find(|old| is_same_trigger(old, &new))
             {
+                let previous_port = declared_port(before, old);
                 kept.push(Self {
                     url: format!("{}{}", http.host.as_deref().unwrap_or_default(), http.path),
                     port: http.port.map(u16::from),
                     has_moved: old.component != new.component
-                        || declared_port(before, old) != declared_port(target, &new),
+                        || previous_port != declared_port(target, &new),
+                    previous: old.clone(),
+                    previous_port,
                 });
             }
         }
@@ -57,13 +79,13 @@ fn sources(state: &ProjectState) -> impl Iterator<Item = Source> {
 }
 
 /// The port that a route names, or else the one that its component does.
-fn declared_port(state: &ProjectState, route: &Source) -> Option<u64> {
+fn declared_port(state: &ProjectState, route: &Source) -> Option<NonZeroU16> {
     if let Trigger::Http(http) = &route.trigger
-        && let Some(port) = http.port
+        && http.port.is_some()
     {
-        return Some(port.get().into());
+        return http.port;
     }
-    state.components.get(&route.component)?.doc["port"].as_u64()
+    NonZeroU16::deserialize(&state.components.get(&route.component)?.doc["port"]).ok()
 }
 
 #[cfg(test)]

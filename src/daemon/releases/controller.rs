@@ -17,8 +17,8 @@ use maelstrom_crdt::WritePrecondition;
 use maelstrom_deploy::ChangeReason;
 use maelstrom_deploy::plan::{self, Operation};
 use maelstrom_deploy::release::{
-    DriverState, Observation, Project, Release, ReleaseAction, ReleaseFailure, RollbackSkipReason,
-    Stage,
+    DriverState, Health, Observation, Project, Release, ReleaseAction, ReleaseFailure,
+    RollbackSkipReason, Stage,
 };
 use maelstrom_model::component::{Kind, WAKE_TIMEOUT};
 use maelstrom_model::source::{Http, Tcp, Trigger};
@@ -41,6 +41,7 @@ use self::log::ReleaseLog;
 use self::tasks::Tasks;
 use super::rpc::GetLockHolder;
 use crate::agent::Agent;
+use crate::agent::kept_routes::KeptRoute;
 use crate::context::Context;
 use crate::context::controller::{BoxError, Controller};
 use crate::context::event_log::AUTHOR;
@@ -293,6 +294,10 @@ impl ReleaseProgress {
                         !release.put.contains(name)
                     };
                 }
+
+                if !seen.differs && !KeptRoute::moved(&definitions, name).is_empty() {
+                    seen.moved_routes = Some(self.tasks.routes_result(name));
+                }
             }
 
             let mut stops = plan
@@ -365,9 +370,15 @@ impl ReleaseProgress {
                 }
                 return Ok(());
             }
+            ReleaseAction::CheckRoutes(name) => {
+                self.tasks.check_routes(agent, name);
+                return Ok(());
+            }
             ReleaseAction::Route => {
-                pass.edit(pass.source_edit()?).await?;
-                self.driver.is_routed = true;
+                let unproven = self.tasks.unproven_routes();
+                pass.edit(pass.source_edit(&unproven)?).await?;
+                self.driver.is_handed_over = true;
+                self.driver.is_routed = unproven.iter().all(|(_, it)| *it != Health::Pending);
                 return Ok(());
             }
             ReleaseAction::Enter(Stage::Failed(mut problem)) => {
@@ -629,9 +640,11 @@ impl Pass<'_> {
         found.map(|entry| Source::clone(&entry.value)).collect()
     }
 
-    /// The edit that reconciles the project's event sources to `content`.
-    fn source_edit(&self) -> Result<Edit, EditError> {
+    /// The edit that reconciles the project's event sources to `content`. The URLs of `unproven` stay
+    /// where they were, unless that service has been stopped.
+    fn source_edit(&self, unproven: &[(&KeptRoute, Health)]) -> Result<Edit, EditError> {
         let stored = self.member_sources();
+        let pinned = self.pinned_routes(&stored, unproven);
         let Project {
             release, members, ..
         } = &*self.observed.project;
@@ -648,10 +661,12 @@ impl Pass<'_> {
             is_behind(name)
                 || (release.put.contains(name) && revision.is_some_and(|it| it.has_failed()))
         });
+        let is_unproven = |old: &Source| unproven.iter().any(|(route, _)| route.replaces(old));
         let stays = |old: &&Source| match self.content.components.get(&old.component) {
             _ if self.is_going_back => false,
-            Some(_) => is_behind(&old.component),
-            None => is_incomplete && !release.stopped.contains(&old.component),
+            Some(_) => is_behind(&old.component) || is_unproven(old),
+            None if release.stopped.contains(&old.component) => false,
+            None => is_incomplete || is_unproven(old),
         };
         let (staying, others): (Vec<_>, Vec<_>) = stored.iter().partition(stays);
 
@@ -660,14 +675,34 @@ impl Pass<'_> {
             .wanted_sources(&self.observed.name, self.content, reverted)
             .map_err(EditError::Invalid)?;
         wanted.retain(|new| {
-            !is_behind(&new.component) && !staying.iter().any(|old| is_same_trigger(old, new))
+            let displaces = |old: &&Source| is_same_trigger(old, new) || old.name == new.name;
+            !is_behind(&new.component) && !staying.iter().any(displaces)
         });
+        wanted.extend(pinned);
 
         let dropped = dropped_sources(others.into_iter(), self.content);
         Ok(sources::apply(
             wanted,
             dropped.map(|it| it.name.clone()).collect(),
         ))
+    }
+
+    /// The stored routes that would follow the main port of their service to one that has stayed
+    /// closed, each with its previous port. A service that only exits says nothing about its ports.
+    fn pinned_routes(&self, stored: &[Source], unproven: &[(&KeptRoute, Health)]) -> Vec<Source> {
+        let mut pinned = Vec::new();
+        for (route, health) in unproven {
+            if let Health::Failed(_) = health
+                && let Some(mut old) = stored.iter().find(|old| route.replaces(old)).cloned()
+                && self.content.components.contains_key(&old.component)
+                && !health::only_exits(&self.agent.context, &old.component)
+                && let Trigger::Http(http) = &mut old.trigger
+            {
+                http.port = route.previous_port;
+                pinned.push(old);
+            }
+        }
+        pinned
     }
 }
 

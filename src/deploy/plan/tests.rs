@@ -223,7 +223,9 @@ impl Scenario {
                 let has_image = !self.new[&name].lacks_image();
                 self.pulls.insert(name, result(has_image));
             }
-            ReleaseAction::Snapshot | ReleaseAction::Probe(_) => unreachable!("none is planned"),
+            ReleaseAction::Snapshot | ReleaseAction::Probe(_) | ReleaseAction::CheckRoutes(_) => {
+                unreachable!("none is planned")
+            }
             ReleaseAction::Lock => self.release.is_locked = true,
             ReleaseAction::Stop(name) => {
                 self.host.stopped.insert(name.clone());

@@ -30,6 +30,8 @@ pub struct Observation {
     pub job: Health,
     /// The result of [`ReleaseAction::Probe`] since the last [`ReleaseAction::Put`].
     pub probe: Health,
+    /// The result of [`ReleaseAction::CheckRoutes`]. `None` if no URL moves to the component.
+    pub moved_routes: Option<Health>,
     /// Whether the current definition has done nothing but exit at each start.
     pub only_exits: bool,
 }
@@ -61,8 +63,10 @@ pub enum Health {
 pub struct DriverState {
     /// The time since which all components have been ready, or only had to stay up.
     ready_since: Option<Mono>,
-    /// Set by the driver after [`ReleaseAction::Route`].
+    /// Set by the driver after a [`ReleaseAction::Route`] that had the results of all checks.
     pub is_routed: bool,
+    /// Set by the driver after any [`ReleaseAction::Route`].
+    pub is_handed_over: bool,
 }
 
 /// An action for the release controller to execute.
@@ -89,7 +93,10 @@ pub enum ReleaseAction {
     Tolerate(ComponentName, String),
     /// Check that the service answers no worse than [`Release::answers`], unless that is in progress.
     Probe(ComponentName),
-    /// Write the event sources of the components that exist.
+    /// Check that the ports to which URLs move are open, unless that is in progress.
+    CheckRoutes(ComponentName),
+    /// Write the event sources of the components that exist. A URL moves only once it has passed its
+    /// check, or if the service that had it is stopped.
     Route,
     Enter(Stage),
 }
@@ -309,13 +316,26 @@ impl Pass<'_> {
         }
     }
 
-    /// Writes the event sources, and returns whether that is done.
+    /// Checks the URLs that move, then writes the event sources, and returns whether that is done.
     fn route(&mut self, driver: &DriverState) -> bool {
-        let is_done = driver.is_routed || self.plan.scope == Scope::Component;
-        if !is_done {
-            self.actions.push(ReleaseAction::Route);
+        if driver.is_routed || self.plan.scope == Scope::Component {
+            return true;
         }
-        is_done
+
+        let mut are_checked = true;
+        for (name, observed) in self.observations {
+            if observed.moved_routes == Some(Health::Pending) {
+                self.act(ReleaseAction::CheckRoutes(name.clone()));
+                are_checked = false;
+            }
+        }
+
+        // The URLs of a stopped service must not wait for the checks of others.
+        let must_hand_over = !self.release.stopped.is_empty() && !driver.is_handed_over;
+        if are_checked || must_hand_over {
+            self.act(ReleaseAction::Route);
+        }
+        false
     }
 
     /// The first failure in the order of the plan. The health of unchanged components does not count,
@@ -324,9 +344,12 @@ impl Pass<'_> {
         self.plan.forward.updates.iter().find_map(|step| {
             let name = &step.component;
             let observed = &self.observations[name];
-            if let Health::Failed(text) = &observed.probe {
+            if let (Some(Health::Failed(text)), _) | (_, Health::Failed(text)) =
+                (&observed.moved_routes, &observed.probe)
+            {
                 return Some(ReleaseFailure::of(name, text));
             }
+
             let health = match step.operation {
                 _ if self.plan.optional.contains(name) => return None,
                 Operation::Put if self.release.put.contains(name) => &observed.health,

@@ -217,6 +217,85 @@ services:
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn url_never_moves_to_a_closed_port_even_in_a_handover_or_a_halt() {
+    let machines = DockerHosts::start("halted-route", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let file = "name: p
+volumes: {data: {}}
+services:
+  web:
+    image: sample-web:1
+    init: true
+    entrypoint: [sh, -c, 'httpd -p 9000 -h /etc; exec httpd -f -p 8080 -h /etc']
+    expose: [8080, 9000, 9229]
+    x-maelstrom: {start_timeout: 10s, rollout: {bake_time: 1s}}
+  store:
+    image: sample-web:1
+    init: true
+    entrypoint: [httpd, -f, -h, /etc]
+    volumes: ['data:/data']
+    environment: {VERSION: one}
+    deploy: {update_config: {failure_action: rollback}}
+    x-maelstrom: {http: {host: c.test, port: 80}, rollout: {bake_time: 1s}}
+";
+    laptop.write("compose.yaml", file);
+    let deploy = |site: u16, admin: u16| {
+        format!("deploy --no-snapshot --host a.test=web:{site} --host b.test=web:{admin}")
+    };
+    laptop.expect(0, node, &deploy(8080, 9000));
+
+    let fails = |command: &str, outcome: &str| {
+        std::thread::scope(|scope| {
+            let release = scope.spawn(|| laptop.expect(1, node, command));
+            let mut is_over = false;
+            while !is_over {
+                is_over = release.is_finished();
+                for host in ["a.test", "b.test"] {
+                    assert_eq!(node.ask(host, "/passwd").0, 200, "{host} in {command}");
+                }
+                std::thread::sleep(Duration::from_millis(200));
+            }
+            assert_has(&release.join().expect("exit code 1"), &[outcome, "9229"]);
+        });
+    };
+
+    // The volume is handed over to a service of another name.
+    laptop.edit("compose.yaml", "  store:", "  renamed:");
+    fails(&(deploy(8080, 9229) + " --prune"), "rolled back");
+    let log = node.log();
+    let before_failure = log.split("release 2 failed").next().expect("a log");
+    let handover = before_failure
+        .split("release 2 started")
+        .last()
+        .expect("a log");
+    assert!(
+        handover.contains("kind=\"source\""),
+        "c.test has not moved: {handover}"
+    );
+    laptop.edit("compose.yaml", "  renamed:", "  store:");
+
+    laptop.edit("compose.yaml", "action: rollback", "action: pause");
+    laptop.edit("compose.yaml", "one}", "two}");
+    fails(&deploy(8080, 9229), "left in place");
+    // The same mistake fails again, although nothing else is left to change.
+    fails(&deploy(8080, 9229), "b.test");
+
+    // The main port moves, which a route follows unless it names its own.
+    laptop.edit("compose.yaml", "two}", "three}");
+    fails(&deploy(9229, 9000), "left in place");
+    node.until("the new version has taken over", || {
+        node.instances().len() == 2 && node.states() == ["ready", "ready"]
+    });
+    assert_eq!(node.ask("a.test", "/passwd").0, 200);
+
+    laptop.expect(0, node, &deploy(8080, 9000));
+    assert_eq!(node.ask("a.test", "/passwd").0, 200);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn dependents_wait_for_a_new_database_but_not_for_an_optional_service_that_fails() {
     let machines = DockerHosts::start("init-server", 1);
     let cluster = machines.cluster();

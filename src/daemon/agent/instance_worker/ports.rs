@@ -125,8 +125,8 @@ impl InstancePorts<'_> {
 
     /// Whether a release moves a URL to the main port, for which no other port may then stand in.
     pub(super) fn takes_over_url(&self) -> bool {
-        let routes = KeptRoute::all(&self.context.catalog.read(), &self.component.name);
-        routes.iter().any(|it| it.has_moved && it.port.is_none())
+        let routes = KeptRoute::moved(&self.context.catalog.read(), &self.component.name);
+        routes.iter().any(|route| route.port.is_none())
     }
 
     /// Returns a port that gets traffic, and that the previous revision listened on but this new one

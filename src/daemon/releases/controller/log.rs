@@ -47,7 +47,7 @@ impl ReleaseLog {
                 reasons.push(format!("{name}: its bake time is not over"));
             }
         }
-        if let Some(ReleaseAction::Probe(_)) = actions.last() {
+        if let Some(ReleaseAction::Probe(_) | ReleaseAction::CheckRoutes(_)) = actions.last() {
             reasons.push("the probes of its routes have not finished".to_owned());
         }
 

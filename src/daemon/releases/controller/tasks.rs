@@ -1,4 +1,4 @@
-//! The steps of a release that run in the background: image pulls, jobs and probes.
+//! The steps of a release that run in the background: image pulls, jobs, probes and checks of routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Failure;
 use maelstrom_placement::scheduler::needs;
-use maelstrom_proxy::Forwarder;
 use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::ObservedRelease;
@@ -63,6 +62,8 @@ pub(super) struct Tasks {
     pulls: BTreeMap<ComponentName, Task>,
     jobs: BTreeMap<ComponentName, Task>,
     probes: BTreeMap<ComponentName, Task>,
+    /// One for each URL that moves to the component.
+    route_checks: BTreeMap<ComponentName, Vec<(KeptRoute, Task)>>,
     /// When the rollback began to terminate the jobs.
     terminating_since: Option<Mono>,
 }
@@ -78,6 +79,43 @@ impl Tasks {
 
     pub(super) fn probe_result(&self, name: &ComponentName) -> Health {
         result(self.probes.get(name))
+    }
+
+    /// The first failure, but only once all checks have ended: a halt needs the result of each.
+    pub(super) fn routes_result(&self, name: &ComponentName) -> Health {
+        let Some(checks) = self.route_checks.get(name) else {
+            return Health::Pending;
+        };
+
+        let mut overall = Health::Ready;
+        for (_, task) in checks {
+            match result(Some(task)) {
+                Health::Pending => return Health::Pending,
+                health if overall == Health::Ready => overall = health,
+                _ => {}
+            }
+        }
+        overall
+    }
+
+    /// The routes whose new port has yet to accept a connection, with the state of their checks.
+    pub(super) fn unproven_routes(&self) -> Vec<(&KeptRoute, Health)> {
+        let checks = self.route_checks.values().flatten();
+        checks
+            .map(|(route, task)| (route, result(Some(task))))
+            .filter(|(_, health)| *health != Health::Ready)
+            .collect()
+    }
+
+    pub(super) fn check_routes(&mut self, agent: &Arc<Agent>, name: ComponentName) {
+        self.route_checks.entry(name).or_insert_with_key(|name| {
+            let routes = KeptRoute::moved(&agent.context.catalog.read(), name);
+            let checks = routes.into_iter().map(|route| {
+                let check = check_moved_route(Arc::clone(agent), name.clone(), route.clone());
+                (route, spawn(check))
+            });
+            checks.collect()
+        });
     }
 
     pub(super) fn forget_probes(&mut self) {
@@ -98,12 +136,11 @@ impl Tasks {
             let probe = entry
                 .as_ref()
                 .and_then(|it| RouteProbe::of(&it.value, target));
-            let forwarder = Arc::clone(&agent.forwarder);
             spawn(async move {
-                let Some(entry) = entry else { return Ok(()) };
-                check_moved_routes(&context, &forwarder, &entry.value).await?;
-                match probe {
-                    Some(probe) => check_route(&context, &observed, &entry.value, &probe).await,
+                match entry.zip(probe) {
+                    Some((entry, probe)) => {
+                        check_route(&context, &observed, &entry.value, &probe).await
+                    }
                     None => Ok(()),
                 }
             })
@@ -182,36 +219,43 @@ impl Tasks {
 
 /// Fails if the release moves a URL to a port that accepts no connection within the start timeout.
 /// Such a move may start no instance, so the readiness check does not cover it.
-async fn check_moved_routes(
-    context: &Context,
-    forwarder: &Forwarder,
-    component: &Component,
+async fn check_moved_route(
+    agent: Arc<Agent>,
+    name: ComponentName,
+    route: KeptRoute,
 ) -> Result<(), String> {
-    let live = context.catalog.live(&component.name);
-    let Some(live) = live.filter(|_| component.kind == Kind::Service) else {
+    let live = agent.context.catalog.live(&name);
+    let Some(live) = live.filter(|(component, _)| component.kind == Kind::Service) else {
         return Ok(());
     };
+    let component = &live.0;
 
-    let routes = KeptRoute::all(&context.catalog.read(), &component.name);
-    for KeptRoute { url, port, .. } in routes.into_iter().filter(|route| route.has_moved) {
-        let accepts = async {
-            loop {
-                match forwarder.connect(&live, port, None, true).await {
-                    // A service that is not meant to run has no ports to check.
-                    Ok(_) | Err(Failure::Stopped(_) | Failure::Asleep { .. }) => return,
-                    Err(_) => tokio::time::sleep(PROBE_INTERVAL).await,
-                }
+    // An instance of the previous version may still serve, and its main port proves nothing.
+    let named_port = route.port.or(component.named_port().map(u16::from));
+    let port = if route.previous.component == name {
+        named_port
+    } else {
+        route.port
+    };
+
+    let accepts = async {
+        loop {
+            match agent.forwarder.connect(&live, port, None, true).await {
+                // A service that is not meant to run has no ports to check.
+                Ok(_) | Err(Failure::Stopped(_) | Failure::Asleep { .. }) => return,
+                Err(_) => tokio::time::sleep(PROBE_INTERVAL).await,
             }
-        };
-        if timeout(component.start_timeout, accepts).await.is_err() {
-            let port = port.or_else(|| component.named_port().map(u16::from));
-            let port = port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
-            return Err(format!(
-                "nothing is listening on {port}, to which {url} would move"
-            ));
         }
+    };
+    if timeout(component.start_timeout, accepts).await.is_ok() {
+        return Ok(());
     }
-    Ok(())
+
+    let port = named_port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
+    let url = route.url;
+    Err(format!(
+        "nothing is listening on {port}, to which {url} would move"
+    ))
 }
 
 /// Probes a service until it answers well, and records its last answer. Fails if it keeps answering

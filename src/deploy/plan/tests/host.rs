@@ -250,6 +250,7 @@ impl Host {
             health,
             pull: Health::Pending,
             probe: Health::Ready,
+            moved_routes: None,
             job: self.jobs.get(name).cloned().unwrap_or_default(),
             only_exits: current.is_some_and(|it| self.failed.contains(&it.fingerprint)),
         }
