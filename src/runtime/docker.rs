@@ -461,6 +461,18 @@ impl Runtime for DockerRuntime {
         Box::pin(async move { task.await.unwrap_or_else(|_| Err(panicked())) })
     }
 
+    fn is_running<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let instance = self.0.table.get(id);
+            let Some(container) = instance.as_ref().and_then(|it| it.container()) else {
+                return false;
+            };
+
+            let inspected = self.0.client.inspect(container).await.ok();
+            inspected.and_then(|it| it.state?.running) == Some(true)
+        })
+    }
+
     fn listening<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Vec<SocketAddr>>> {
         Box::pin(async move {
             if !self.0.client.is_local() {

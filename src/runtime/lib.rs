@@ -552,6 +552,12 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         self.stop(id, signal, grace)
     }
 
+    /// Whether an instance still runs. A runtime whose reports of an exit can be late checks anew.
+    fn is_running<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, bool> {
+        let _ = id;
+        Box::pin(async { true })
+    }
+
     /// The addresses on which an instance listens. `None` if the runtime cannot see them.
     fn listening<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Vec<SocketAddr>>> {
         let _ = id;

@@ -296,6 +296,31 @@ services:
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn worker_is_not_ready_while_docker_has_yet_to_report_its_exit() {
+    let machines = DockerHosts::start("late-exit", 1);
+    let cluster = machines.cluster();
+    let node = &cluster.nodes[0];
+    let laptop = laptop();
+    let file = "name: p
+services:
+  worker: {image: 'sample-web:1', entrypoint: [sh, -c, 'busybox sleep 3; exit 1']}
+";
+    laptop.write("compose.yaml", file);
+    laptop.expect(0, node, "deploy --detach");
+    node.until("it has started", || {
+        node.instances().iter().any(|it| it["address"].is_string())
+    });
+
+    machines.engines[0].signal("STOP");
+    std::thread::sleep(Duration::from_secs(7));
+    let log = node.log();
+    machines.engines[0].signal("CONT");
+
+    assert!(!log.contains("ready after"), "{log}");
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn dependents_wait_for_a_new_database_but_not_for_an_optional_service_that_fails() {
     let machines = DockerHosts::start("init-server", 1);
     let cluster = machines.cluster();

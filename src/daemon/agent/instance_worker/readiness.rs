@@ -538,15 +538,24 @@ impl InstanceTask {
         if component.health.has_command() || is_wake {
             return;
         }
+
         if component.kind == Kind::Worker {
-            return tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
+            tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
+        } else {
+            // A server may take long to start, but so far this one may be no server.
+            let has_served = !self.agent.ports(&self.id, component).served().is_empty();
+            let patience = if has_served { limit } else { IDLE_AFTER };
+            self.until_listening(component, address, patience.min(limit / 2))
+                .await;
         }
 
-        // A server may take long to start, but so far this one may be no server.
-        let has_served = !self.agent.ports(&self.id, component).served().is_empty();
-        let patience = if has_served { limit } else { IDLE_AFTER };
-        self.until_listening(component, address, patience.min(limit / 2))
-            .await;
+        // A busy engine reports an exit seconds late. That report ends this wait.
+        let is_confirmed = async {
+            while !self.runtime().is_running(&self.id).await {
+                tokio::time::sleep(PORT_POLL_INTERVAL).await;
+            }
+        };
+        _ = timeout(limit, is_confirmed).await;
     }
 
     /// Waits for up to `limit` until the instance listens.
