@@ -32,6 +32,7 @@ pub(crate) const MASK: &str = "***";
 pub(crate) struct Errors {
     list: Vec<FieldError>,
     more: usize,
+    ignores_unknown_fields: bool,
 }
 
 impl Errors {
@@ -74,7 +75,26 @@ pub(crate) fn read<T>(
     doc: &Value,
     read: impl FnOnce(&Object<'_>, &mut Errors) -> Option<T>,
 ) -> Result<T, ValidationErrors> {
-    let mut errors = Errors::default();
+    read_into(Errors::default(), doc, read)
+}
+
+/// Like [`read`], but an unknown field is no error.
+pub(crate) fn read_known<T>(
+    doc: &Value,
+    read: impl FnOnce(&Object<'_>, &mut Errors) -> Option<T>,
+) -> Result<T, ValidationErrors> {
+    let errors = Errors {
+        ignores_unknown_fields: true,
+        ..Errors::default()
+    };
+    read_into(errors, doc, read)
+}
+
+fn read_into<T>(
+    mut errors: Errors,
+    doc: &Value,
+    read: impl FnOnce(&Object<'_>, &mut Errors) -> Option<T>,
+) -> Result<T, ValidationErrors> {
     let document = Field {
         path: "".into(),
         value: Some(doc),
@@ -168,6 +188,10 @@ impl<'a> Object<'a> {
     }
 
     fn reject_name(&self, e: &mut Errors, group: Option<&str>, name: &str) {
+        if e.ignores_unknown_fields {
+            return;
+        }
+
         let known = self.names(group);
         let suggestion = nearest(name, known.iter().copied());
         let suggestion = did_you_mean(',', suggestion.or_else(|| foreign_name(name, &known)));

@@ -187,7 +187,7 @@ impl Monitor {
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
         let causes = [self.docker_problem(), self.upgrade_problem()];
-        let unreadable: Vec<_> = self.context.catalog.read().unreadable().cloned().collect();
+        let unparsable = self.unparsable_components();
         let mut local = self.local.lock();
         let node = self.context.name.as_str();
         let now = self.context.clock.now();
@@ -208,7 +208,7 @@ impl Monitor {
             found.push(problem(kind, source.as_str(), now.wall, text));
         }
         found.extend(outliers);
-        for name in unreadable {
+        for name in unparsable {
             let text = format!("Node {node}: {}.", EditError::Unreadable(name.clone()));
             let kind = ProblemKind::Unavailable;
             found.push(problem(kind, name.as_str(), now.wall, text));
@@ -274,7 +274,8 @@ impl Monitor {
 
     fn upgrade_problem(&self) -> Option<LocalProblem> {
         let definitions = self.context.catalog.read();
-        let labels: Vec<_> = definitions.unknown.keys().map(rows::label).collect();
+        let unreadable = definitions.unreadable_rows();
+        let labels: Vec<_> = unreadable.map(|key| rows::label(&key)).collect();
         if labels.is_empty() {
             return None;
         }
@@ -285,6 +286,16 @@ impl Monitor {
         );
         let node = self.context.name.as_str();
         Some(problem(ProblemKind::Upgrade, node, Clock::wall(), text))
+    }
+
+    /// The components that do not run here, because this version has no definition of them.
+    fn unparsable_components(&self) -> Vec<ComponentName> {
+        let definitions = self.context.catalog.read();
+        let unreadable = definitions.unreadable();
+        unreadable
+            .filter(|name| definitions.component(name).is_none())
+            .cloned()
+            .collect()
     }
 
     fn outlier_problems(&self) -> Vec<LocalProblem> {

@@ -80,6 +80,21 @@ impl Component {
         })
     }
 
+    /// Like [`Self::parse_stored`], but ignores unknown fields. The result may run, but storing it would
+    /// drop them.
+    ///
+    /// # Errors
+    /// The value of a known field is unknown.
+    pub fn parse_known(
+        name: &ComponentName,
+        doc: &Value,
+        image_volumes: &[Volume],
+    ) -> Result<Self, ValidationErrors> {
+        reader::read_known(doc, |top, e| {
+            Some(Self::unchecked(name, image_volumes, top, e))
+        })
+    }
+
     /// Parses the valid fields of a stored definition, which a newer version may have written. The
     /// result shows what the definition refers to, and must be neither run nor stored.
     pub fn parse_lossy(name: &ComponentName, doc: &Value) -> Option<Self> {

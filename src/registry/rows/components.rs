@@ -1,7 +1,11 @@
 //! The definitions of components, as rows of the registry.
 //!
 //! A node stores every component of the cluster but serves few of them. So only a summary of a new
-//! row is parsed, and the whole definition when it is first needed.
+//! component is parsed, and the whole definition when it is first needed or changes.
+//!
+//! What a newer version writes does not stop a component. It runs without the fields that are unknown
+//! here. If it cannot be parsed at all, its instances go on with the previous definition, as nginx does
+//! after a failed reload. Either way its row is *unreadable*, so this node does not write it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -40,7 +44,14 @@ impl Rows for ComponentRows {
         LazyComponent::new(register)
     }
 
-    fn set(definitions: &mut Definitions, name: ComponentName, lazy: Option<LazyComponent>) {
+    fn set(definitions: &mut Definitions, name: ComponentName, mut lazy: Option<LazyComponent>) {
+        if let Some(new) = &mut lazy
+            && let Some(previous) = definitions.components.0.get(&name)
+            && !new.can_run(&name)
+        {
+            new.fall_back_to(previous);
+        }
+
         let after = lazy
             .as_ref()
             .map(|lazy| (&*lazy.uses, &*lazy.mounts))
@@ -86,7 +97,7 @@ impl ComponentRows {
     /// lazily.
     pub(super) fn invalidate(&mut self, name: &ComponentName) {
         if let Some(lazy) = self.0.get_mut(name) {
-            lazy.entry = OnceLock::new();
+            lazy.parsed = OnceLock::new();
         }
     }
 
@@ -110,7 +121,16 @@ pub struct LazyComponent {
     aliases: Vec<NetworkAlias>,
     /// The node selected by name in a constraint.
     named_node: Option<String>,
-    entry: OnceLock<Option<Arc<Entry<Component>>>>,
+    /// The row that stands in for `register` if that cannot be parsed.
+    fallback: Option<Register>,
+    parsed: OnceLock<Parsed>,
+}
+
+#[derive(Debug)]
+struct Parsed {
+    entry: Option<Arc<Entry<Component>>>,
+    /// Whether `entry` has all that its row says.
+    is_complete: bool,
 }
 
 /// The subset of a component's definition that the node needs before the first event. Missing
@@ -173,42 +193,86 @@ impl LazyComponent {
             named_node: constraints
                 .find(Constraint::names_node)
                 .map(|constraint| constraint.value),
-            entry: OnceLock::new(),
+            fallback: None,
+            parsed: OnceLock::new(),
         })
+    }
+
+    fn can_run(&self, name: &ComponentName) -> bool {
+        let parse = |doc: &serde_json::Value| Component::parse_known(name, doc, &[]);
+        entry(&self.register, parse, name.as_str()).is_some()
+    }
+
+    /// Takes over the definition of `previous`. The settings and volumes of both count as used.
+    fn fall_back_to(&mut self, previous: &Self) {
+        self.fallback = Some(previous.runnable_row().clone());
+        self.has_minimum = previous.has_minimum;
+        self.publishes_ports = previous.publishes_ports;
+        self.aliases.clone_from(&previous.aliases);
+        self.named_node.clone_from(&previous.named_node);
+
+        self.uses.retain(|name| !previous.uses.contains(name));
+        self.uses.extend_from_slice(&previous.uses);
+        self.mounts.retain(|name| !previous.mounts.contains(name));
+        self.mounts.extend_from_slice(&previous.mounts);
+    }
+
+    fn runnable_row(&self) -> &Register {
+        self.fallback.as_ref().unwrap_or(&self.register)
     }
 
     /// Returns the definition, parsing it on first use. Returns `None` and logs a warning once if
     /// this Maelstrom version cannot parse it.
     fn entry(&self, name: &ComponentName, all: &Definitions) -> Option<&Arc<Entry<Component>>> {
+        let parsed = self.parsed.get_or_init(|| self.parse(name, all));
+        parsed.entry.as_ref()
+    }
+
+    fn parse(&self, name: &ComponentName, all: &Definitions) -> Parsed {
+        let mut is_complete = false;
         let parse = |doc: &serde_json::Value| {
-            let mut component = Component::parse_stored(name, doc, all.image_volumes.of(name))?;
+            let volumes = all.image_volumes.of(name);
+            let complete = Component::parse_stored(name, doc, volumes);
+            is_complete = complete.is_ok();
+            let mut component = complete.or_else(|_| Component::parse_known(name, doc, volumes))?;
+
             component.overrides = all.overrides.of(name);
             let own = all.node_bindings.of(&component);
             component.home = own.or_else(|| all.project_nodes.of(&component));
             component.moves = all.volume_moves.of(&component);
-            component.overrides.is_placement_unknown = all.has_unreadable_placement(&component);
+            // The previous definition must not start again, because the data may be upgraded by now.
+            component.overrides.is_placement_unknown =
+                self.fallback.is_some() || all.has_unreadable_placement(&component);
             component.overrides.completed = all.completions(&component);
             component.overrides.is_stopped |= component.is_completed();
             Ok::<_, ValidationErrors>(component)
         };
-        self.entry
-            .get_or_init(|| entry(&self.register, parse, name.as_str()).map(Arc::new))
-            .as_ref()
+
+        let entry = entry(self.runnable_row(), parse, name.as_str()).map(Arc::new);
+        Parsed { entry, is_complete }
+    }
+
+    /// Whether the row has turned out to be unreadable. This does not parse it.
+    fn is_unreadable(&self) -> bool {
+        self.fallback.is_some() || self.parsed.get().is_some_and(|it| !it.is_complete)
     }
 }
 
 impl Definitions {
-    /// Returns a component's definition. `None` if it is missing or unreadable by this version.
+    /// Returns the definition that a component runs. `None` if it has none that this version can parse.
     pub fn component(&self, name: &ComponentName) -> Option<&Arc<Entry<Component>>> {
         self.components.0.get(name)?.entry(name, self)
     }
 
-    /// Whether a component exists, but this version cannot parse its definition.
+    /// Whether a component exists, but this version does not understand all of its row.
     pub fn is_unreadable(&self, name: &ComponentName) -> bool {
-        self.components.0.contains_key(name) && self.component(name).is_none()
+        let Some(lazy) = self.components.0.get(name) else {
+            return false;
+        };
+        lazy.entry(name, self).is_none() || lazy.is_unreadable()
     }
 
-    /// Fails if one of the components is unreadable. Guards actions that would take it for removed.
+    /// Fails if one of the components is unreadable. Guards actions that need its whole definition.
     pub fn require_readable<'a>(
         &self,
         names: impl IntoIterator<Item = &'a ComponentName>,
@@ -220,7 +284,7 @@ impl Definitions {
     /// The components that have turned out to be unreadable. This parses none.
     pub fn unreadable(&self) -> impl Iterator<Item = &ComponentName> {
         let all = self.components.0.iter();
-        all.filter_map(|(name, lazy)| lazy.entry.get()?.is_none().then_some(name))
+        all.filter_map(|(name, lazy)| lazy.is_unreadable().then_some(name))
     }
 
     /// The document of an unreadable component.
@@ -240,12 +304,15 @@ impl Definitions {
         self.components.1.get(network).into_iter().flatten()
     }
 
-    /// Like `component`, but returns an error if it is missing or unreadable.
+    /// Like `component`, but returns an error in place of `None`.
     pub(super) fn require_component(&self, name: &ComponentName) -> Result<&Component, EditError> {
+        if let Some(entry) = self.component(name) {
+            return Ok(&entry.value);
+        }
+
         self.require_readable([name])?;
-        let found = self.component(name).map(|entry| &*entry.value);
         let names = self.names().map(ComponentName::as_str);
-        found.ok_or_else(|| not_found("component", name.as_str(), names))
+        Err(not_found("component", name.as_str(), names))
     }
 
     /// Fails if a component names `job` in `before`, unless `is_ignored` holds for that component.

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Change, Kind, Register, Registry};
+use maelstrom_model::component::merge;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_observe::events::Subject;
 use maelstrom_pki::keyring::{Keyring, ROW, SecretGeneration, demoted};
+use serde_json::{Value, json};
 
 use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
@@ -62,12 +64,24 @@ pub fn complete(own: [u8; 32], holders: Vec<Option<String>>) -> Edit {
 
 /// Applies [`demoted`] to a registry that does not replicate yet. Returns the changes to persist.
 pub fn demote(registry: &mut Registry, own: [u8; 32], now: Wall) -> Result<Vec<Change>, EditError> {
-    let stored = registry.get(Kind::KEYRING, ROW).map(generations);
-    let Some(row) = stored.and_then(|stored| demoted(own, &stored)) else {
+    let Some(register) = registry.get(Kind::KEYRING, ROW) else {
+        return Ok(Vec::new());
+    };
+    let Some(generations) = demoted(own, &generations(register)) else {
         return Ok(Vec::new());
     };
 
-    let write = KeyringRows::write(&ROW.to_owned(), Some(json_row(&row)))?;
+    // Unknown fields are normally put back by the number of their generation, which changes here.
+    let stored = super::decode_siblings::<Vec<Value>>(register);
+    let mut docs: Vec<_> = stored.flatten().collect();
+    for (doc, generation) in docs.iter_mut().zip(generations) {
+        merge(doc, &json!(generation));
+    }
+
+    let name = ROW.to_owned();
+    let definitions = Definitions::of(registry);
+    definitions.unknown.require_row::<KeyringRows>(&name)?;
+    let write = KeyringRows::write(&name, Some(json_row(&docs)))?;
     Ok(registry.write(vec![write], now)?.changed)
 }
 

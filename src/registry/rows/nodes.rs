@@ -132,7 +132,8 @@ pub fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: bool) -
             NodeMode::Active => (EventKind::Uncordon, "schedulable again"),
         };
         let entry = AuditEntry::new(kind, Subject::Node(name), None, text);
-        Ok(EditOutcome::of([NodeRows::write(&node, mode_row(mode, keeps_bound))?]).logged(entry))
+        let write = NodeRows::write(&node, Some(mode_row(mode, keeps_bound)))?;
+        Ok(EditOutcome::of([write]).logged(entry))
     })
 }
 
@@ -144,15 +145,12 @@ fn removed_row(now: Wall) -> Row {
     })
 }
 
-/// Encodes a node's mode as a row. `None` for the default mode, which is not stored.
-fn mode_row(mode: NodeMode, keeps_bound: bool) -> Option<Row> {
-    (mode != NodeMode::Active).then(|| {
-        json_row(&NodeRow {
-            removed: false,
-            removed_at: Wall(0),
-            mode,
-            keeps_bound: keeps_bound && mode == NodeMode::Draining,
-        })
+/// The default mode is stored too, because deleting the row would drop the fields of a newer version.
+fn mode_row(mode: NodeMode, keeps_bound: bool) -> Row {
+    json_row(&NodeRow {
+        mode,
+        keeps_bound: keeps_bound && mode == NodeMode::Draining,
+        ..NodeRow::default()
     })
 }
 
@@ -177,10 +175,10 @@ mod tests {
     }
 
     #[test]
-    fn drain_does_not_remove_node_and_deleting_row_reactivates_it() {
+    fn drain_does_not_remove_node_and_uncordon_reactivates_it() {
         let mut registry = registry();
         let name = NodeId(7).to_string();
-        let row = mode_row(NodeMode::Draining, true).expect("a row");
+        let row = mode_row(NodeMode::Draining, true);
         registry
             .put(Kind::NODE, &name, row, WritePrecondition::Any, Wall(1))
             .expect("written");
@@ -188,9 +186,10 @@ mod tests {
         assert_eq!(modes[&NodeId(7)].mode, NodeMode::Draining);
         assert!(modes[&NodeId(7)].keeps_bound);
         assert!(removed_nodes(&registry).is_empty());
-        assert_eq!(mode_row(NodeMode::Active, true), None);
+
+        let row = mode_row(NodeMode::Active, true);
         registry
-            .delete(Kind::NODE, &name, WritePrecondition::Any, Wall(2))
+            .put(Kind::NODE, &name, row, WritePrecondition::Any, Wall(2))
             .expect("written");
         assert!(node_modes(&registry).is_empty());
     }
@@ -212,7 +211,7 @@ mod tests {
             at: Hlc(u64::from(u32::MAX)),
             by: NodeId(2),
         };
-        let other = Register::write(None, later, mode_row(NodeMode::Draining, true));
+        let other = Register::write(None, later, Some(mode_row(NodeMode::Draining, true)));
         let merged = registry.merge(Key::new(Kind::NODE, &name).expect("a key"), other);
         assert!(matches!(merged, MergeOutcome::Changed(_)), "{merged:?}");
         assert_eq!(removed_nodes(&registry), [NodeId(7)].into());

@@ -69,10 +69,20 @@ impl Definitions {
     }
 }
 
+/// A component's definition, unless this version reads only a part of it. That part must be neither
+/// recorded nor judged as a revision.
+fn whole_definition<'a>(
+    definitions: &'a Definitions,
+    name: &ComponentName,
+) -> Option<&'a Component> {
+    let entry = definitions.component(name)?;
+    (!definitions.is_unreadable(name)).then_some(&entry.value)
+}
+
 /// Returns the revision history with the current revision's document filled in. Without the
 /// document, that revision would lose its definition when a setting change supersedes it.
 fn complete(definitions: &Definitions, name: &ComponentName) -> Option<Revisions> {
-    let current = &definitions.component(name)?.value;
+    let current = whole_definition(definitions, name)?;
     let mut revisions = definitions.revisions(name)?;
     revisions.record(&definitions.fingerprint(current), current.to_doc());
     Some(revisions)
@@ -142,7 +152,7 @@ pub(crate) fn marked(
 
 /// Returns the current revision.
 pub fn current_revision(definitions: &Definitions, name: &ComponentName) -> Option<Revision> {
-    let fingerprint = definitions.fingerprint(&definitions.component(name)?.value);
+    let fingerprint = definitions.fingerprint(whole_definition(definitions, name)?);
     definitions
         .revisions(name)?
         .newest_of(&fingerprint)

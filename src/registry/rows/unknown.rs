@@ -54,9 +54,10 @@ impl<T: Serialize + DeserializeOwned> Stored for T {
     }
 }
 
-/// A value that [`Rows::read`] understands completely or not at all.
+/// A value that is unreadable unless it is understood completely.
 ///
-/// That goes for definitions, because an unknown field may be a limit or a protection.
+/// That goes for definitions: an edit replaces one as a whole, so no unknown part can be carried over.
+/// A component [runs](super::components) regardless.
 #[derive(Debug)]
 pub struct Whole;
 
@@ -133,7 +134,7 @@ impl UnknownRows {
     }
 
     /// The unreadable rows. This omits the components, which are parsed when they are needed.
-    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+    fn keys(&self) -> impl Iterator<Item = &Key> {
         self.unreadable.keys()
     }
 
@@ -230,7 +231,7 @@ impl Definitions {
     }
 
     /// All rows that have turned out to be unreadable, including components.
-    fn unreadable_rows(&self) -> impl Iterator<Item = Key> {
+    pub fn unreadable_rows(&self) -> impl Iterator<Item = Key> {
         let components = self.unreadable();
         let components = components.filter_map(|name| ComponentRows::key(name).ok());
         components.chain(self.unknown.keys().cloned())

@@ -1,13 +1,20 @@
-//! This version opens the data directories and backups in `tests/compatibility/`.
+//! This version opens the data directories and backups in `tests/compatibility/`, and runs beside
+//! what a later one writes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::process::Command;
 
+use maelstrom_base::time::Wall;
+use maelstrom_catalog::store::Store;
+use maelstrom_crdt::{Kind, Registry, Row, WritePrecondition};
+use maelstrom_io::clock::Clock;
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::daemon::{Daemon, binary};
-use crate::support::maelctl::expect;
+use crate::support::maelctl::{code_and_text, expect};
+use crate::support::sample;
 
 const RELEASES: &[&str] = &[include_str!("../../compatibility/0.1.0/disk.txt")];
 
@@ -86,4 +93,52 @@ fn backups_of_earlier_releases_are_restorable() {
             &[],
         ));
     }
+}
+
+#[test]
+fn a_component_with_an_unknown_field_keeps_serving() {
+    let node = Daemon::start("process");
+    let known = json!({"command": [sample::testapp()], "instances": {"min": 1}});
+    node.deploy("app", &known);
+    assert_eq!(node.get("app.localhost"), 200);
+    let instance = node.instances()[0]["id"].clone();
+    let dir = node.kill_9();
+
+    let mut newer = known.clone();
+    newer["instances"]["brand_new"] = true.into();
+    let (mut store, loaded) = Store::open(&dir, 1, Wall(0)).expect("a store");
+    let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
+    let row = Row {
+        format: 1,
+        bytes: newer.to_string().into(),
+    };
+    let written = registry
+        .put(
+            Kind::COMPONENT,
+            "app",
+            row,
+            WritePrecondition::Any,
+            Clock::wall(),
+        )
+        .expect("a valid row");
+    store.commit(&written.changed, written.hlc).expect("stored");
+    drop(store);
+
+    let node = Daemon::start_in(dir, "process", &[]);
+    assert_eq!(node.get("app.localhost"), 200);
+    assert_eq!(node.instances()[0]["id"], instance);
+
+    // It also starts again, but this version must not replace its definition.
+    let instance = instance.as_str().expect("an ID");
+    expect(0, &node, &format!("stop {instance}"));
+    node.until("another instance serves", || {
+        node.instances().iter().all(|it| it["id"] != instance) && node.get("app.localhost") == 200
+    });
+    let (_, refusal) = node.api("PUT", "/v1/components/app", &known.to_string());
+    assert!(refusal.contains("upgrade this node"), "{refusal}");
+
+    node.until("the status asks for an upgrade", || {
+        let (_, status) = code_and_text(&node, &["status"]);
+        status.contains("components/app")
+    });
 }

@@ -17,7 +17,7 @@ impl Agent {
         let runtime = &self.context.runtime;
         let me = self.context.me.node;
         let mut containers = runtime.retained();
-        // The node task takes a component that it cannot read for removed.
+        // The node task takes a component that it cannot parse for removed.
         let catalog = &self.context.catalog;
         containers.retain(|container| !catalog.read().is_unreadable(&container.id.component()));
         if containers.is_empty() {

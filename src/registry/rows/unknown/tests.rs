@@ -15,8 +15,8 @@ use serde_json::json;
 
 use super::*;
 use crate::rows::{
-    KINDS, ParsedRow, node_labels, nodes, overrides, previews, snapshot_policies, snapshots,
-    tokens, volume_claims, volume_moves, volume_restores,
+    KINDS, ParsedRow, keyring, node_labels, nodes, overrides, previews, revisions,
+    snapshot_policies, snapshots, tokens, volume_claims, volume_moves, volume_restores,
 };
 
 /// The name of each unknown field and variant.
@@ -180,6 +180,7 @@ fn edits(definitions: &Definitions, name: &str) -> Vec<Edit> {
         volume_restores::pause([volume()].into(), node),
         volume_claims::accept(node, volume()),
         nodes::set_mode(node, volume(), NodeMode::Cordoned, false),
+        nodes::set_mode(node, volume(), NodeMode::Active, false),
         node_labels::change(node, volume(), labels),
     ];
     all.extend(volume_moves::repair(definitions, node, "n1", "restarted"));
@@ -390,10 +391,77 @@ fn nothing_starts_on_a_volume_whose_location_is_unreadable() {
 }
 
 #[test]
-fn an_unreadable_route_keeps_its_host_and_path() {
+fn no_change_by_a_newer_version_stops_a_component() {
+    let components = released().into_iter();
+    for (key, original) in components.filter(|(key, _)| key.kind() == Kind::COMPONENT) {
+        let name = key.name().parse().expect("a name");
+        let running = |replica: &Replica| {
+            let entry = replica.definitions.component(&name)?;
+            Some(entry.value.to_doc())
+        };
+
+        for newer in newer_versions(&original) {
+            let mut replica = Replica::new([(key.clone(), original.clone())]);
+            let before = running(&replica);
+            replica.store(vec![put(&key, Some(newer.clone()))]);
+
+            // The rest are changes of a name or a text, which take effect.
+            if replica.is_unreadable(&key) {
+                assert_eq!(running(&replica), before, "{newer:?}");
+                let revision = revisions::current_revision(&replica.definitions, &name);
+                assert!(revision.is_none(), "{newer:?}");
+            }
+
+            replica.store(vec![put(&key, Some(original.clone()))]);
+            assert!(!replica.is_unreadable(&key), "{newer:?}");
+        }
+    }
+}
+
+#[test]
+fn a_previous_definition_starts_nothing_and_holds_the_volumes_of_both() {
+    let (key, db) = sample(Kind::COMPONENT, "db");
+    let mut replica = Replica::new([(key.clone(), json_row(&db))]);
+    let mut newer = db.clone();
+    newer["kind"] = json!(NEWER);
+    newer["volumes"][0]["source"] = json!("other");
+
+    replica.store(vec![put(&key, Some(json_row(&newer)))]);
+
+    assert_eq!(replica.access("db"), VolumeAccess::Pausing);
+    for volume in ["data", "other"] {
+        assert_eq!(replica.definitions.users(volume).len(), 1, "{volume}");
+    }
+}
+
+#[test]
+fn a_demoted_secret_keeps_its_unknown_fields() {
+    let mut samples = released().into_iter();
+    let (key, row) = samples
+        .find(|it| it.0.kind() == Kind::KEYRING)
+        .expect("a sample");
+    let mut generations: Value = serde_json::from_slice(&row.bytes).expect("JSON");
+    generations[1][NEWER] = json!(true);
+    let mut replica = Replica::new([(key.clone(), json_row(&generations))]);
+
+    keyring::demote(&mut replica.registry, [7; 32], LATER).expect("accepted");
+
+    let row = replica.row(&key).expect("a row");
+    let demoted: Value = serde_json::from_slice(&row.bytes).expect("JSON");
+    assert_ne!(generations[1]["number"], 0);
+    assert_eq!(demoted[1]["number"], 0);
+    assert_eq!(demoted[1][NEWER], true);
+}
+
+/// The unknown field may be a new kind of login. Serving the route without it, or in its previous
+/// form, would expose what its owner has just protected.
+#[test]
+fn a_route_with_an_unknown_field_is_not_served_but_keeps_its_host_and_path() {
     let (key, mut route) = sample(Kind::SOURCE, "app-private");
+    let mut replica = Replica::new([(key.clone(), json_row(&route))]);
     route["http"][NEWER] = json!(true);
-    let replica = Replica::new([(key, json_row(&route))]);
+    replica.store(vec![put(&key, Some(json_row(&route)))]);
+    assert!(replica.definitions.sources.is_empty());
 
     let routes = replica.definitions.unreadable_routes();
     let docs: Vec<_> = routes.map(|route| route.to_doc()).collect();
