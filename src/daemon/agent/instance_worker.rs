@@ -162,6 +162,7 @@ impl Agent {
 pub(super) struct InstanceWorker {
     commands: mpsc::Sender<WorkerCommand>,
     abandoned: CancellationToken,
+    shutdown: CancellationToken,
     task: JoinHandle<()>,
 }
 
@@ -173,11 +174,13 @@ impl InstanceWorker {
         previous: Option<JoinHandle<()>>,
     ) -> Self {
         let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
-        let abandoned = CancellationToken::new();
+        let shutdown = CancellationToken::new();
+        let abandoned = shutdown.child_token();
         let work = InstanceTask {
             id,
             agent,
             abandoned: abandoned.clone(),
+            shutdown: shutdown.clone(),
             is_adopted: false,
             is_end_reported: AtomicBool::new(true),
         };
@@ -191,6 +194,7 @@ impl InstanceWorker {
         Self {
             commands,
             abandoned,
+            shutdown,
             task,
         }
     }
@@ -204,6 +208,11 @@ impl InstanceWorker {
     /// Cancels the wait for readiness. The instance is stopped without a report.
     pub(super) fn abandon(&self) {
         self.abandoned.cancel();
+    }
+
+    /// Like [`Self::abandon`], but a stop that fails is not retried either.
+    pub(super) fn shut_down(&self) {
+        self.shutdown.cancel();
     }
 
     /// Lets the task finish its queued commands and exit.
@@ -227,7 +236,10 @@ impl InstanceWorker {
 struct InstanceTask {
     id: InstanceId,
     agent: Arc<Agent>,
+    /// Ends the start, also at a shutdown.
     abandoned: CancellationToken,
+    /// Ends the retries of a stop. Any other must succeed, because its successor may wait for it.
+    shutdown: CancellationToken,
     /// Whether an earlier daemon process started the instance.
     is_adopted: bool,
     /// Whether this task has reported the end of the run, or the runtime reports it as an exit.
@@ -468,7 +480,7 @@ impl InstanceTask {
                 .await;
             if is_gone
                 || self
-                    .abandoned
+                    .shutdown
                     .run_until_cancelled(tokio::time::sleep(delay))
                     .await
                     .is_none()

@@ -163,7 +163,7 @@ impl NodeTask {
         for (id, component) in instances {
             tracing::info!(instance = %id, "stopping: the daemon is shutting down");
             if let Some(worker) = self.workers.get(&id) {
-                worker.abandon();
+                worker.shut_down();
             }
             self.send_command(&id, WorkerCommand::Stop(Some(component)));
             stopped.extend(self.workers.remove(&id));
@@ -172,7 +172,7 @@ impl NodeTask {
         if *scope == StopScope::All {
             // Also wait for the remaining workers, including those of instances that are already
             // stopping.
-            self.workers.values().for_each(InstanceWorker::abandon);
+            self.workers.values().for_each(InstanceWorker::shut_down);
             stopped.extend(std::mem::take(&mut self.workers).into_values());
         }
         InstanceWorker::finish(stopped, done);
