@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse};
 use bollard::query_parameters::{CreateContainerOptionsBuilder, RenameContainerOptionsBuilder};
+use maelstrom_base::id::InstanceId;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::blob::{Artifact, Digest};
@@ -51,7 +52,12 @@ pub(super) async fn start(
             (instance, Ok(address))
         }
         Ok(None) => {
-            let Some(instance) = insert(&shared, &spec).await else {
+            let inserted = if spec.keeps_container() {
+                insert(&shared, &spec.id).await
+            } else {
+                shared.table.insert(&spec.id)
+            };
+            let Some(instance) = inserted else {
                 let reason = format!("instance {} already exists", spec.id);
                 // Nothing to clean up if the receiver was dropped.
                 return drop(reply.send(Err(RuntimeError::new(Phase::Start, reason))));
@@ -119,17 +125,16 @@ pub(super) async fn start(
 }
 
 /// Adds an instance to the table, once its previous run has left it.
-async fn insert(shared: &Shared, spec: &InstanceSpec) -> Option<Arc<Instance>> {
+async fn insert(shared: &Shared, id: &InstanceId) -> Option<Arc<Instance>> {
     let inserted = async {
         loop {
-            let instance = shared.table.insert(&spec.id);
-            if instance.is_some() || !spec.keeps_container() {
+            if let Some(instance) = shared.table.insert(id) {
                 return instance;
             }
             tokio::time::sleep(CLEANUP_POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(LONG_TIMEOUT, inserted).await.ok()?
+    tokio::time::timeout(LONG_TIMEOUT, inserted).await.ok()
 }
 
 /// Starts the instance's retained container, or else a new one. Returns its listen address.
@@ -648,10 +653,15 @@ async fn take_name(shared: &Shared, container: &str, name: &str) -> Result<(), C
     for other in events::list(shared, &shared.owner).await? {
         if volumes::name_of(&other) == name
             && !events::is_running(&other)
+            && other.id.as_deref() != Some(container)
             && let Some(id) = events::instance_of(&other)
+            // The entry excludes a removal. If a container is renamed during one, Docker may keep
+            // its name reserved until the engine restarts.
+            && let Some(entry) = insert(shared, &id).await
         {
             // This fails if the container is gone by now, which frees the name too.
             _ = rename(shared, name, &create::container_name(&id)).await;
+            shared.table.remove(&entry);
         }
     }
     rename(shared, container, name).await

@@ -506,9 +506,10 @@ services:
         &laptop.run(node, "deploy p --no-snapshot").1,
         &["was rolled back"],
     );
-    node.until("the rollback returns to the container", || {
-        node.ask("p.example", "/runs").0 == 200 && store() == before
+    node.until("the project serves again", || {
+        node.ask("p.example", "/runs").0 == 200 && node.states() == ["ready", "ready"]
     });
+    assert_eq!(store(), before, "{}", run("events"));
     laptop.edit("p/compose.yaml", "[httpd, --typo]", "[httpd, -f]");
 
     laptop.edit("p/compose.yaml", "one}", "two}");
