@@ -422,7 +422,7 @@ fn no_change_by_a_newer_version_stops_a_component() {
 fn a_previous_definition_starts_nothing_and_holds_the_volumes_of_both() {
     let (key, db) = sample(Kind::COMPONENT, "db");
     let mut replica = Replica::new([(key.clone(), json_row(&db))]);
-    let mut newer = db.clone();
+    let mut newer = db;
     newer["kind"] = json!(NEWER);
     newer["volumes"][0]["source"] = json!("other");
 
