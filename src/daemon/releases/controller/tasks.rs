@@ -12,6 +12,7 @@ use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Failure;
+use maelstrom_node::sleep::SleepPhase;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::edit::EditError;
@@ -89,10 +90,9 @@ impl Tasks {
 
         let mut overall = Health::Ready;
         for (_, task) in checks {
-            match result(Some(task)) {
-                Health::Pending => return Health::Pending,
-                health if overall == Health::Ready => overall = health,
-                _ => {}
+            let health = result(Some(task));
+            if health == Health::Pending || overall == Health::Ready {
+                overall = health;
             }
         }
         overall
@@ -230,8 +230,18 @@ async fn check_moved_route(
     };
     let component = &live.0;
 
+    // The service may be waiting for its dependencies, which is not part of its start timeout.
+    let is_waking = || {
+        let status = agent.context.view.status();
+        let sleep = status.sleep_status(component);
+        sleep.is_some_and(|it| it.phase == SleepPhase::Waking)
+    };
+    while is_waking() {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+
     // An instance of the previous version may still serve, and its main port proves nothing.
-    let named_port = route.port.or(component.named_port().map(u16::from));
+    let named_port = route.port.or_else(|| component.named_port().map(u16::from));
     let port = if route.previous.component == name {
         named_port
     } else {
