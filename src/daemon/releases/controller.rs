@@ -651,15 +651,15 @@ impl Pass<'_> {
         let definitions = self.agent.context.catalog.read();
 
         // A release that halts may not have reached every service. Those keep their routes, and so
-        // does one that is to be removed, unless all its possible successors work.
+        // does one that is to be removed, unless all required services work.
         let is_behind = |name: &ComponentName| {
             let wanted = self.content.components.get(name);
             wanted.is_some_and(|it| definitions.differs(name, it, members, self.is_undo()))
         };
         let is_incomplete = self.content.components.keys().any(|name| {
             let revision = revisions::current_revision(&definitions, name);
-            is_behind(name)
-                || (release.put.contains(name) && revision.is_some_and(|it| it.has_failed()))
+            let must_work = release.put.contains(name) && !release.tolerated.contains_key(name);
+            is_behind(name) || (must_work && revision.is_some_and(|it| it.has_failed()))
         });
         let is_unproven = |old: &Source| unproven.iter().any(|(route, _)| route.replaces(old));
         let stays = |old: &&Source| match self.content.components.get(&old.component) {

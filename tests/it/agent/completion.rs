@@ -296,6 +296,36 @@ services:
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn renamed_service_keeps_its_url_although_an_optional_service_fails() {
+    let machines = DockerHosts::start("renamed-route", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let file = "name: p
+services:
+  web:
+    image: sample-web:1
+    init: true
+    entrypoint: [httpd, -f, -h, /etc]
+    x-maelstrom: {http: {host: a.test, port: 80}, rollout: {bake_time: 1s}}
+";
+    laptop.write("compose.yaml", file);
+    laptop.expect(0, node, "deploy");
+
+    let optional = "    depends_on: {cache: {condition: service_started, required: false}}
+  cache: {image: 'sample-web:1', entrypoint: [httpd, --typo]}
+";
+    laptop.write(
+        "compose.yaml",
+        &(file.replace("  web:", "  site:") + optional),
+    );
+    laptop.expect(0, node, "deploy --prune");
+
+    assert_eq!(node.ask("a.test", "/passwd").0, 200);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn worker_is_not_ready_while_docker_has_yet_to_report_its_exit() {
     let machines = DockerHosts::start("late-exit", 1);
     let cluster = machines.cluster();
