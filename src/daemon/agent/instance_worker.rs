@@ -187,7 +187,7 @@ impl InstanceWorker {
 
         let task = telemetry::spawn_supervised("instance worker", async {
             if let Some(previous) = previous {
-                _ = previous.await;
+                _ = work.shutdown.run_until_cancelled(previous).await;
             }
             work.run(receiver).await;
         });

@@ -162,11 +162,11 @@ impl NodeTask {
         let mut stopped = Vec::new();
         for (id, component) in instances {
             tracing::info!(instance = %id, "stopping: the daemon is shutting down");
-            if let Some(worker) = self.workers.get(&id) {
-                worker.shut_down();
-            }
             self.send_command(&id, WorkerCommand::Stop(Some(component)));
-            stopped.extend(self.workers.remove(&id));
+            if let Some(worker) = self.workers.remove(&id) {
+                worker.shut_down();
+                stopped.push(worker);
+            }
         }
 
         if *scope == StopScope::All {
