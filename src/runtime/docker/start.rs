@@ -653,18 +653,26 @@ async fn take_name(shared: &Shared, container: &str, name: &str) -> Result<(), C
     for other in events::list(shared, &shared.owner).await? {
         if volumes::name_of(&other) == name
             && !events::is_running(&other)
-            && other.id.as_deref() != Some(container)
-            && let Some(id) = events::instance_of(&other)
-            // The entry excludes a removal. If a container is renamed during one, Docker may keep
-            // its name reserved until the engine restarts.
-            && let Some(entry) = insert(shared, &id).await
+            && let Some((id, predecessor)) = events::instance_of(&other).zip(other.id)
         {
-            // This fails if the container is gone by now, which frees the name too.
-            _ = rename(shared, name, &create::container_name(&id)).await;
-            shared.table.remove(&entry);
+            free_name(shared, &id, &predecessor).await;
         }
     }
     rename(shared, container, name).await
+}
+
+/// Frees the name of a stopped container. If one is renamed during its removal, Docker may keep the
+/// name reserved until the engine restarts.
+async fn free_name(shared: &Shared, id: &InstanceId, container: &str) {
+    // The entry excludes the removal of a retained container. That of any other is completed first.
+    let Some(entry) = insert(shared, id).await else {
+        return;
+    };
+    _ = retention::release(shared, container).await;
+
+    // This fails if the container is gone by now, which has freed the name too.
+    _ = rename(shared, container, &create::container_name(id)).await;
+    shared.table.remove(&entry);
 }
 
 async fn rename(shared: &Shared, container: &str, name: &str) -> Result<(), CallError> {
