@@ -111,17 +111,19 @@ pub(super) async fn start(
         // The receiver may have been dropped; cleanup proceeds regardless.
         drop(reply.send(Err(error)));
     }
-    if let Some(container) = container
-        && !removed
-    {
-        release_with_retries(&shared, &container).await;
-    }
 
     // Docker may yet complete the start, so a watchdog needs the record until the next adoption.
     if !may_run {
         shared.files.remove(&spec.id);
     }
     shared.table.remove(&instance);
+
+    // This can take an hour, for which the entry must not hold up a stop.
+    if let Some(container) = container
+        && !removed
+    {
+        release_with_retries(&shared, &container).await;
+    }
 }
 
 /// Adds an instance to the table, once its previous run has left it.
