@@ -181,6 +181,15 @@ impl Plan {
         self.scope == Scope::Component && steps == 1 && self.pulls.is_empty()
     }
 
+    /// Whether the release waits for the instances of a component that it has written. That of a single
+    /// component leaves its last write to the client, which knows nothing of the restarts that follow.
+    pub fn awaits(&self, name: &ComponentName) -> bool {
+        let last = self.forward.updates.last();
+        self.scope == Scope::Project
+            || self.restarts.contains_key(name)
+            || last.is_some_and(|last| last.component != *name)
+    }
+
     /// The jobs that the release runs.
     pub fn jobs(&self) -> impl Iterator<Item = &ComponentName> {
         self.forward.components(Operation::Run)

@@ -15,7 +15,7 @@ use maelstrom_base::time::Mono;
 use maelstrom_catalog::rollout_view;
 use maelstrom_crdt::WritePrecondition;
 use maelstrom_deploy::ChangeReason;
-use maelstrom_deploy::plan::{self, Operation};
+use maelstrom_deploy::plan::Operation;
 use maelstrom_deploy::release::{
     DriverState, Health, Observation, Project, Release, ReleaseAction, ReleaseFailure,
     RollbackSkipReason, Stage,
@@ -308,14 +308,8 @@ impl ReleaseProgress {
                 seen.presence = health::presence(&pass.agent.context, name).await;
             }
 
-            // Nothing waits for the last write of a component's release, so it starts no instance.
-            let is_awaited = plan.scope == plan::Scope::Project
-                || plan
-                    .forward
-                    .updates
-                    .last()
-                    .is_some_and(|last| last.component != *name);
-            if release.put.contains(name) && !seen.differs && is_awaited {
+            // This starts an instance, so it is skipped if nothing waits for one.
+            if release.put.contains(name) && !seen.differs && plan.awaits(name) {
                 seen.health = self.observer.health(pass.agent, release, name);
                 seen.has_started = self.observer.has_started(&pass.agent.context, name).await;
                 seen.only_exits = health::only_exits(&pass.agent.context, name);

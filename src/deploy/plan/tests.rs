@@ -358,6 +358,15 @@ impl Scenario {
                 format!("{name} has exited when the release is done")
             })?;
         }
+        for name in self.plan.restarts.keys() {
+            let is_ready = self
+                .host
+                .current(name)
+                .is_some_and(|it| it.phase == Phase::Ready);
+            check(is_ready || self.release.stage != Stage::Done, || {
+                format!("{name} has restarted when the release is done")
+            })?;
+        }
         let is_broken = self.new.values().any(|it| it.lacks_image() || it.crashes());
         if let Stage::Halted(_) = self.release.stage {
             self.check_halt(is_broken)?;

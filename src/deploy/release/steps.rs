@@ -225,7 +225,13 @@ impl Pass<'_> {
             }
         }
 
-        if progress >= Progress::Applied
+        let last = forward.updates.last();
+        let required = if last.is_some_and(|step| self.plan.awaits(&step.component)) {
+            Progress::Done
+        } else {
+            Progress::Applied
+        };
+        if progress >= required
             && self.route(driver)
             && self.advance(&forward.removals) == Progress::Done
             && (!is_project || self.probe())
