@@ -213,22 +213,31 @@ impl Wait {
 
 /// Watches all components at once, and prints the state in which the command leaves each.
 pub(super) async fn finish(
-    waits: Vec<Wait>,
+    mut waits: Vec<Wait>,
     waiting: Waiting,
     context: &Context,
 ) -> Result<(), Failure> {
-    let finish = async |mut wait: Wait| {
-        let state = if waiting.detach {
+    let settle = async |(wait, state): (&mut Wait, &mut Option<String>)| {
+        *state = Some(if waiting.detach {
             let state = wait.poll(context).await?;
             state.unwrap_or_else(|| "in progress".to_owned())
         } else {
             wait.until_settled(WATCH_PERIOD, waiting.time, context)
                 .await?
-        };
-        let name = wait.name();
-        context.show(&wait.response, name, format!("{name}: {state}"))
+        });
+        Ok(())
     };
-    try_join_all(waits.into_iter().map(finish)).await.map(drop)
+    let mut states = vec![None; waits.len()];
+    let result = try_join_all(waits.iter_mut().zip(&mut states).map(settle)).await;
+
+    // The order of the lines is that of the starts, and not that in which the polls happened to end.
+    for (wait, state) in waits.iter().zip(states) {
+        if let Some(state) = state {
+            let name = wait.name();
+            context.show(&wait.response, name, format!("{name}: {state}"))?;
+        }
+    }
+    result.map(drop)
 }
 
 /// Describes the state of a component, if it is the requested one.
