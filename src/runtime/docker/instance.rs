@@ -126,6 +126,18 @@ impl Instance {
         state.take_report()
     }
 
+    /// Like [`Self::set_started`], unless `announce` fails. Both are one step, so that whoever learns
+    /// of the start can stop the instance at once.
+    pub(super) fn announce_start<E>(
+        &self,
+        announce: impl FnOnce() -> Result<(), E>,
+    ) -> Result<bool, E> {
+        let mut state = self.state.lock();
+        announce()?;
+        state.started = true;
+        Ok(state.take_report())
+    }
+
     pub(super) fn is_started(&self) -> bool {
         self.state.lock().started
     }
@@ -282,6 +294,32 @@ mod tests {
         assert!(!instance.set_ended(Some(1)));
         assert!(instance.set_started());
         assert!(!instance.set_ended(Some(1)));
+    }
+
+    #[test]
+    fn whoever_learns_of_a_start_finds_the_instance_started() {
+        let instance = &instance();
+        let (announce, announced) = std::sync::mpsc::sync_channel(1);
+
+        std::thread::scope(|scope| {
+            let listener = scope.spawn(move || announced.recv().is_ok() && instance.is_started());
+            let has_exited = instance.announce_start(|| {
+                let sent = announce.send(());
+                // The starting thread is preempted.
+                std::thread::sleep(std::time::Duration::from_millis(50));
+                sent
+            });
+
+            assert_eq!(has_exited, Ok(false));
+            assert!(listener.join().expect("no panic"));
+        });
+    }
+
+    #[test]
+    fn start_that_nobody_awaits_does_not_count() {
+        let instance = instance();
+        assert!(instance.announce_start(|| Err(())).is_err());
+        assert!(!instance.is_started());
     }
 
     #[test]

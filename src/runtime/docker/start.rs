@@ -76,8 +76,8 @@ pub(super) async fn start(
                 handle: instance.container().unwrap_or_default().to_owned(),
                 warnings: instance.warnings.get().cloned().unwrap_or_default(),
             };
-            if reply.send(Ok(started)).is_ok() {
-                if instance.set_started() {
+            if let Ok(has_exited) = instance.announce_start(|| reply.send(Ok(started))) {
+                if has_exited {
                     report(&shared, instance);
                 }
                 return;
@@ -107,16 +107,16 @@ pub(super) async fn start(
         None => true,
     };
 
-    if let Some((reply, error)) = undelivered {
-        // The receiver may have been dropped; cleanup proceeds regardless.
-        drop(reply.send(Err(error)));
-    }
-
     // Docker may yet complete the start, so a watchdog needs the record until the next adoption.
     if !may_run {
         shared.files.remove(&spec.id);
     }
     shared.table.remove(&instance);
+
+    // Reply only now, so that the caller can stop the instance or start it again at once.
+    if let Some((reply, error)) = undelivered {
+        drop(reply.send(Err(error)));
+    }
 
     // This can take an hour, for which the entry must not hold up a stop.
     if let Some(container) = container

@@ -42,8 +42,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 const REMOVE_ATTEMPTS_MAX: usize = 64;
 
-/// Reports an instance's exit and releases its container. Call only if [`Instance::set_ended`] or
-/// [`Instance::set_started`] returned true.
+/// Reports an instance's exit and releases its container. Call only if [`Instance::set_ended`],
+/// [`Instance::set_started`] or [`Instance::announce_start`] returned true.
 pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
     maelstrom_io::telemetry::spawn("docker-end", async move {
