@@ -45,6 +45,22 @@ impl KeptRoute {
         routes
     }
 
+    /// The routes that a halted release was to move to another port of the same component.
+    pub(crate) fn halted(definitions: &Definitions, name: &ComponentName) -> Vec<Self> {
+        let state = |side| {
+            let (project, row) = definitions.projects.containing(name)?;
+            definitions.releases.get(project, row.halted()?.id, side)
+        };
+        let Some((before, target)) = state(ReleaseSide::Before).zip(state(ReleaseSide::Target))
+        else {
+            return Vec::new();
+        };
+
+        let mut routes = Self::between(before, target, name);
+        routes.retain(|route| route.has_moved && route.previous.component == *name);
+        routes
+    }
+
     /// Whether `stored` is the route that had the URL before.
     pub(crate) fn replaces(&self, stored: &Source) -> bool {
         stored.component == self.previous.component && is_same_trigger(stored, &self.previous)

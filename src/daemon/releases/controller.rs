@@ -683,6 +683,7 @@ impl Pass<'_> {
 
     /// The stored routes that would follow the main port of their service to one that has stayed
     /// closed, each with its previous port. A service that only exits says nothing about its ports.
+    /// `stranded_routes` ends the pin if the new port opens after all.
     fn pinned_routes(&self, stored: &[Source], unproven: &[(&KeptRoute, Health)]) -> Vec<Source> {
         let mut pinned = Vec::new();
         for (route, health) in unproven {

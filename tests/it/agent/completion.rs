@@ -296,6 +296,48 @@ services:
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn urls_follow_a_halted_release_that_opens_its_new_ports_late() {
+    let machines = DockerHosts::start("late-ports", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let file = |prelude: &str, site: u16, admin: u16| {
+        format!(
+            "name: p
+volumes: {{data: {{}}}}
+services:
+  web:
+    image: sample-web:1
+    init: true
+    entrypoint: [sh, -c, '{prelude}httpd -p {admin} -h /etc; exec httpd -f -p {site} -h /etc']
+    volumes: ['data:/data']
+    deploy: {{update_config: {{failure_action: pause}}}}
+    x-maelstrom:
+      http: [{{host: a.test, port: {site}}}, {{host: b.test, port: {admin}}}]
+      start_timeout: 8s
+      rollout: {{bake_time: 1s}}
+"
+        )
+    };
+    laptop.write("compose.yaml", &file("", 8080, 9000));
+    laptop.expect(0, node, "deploy --no-snapshot");
+
+    // The new version migrates its data for longer than the release waits.
+    let migration = "until [ -e /data/done ]; do busybox sleep 1; done; ";
+    laptop.write("compose.yaml", &file(migration, 3000, 3001));
+    let output = laptop.expect(1, node, "deploy --no-snapshot");
+    assert_has(&output, &["left in place"]);
+
+    let done = machines.engines[0].volumes().join("p_data/_data/done");
+    std::fs::write(done, "").expect("the volume exists");
+    for host in ["a.test", "b.test"] {
+        node.until(host, || node.ask(host, "/passwd").0 == 200);
+    }
+    assert_has(&node.log(), &["moved the routes of a halted release"]);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn renamed_service_keeps_its_url_although_an_optional_service_fails() {
     let machines = DockerHosts::start("renamed-route", 1);
     let cluster = machines.cluster();

@@ -201,6 +201,9 @@ impl InstancePorts<'_> {
         let recorded = self.recorded();
         let mut declared = &self.declared() | &recorded;
         declared.extend(self.named_by_sources());
+        // These routes move once their port is recorded as open.
+        let waiting = KeptRoute::halted(&self.context.catalog.read(), &component.name);
+        declared.extend(waiting.iter().filter_map(|route| route.port));
         if let Workload::Image(image) = &component.workload
             && !open.is_subset(&declared)
         {
