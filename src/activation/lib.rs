@@ -203,7 +203,7 @@ impl Activation {
         self.queue.first_arrival()
     }
 
-    /// The last start failure, unless a start has succeeded since.
+    /// The last start failure, until a start succeeds or the component is served without it.
     pub fn problem(&self) -> Option<&StartFailureDetails> {
         self.starts.problem()
     }

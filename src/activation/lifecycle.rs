@@ -133,7 +133,7 @@ impl Activation {
         endpoint.use_until(instance.used_until);
         instance.endpoint = Some(Arc::new(endpoint));
 
-        self.starts.succeeded();
+        self.starts.clear_problem();
         self.starts.has_run |= instance.fingerprint == self.fingerprint;
 
         // For jobs, only start and exit go to the event log.

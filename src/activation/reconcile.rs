@@ -71,6 +71,11 @@ impl Activation {
             self.request_health_checks(now.mono, out);
         }
 
+        // A failed start is then not retried, so no success would ever clear its problem.
+        if now.mono >= self.starts.next_try() && self.is_served_without_start() {
+            self.starts.clear_problem();
+        }
+
         self.bake.advance(now.mono);
         self.finish_drains(now.mono, out);
         self.update_lease_request(out);
@@ -90,6 +95,18 @@ impl Activation {
             };
             self.reject_all(&failure, out);
         }
+    }
+
+    /// Whether the component is served, and this node needs no further instance. After a failed start,
+    /// that means that the plan has moved the instance to another node, or that the load has dropped.
+    fn is_served_without_start(&self) -> bool {
+        let is_serving = |instance: &Instance| {
+            self.is_current(instance) && matches!(instance.state, State::Ready | State::Frozen)
+        };
+
+        !self.is_below_target()
+            && self.instances.values().all(is_serving)
+            && (!self.instances.is_empty() || self.target.serving_elsewhere > 0)
     }
 
     /// Whether the boot fence keeps the component from serving.
@@ -131,6 +148,7 @@ impl Activation {
         if self.starts.next_try() > last_reconciled
             && (!self.queue.is_empty()
                 || self.is_below_target()
+                || self.starts.problem().is_some()
                 || self.instances.values().any(|i| self.needs_replacement(i)))
         {
             at(self.starts.next_try());

@@ -43,8 +43,8 @@ pub(super) struct StartBackoff {
 }
 
 impl StartBackoff {
-    /// Records a successful start.
-    pub(super) fn succeeded(&mut self) {
+    /// Stops reporting the last failed start. It still counts toward the next backoff.
+    pub(super) fn clear_problem(&mut self) {
         self.problem = None;
     }
 

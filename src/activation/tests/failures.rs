@@ -124,6 +124,88 @@ fn runtime_outage_backs_off_without_counting_against_definition() {
     );
 }
 
+/// Fails the pull of the next instance, as on a node that is cut off from its registry.
+fn fail_next_start(harness: &mut Harness) {
+    let id = harness.starts().pop().expect("a start");
+    harness.handle_input(ActivationInput::StartFailed {
+        id,
+        phase: Phase::Pull,
+        reason: "not found".to_owned(),
+        log: Vec::new(),
+    });
+}
+
+fn served_by_a_peer(count: u32) -> ActivationInput {
+    ActivationInput::SetTarget(NodeTarget {
+        count,
+        warm: count,
+        placed_total: count + 1,
+        serving_elsewhere: 1,
+        ..NodeTarget::default()
+    })
+}
+
+#[test]
+fn failed_start_is_forgotten_once_a_peer_serves_in_its_place() {
+    let mut harness = Harness::new(|c| c.min_instances = 1);
+    harness.target(1, 1);
+    fail_next_start(&mut harness);
+
+    harness.handle_input(served_by_a_peer(0));
+    assert!(harness.activation.problem().is_some(), "it backs off");
+    harness.pass(Duration::from_secs(1));
+
+    assert_eq!(harness.activation.problem(), None);
+    assert!(harness.starts().is_empty());
+}
+
+#[test]
+fn failed_scale_up_is_forgotten_once_the_load_drops() {
+    let (mut harness, _) = Harness::warm(|c| c.min_instances = 1);
+    harness.pass(Duration::from_secs(1));
+    harness.target(2, 1);
+    fail_next_start(&mut harness);
+
+    harness.target(1, 1);
+    harness.pass(Duration::from_secs(1));
+
+    assert_eq!(harness.activation.problem(), None);
+}
+
+#[test]
+fn failed_start_is_reported_while_its_replica_is_missing() {
+    let mut harness = Harness::new(|c| c.min_instances = 2);
+    harness.handle_input(served_by_a_peer(1));
+    fail_next_start(&mut harness);
+
+    harness.pass(Duration::from_secs(1));
+
+    assert!(harness.activation.problem().is_some());
+}
+
+#[test]
+fn failed_start_is_reported_while_only_the_old_definition_serves() {
+    let (mut harness, _) = Harness::warm(|_| {});
+    harness.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
+    fail_next_start(&mut harness);
+
+    harness.handle_input(served_by_a_peer(0));
+    harness.pass(Duration::from_secs(1));
+
+    assert!(harness.activation.problem().is_some());
+}
+
+#[test]
+fn failed_start_is_reported_while_nothing_serves() {
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    fail_next_start(&mut harness);
+
+    harness.pass(Duration::from_secs(3600));
+
+    assert!(harness.activation.problem().is_some());
+}
+
 #[test]
 fn blocked_start_is_reported_but_not_counted_as_failure() {
     let mut harness = Harness::new(|_| {});

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, index_of};
 use crate::support::daemon::{Daemon, consistently, kill};
 use crate::support::load::{Prober, Traffic, all_served};
 use crate::support::sample::testapp;
@@ -138,6 +138,29 @@ fn a_check_that_fails_before_the_start_timeout_is_no_crash() {
     consistently(Duration::from_secs(3), "the other is not", || {
         !is_open("crash/patient")
     });
+}
+
+#[test]
+fn a_failed_replacement_is_no_problem_once_the_lost_node_is_back() {
+    let cluster = Cluster::start("outages-replacement", 2);
+    let broken = cluster.nodes[0].dir.join("broken");
+    let command = json!(["sh", "-c", "[ ! -e $1 ] && exec $0", testapp(), broken]);
+    cluster.deploy("app", &json!({"command": command, "min": 1}));
+    cluster.until_all("it runs", |node| node.states() == ["ready"]);
+    let home = index_of(&cluster.nodes[0].instances()[0]["node"]);
+    let (home, peer) = (&cluster.nodes[home], &cluster.nodes[1 - home]);
+    let is_open =
+        |node: &Daemon| node.get_json("/v1/overview")["problems"]["crash/app"].is_object();
+
+    std::fs::write(&broken, "").expect("written");
+    home.signal("STOP");
+    cluster.until("the peer fails to replace it", || is_open(peer));
+    home.signal("CONT");
+
+    cluster.until_within(DETECTION_TIMEOUT, "the problem closes", || {
+        !cluster.nodes.iter().any(is_open)
+    });
+    assert_eq!(peer.get("app.localhost"), 200);
 }
 
 #[test]
