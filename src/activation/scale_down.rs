@@ -99,7 +99,7 @@ impl Activation {
             return 0;
         }
         // Surplus instances are kept until their idle timeout, in case they are needed again.
-        if placed == 0 && !leave && !self.is_unwanted_worker() {
+        if placed == 0 && !leave && !self.component.is_unwanted_worker() {
             return 0;
         }
 

@@ -15,7 +15,8 @@ const JOB_QUEUE_DELAY_THRESHOLD: Duration = Duration::from_secs(1);
 impl Activation {
     /// Target number of instances of the current definition on this node.
     pub(super) fn target_count(&self) -> u32 {
-        if self.is_unwanted_worker() {
+        // The placement plan may not reflect this yet.
+        if self.component.is_unwanted_worker() {
             return 0;
         }
         if self.is_strict() {
@@ -49,12 +50,6 @@ impl Activation {
         } else {
             count
         }
-    }
-
-    /// Whether the component is a worker scaled to 0, even if the placement plan does not reflect
-    /// that yet.
-    pub(super) fn is_unwanted_worker(&self) -> bool {
-        self.component.kind == Kind::Worker && self.component.min_instances == 0
     }
 
     /// Target count for a job, which needs exactly one instance per event. One instance beyond the

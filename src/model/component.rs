@@ -263,6 +263,11 @@ impl Component {
         self.overrides.completed >= self.min_instances.max(1)
     }
 
+    /// Whether this is a worker scaled to 0, which no event starts.
+    pub fn is_unwanted_worker(&self) -> bool {
+        self.kind == Kind::Worker && self.min_instances == 0
+    }
+
     /// The minimum instance count, less the replicas that have completed.
     pub fn remaining_min(&self) -> u32 {
         self.min_instances.saturating_sub(self.overrides.completed)

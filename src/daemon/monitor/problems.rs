@@ -320,6 +320,12 @@ impl Monitor {
         }
         drop(status);
 
+        // Nothing retries the start of a component that is switched off, so its problem would never end.
+        failures.retain(|(name, ..)| {
+            let component = self.definition(name);
+            !component.is_some_and(|it| it.overrides.is_stopped || it.is_unwanted_worker())
+        });
+
         let problems = failures.into_iter().map(|(name, node, failure)| {
             let text = format!(
                 "An instance failed to start on node {node}: {}.",

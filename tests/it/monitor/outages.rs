@@ -164,6 +164,22 @@ fn a_failed_replacement_is_no_problem_once_the_lost_node_is_back() {
 }
 
 #[test]
+fn a_failed_start_is_no_problem_once_the_component_is_switched_off() {
+    let node = Daemon::start("process");
+    let broken = |kind, min| json!({"command": ["/nonexistent"], "kind": kind, "min": min});
+    node.put("components", "web", &broken("service", 1));
+    node.put("components", "mailer", &broken("worker", 1));
+    let is_open = |key| node.get_json("/v1/overview")["problems"][key].is_object();
+    let keys = ["crash/web", "crash/mailer"];
+    node.until("both are reported", || keys.into_iter().all(is_open));
+
+    assert_eq!(node.api("POST", "/v1/components/web/stop", "").0, 200);
+    node.put("components", "mailer", &broken("worker", 0));
+
+    node.until("both problems close", || !keys.into_iter().any(is_open));
+}
+
+#[test]
 fn outages_caused_by_a_killed_node_are_reported() {
     Testbed::start("outages-killed")
         .assert_reported(&node_loss_rows(), |cluster| _ = cluster.kill_9(2));
