@@ -35,6 +35,8 @@ pub struct RouteTarget {
     pub port: Option<u16>,
     /// The source's access policy, if any.
     pub guards: Option<Box<AccessPolicy>>,
+    /// The headers that forward auth sets on any route of the component, and that it therefore trusts.
+    pub identity_headers: Option<Arc<BTreeSet<String>>>,
     /// The source's options, if it sets any.
     pub options: Option<Box<RouteOptions>>,
     /// Set if the instances expect TLS. Holds the route's host, if any, for SNI.
@@ -62,6 +64,7 @@ impl RouteTarget {
             strip: (http.strip_prefix && !prefix.is_empty()).then(|| prefix.to_owned()),
             port: http.port.map(u16::from),
             guards: (http.guards != AccessPolicy::default()).then(|| Box::new(http.guards.clone())),
+            identity_headers: None,
             options: (http.options != RouteOptions::default())
                 .then(|| Box::new(http.options.clone())),
             upstream_tls: http
@@ -104,12 +107,27 @@ impl RouteTarget {
             strip: None,
             port: None,
             guards: None,
+            identity_headers: None,
             options: None,
             upstream_tls: None,
             is_local: false,
             is_own_call: false,
         }
     }
+}
+
+/// The `forward_auth_headers` of each component, except those with credentials that it checks itself.
+fn identity_headers<'t>(
+    targets: impl Iterator<Item = &'t RouteTarget>,
+) -> BTreeMap<ComponentName, Arc<BTreeSet<String>>> {
+    let mut all = BTreeMap::<_, Arc<BTreeSet<_>>>::new();
+    for target in targets {
+        let names = target.guards.iter().flat_map(|it| &it.forward_auth_headers);
+        for name in names.filter(|name| !["authorization", "cookie"].contains(&name.as_str())) {
+            Arc::make_mut(all.entry(target.component.clone()).or_default()).insert(name.clone());
+        }
+    }
+    all
 }
 
 /// Two enabled sources match the same requests. Both were accepted (at the same time, on
@@ -283,7 +301,9 @@ impl Table {
         table.shadowed.sort_by(|a, b| a.loser.cmp(&b.loser));
 
         let (mut hosts, mut path_hashes): (Vec<HostKey>, Vec<u64>) = Default::default();
-        for ((key, prefix, ..), (source, target)) in routes {
+        let identity_headers = identity_headers(routes.values().map(|(_, target)| target));
+        for ((key, prefix, ..), (source, mut target)) in routes {
+            target.identity_headers = identity_headers.get(&target.component).cloned();
             if hosts.last() != Some(&key) {
                 hosts.push(key.clone());
                 let text = match key {

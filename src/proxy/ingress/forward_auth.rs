@@ -47,7 +47,16 @@ pub(super) async fn check(
     client: IpAddr,
     request: &mut Request<Payload>,
 ) -> Option<Response<Body>> {
-    let mut identity = Vec::new();
+    // The component cannot tell its routes apart, so a client may set these on none of them.
+    let trusted = target
+        .identity_headers
+        .iter()
+        .flat_map(|names| names.iter());
+    let mut identity: Vec<_> = trusted
+        .flat_map(HeaderName::try_from)
+        .map(|name| (name, Vec::new()))
+        .collect();
+
     let is_probe = target.is_probe(request.method().as_str(), request.uri().path());
     for route in routes {
         let Some(policy) = &route.guards else {

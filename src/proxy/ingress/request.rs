@@ -174,7 +174,10 @@ fn negotiate(
 }
 
 fn has_policy(target: &RouteTarget, others: &[Arc<RouteTarget>]) -> bool {
-    target.guards.is_some() || target.options.is_some() || !others.is_empty()
+    target.guards.is_some()
+        || target.options.is_some()
+        || target.identity_headers.is_some()
+        || !others.is_empty()
 }
 
 fn is_async(target: &RouteTarget, request: &Request<Payload>) -> bool {

@@ -120,6 +120,34 @@ fn forward_auth_covers_ambiguous_paths_and_fails_closed() {
 }
 
 #[test]
+fn a_client_forges_an_identity_on_no_route_of_the_application() {
+    let node = &Daemon::start("process");
+    for name in ["app", "auth", "other"] {
+        node.put("components", name, &json!({"command": [sample::testapp()]}));
+    }
+    let auth = "--forward-auth auth/auth --forward-auth-headers Remote-User,Authorization";
+    for route in [
+        &format!("site -c app --http-host app {auth}"),
+        "hooks -c app --http-host app --http-path /hooks --strip-prefix --allow 127.0.0.1",
+        "www -c app --http-host www",
+        "other -c other --http-host other",
+    ] {
+        expect(0, node, &format!("es put {route}"));
+    }
+
+    let sent = "Remote-User: forged\r\nRemote_User: forged\r\nAuthorization: Bearer own\r\n";
+    for (host, path) in [("app", "/hooks/"), ("www", "/")] {
+        let (status, seen) = get(node, host, path, sent);
+        assert_eq!(status, 200, "{seen}");
+        assert!(
+            seen.contains("Bearer own") && !seen.contains("forged"),
+            "{seen}"
+        );
+    }
+    assert!(get(node, "other", "/", sent).1.contains("forged"));
+}
+
+#[test]
 fn template_route_inherits_the_forward_auth_of_its_prefix() {
     let node = &Daemon::start("process");
     for name in ["app", "auth"] {
