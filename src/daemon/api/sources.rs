@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::extract::State;
 use axum::response::IntoResponse;
 use maelstrom_admin::api::{
-    ApiError, DeleteResponse, List, PutQuery, PutResponse, SourceDefinition, SourceView,
+    ApiError, DeleteResponse, ErrorCode, List, PutQuery, PutResponse, SourceDefinition, SourceView,
     VersionPrecondition, rfc3339,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query, etag};
@@ -71,6 +71,7 @@ pub(super) async fn get_source(
 }
 
 /// Creates or replaces an event source. If `enabled` or `http.hold` is omitted, it keeps its value.
+/// To remove a protection such as `http.allow`, set it to null: omitting it is refused.
 #[utoipa::path(
     put,
     path = "/v1/sources/{name}",
@@ -85,17 +86,12 @@ pub(super) async fn put_source(
     precondition: VersionPrecondition,
     JsonBody(mut doc): JsonBody,
 ) -> Result<PutResponse, ApiError> {
-    let mut dropped = Vec::new();
+    let mut omitted = Vec::new();
     if let Some(old) = context.catalog.read().sources.get(&name) {
         let old = old.value.to_doc();
-        for field in PROTECTION_FIELDS {
-            if old.pointer(field).is_some() && doc.pointer(field).is_none() {
-                dropped.push(format!(
-                    "{name} loses its {}, because this replaces the whole definition; to keep that protection, repeat it",
-                    field[1..].replace('/', ".")
-                ));
-            }
-        }
+        let is_omitted =
+            |field: &&str| old.pointer(field).is_some() && doc.pointer(field).is_none();
+        omitted.extend(PROTECTION_FIELDS.into_iter().filter(is_omitted));
         for field in PAUSE_FIELDS {
             if doc.pointer(field).is_none() {
                 set_field(&mut doc, field, old.pointer(field));
@@ -122,6 +118,9 @@ pub(super) async fn put_source(
         let hint = format!("use another name, or first remove it with `maelctl es rm {name}`");
         return Err(ApiError::invalid(message).hint(hint));
     }
+    if !omitted.is_empty() {
+        return Err(lost_protection(&name, &omitted));
+    }
 
     let is_undone = {
         let definitions = context.catalog.read();
@@ -138,7 +137,6 @@ pub(super) async fn put_source(
         context.put(new.name.as_str(), edit).await?
     };
 
-    response.warnings.extend(dropped);
     if is_undone {
         let planner = ReleasePlanner::of(&context);
         let warning = planner.overwrite_warning(|members| members.sources.contains(&name));
@@ -160,6 +158,22 @@ pub(super) async fn put_source(
 
     response.notes.extend(notes);
     Ok(response)
+}
+
+/// Refuses a definition that omits the protections at the JSON pointers `fields`.
+fn lost_protection(name: &SourceName, fields: &[&str]) -> ApiError {
+    let fields: Vec<_> = fields
+        .iter()
+        .filter_map(|it| it.rsplit('/').next())
+        .collect();
+    let message = format!(
+        "nothing was changed: {name} would lose its {}",
+        fields.join(", ")
+    );
+    ApiError::new(ErrorCode::Conflict, message).hint(format!(
+        "repeat the protection, or remove it with `--unset {}`, which sets it to null",
+        fields.join(",")
+    ))
 }
 
 /// The part of a source that a deploy resets. It keeps pauses and protections.

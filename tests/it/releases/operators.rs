@@ -178,7 +178,10 @@ fn a_pause_and_a_protection_outlast_renames_and_rollbacks() {
         &laptop.expect(6, node, "deploy --prune"),
         &["es rm shop-web"],
     );
-    assert_has(&laptop.expect(0, node, route), &["loses its http.allow"]);
+
+    assert_has(&laptop.expect(6, node, route), &["`--unset allow`"]);
+    assert_answers(node, 403);
+    laptop.expect(0, node, &format!("{route} --unset allow"));
     assert_answers(node, 200);
 }
 

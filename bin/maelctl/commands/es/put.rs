@@ -45,6 +45,10 @@ pub(crate) struct Args {
     /// Keep the event source paused until you run `maelctl es resume`
     #[arg(long)]
     disabled: bool,
+    /// Protections to remove, such as `allow` or `basic_auth`. A definition that merely omits one is
+    /// refused
+    #[arg(long, value_name = "FIELD", value_delimiter = ',')]
+    unset: Vec<String>,
     #[command(flatten)]
     put: PutFlags,
     #[command(flatten)]
@@ -305,6 +309,14 @@ fn document(mut args: Args) -> Result<Document, Failure> {
     }
 
     set_trigger(&mut doc, &mut args)?;
+    if let Some(section) = Trigger::NAMES.iter().find(|name| doc.has(name)) {
+        for field in &args.unset {
+            doc.set(
+                &format!("{section}.{}", field.replace('-', "_")),
+                serde_json::Value::Null,
+            );
+        }
+    }
     set_shared_flags(&mut doc, args)?;
     Ok(doc)
 }
