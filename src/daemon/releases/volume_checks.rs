@@ -281,6 +281,10 @@ pub(crate) async fn takeover_conflicts(
 
         if mount.is_running {
             conflicts.insert(format!("{subject} is running and can still write to its volumes; run `docker compose stop` in {origin} on that node"));
+        } else if let Some(volume) = former_volume(context, component, mount) {
+            conflicts.insert(format!(
+                "{subject} has its own data at {path}, but volume {volume} has that of an earlier deployment; to use the container's, run `maelctl volume rm {volume}`; {discard}"
+            ));
         } else if let Some(source) = &mount.source {
             let mut volumes = component.volumes.iter();
             let is_uploaded = source.starts_with('/')
@@ -313,6 +317,17 @@ pub(crate) async fn takeover_conflicts(
         }
     }
     conflicts
+}
+
+/// The volume of a removed project that would be mounted instead of the container's data, as when a
+/// project has gone back to Compose and is taken over again.
+fn former_volume(context: &Context, component: &Component, mount: &ComposeMount) -> Option<String> {
+    let volume = volume_at(context, component, &mount.target)?;
+    let definitions = context.catalog.read();
+    let mut components = definitions.components();
+    let is_former = definitions.node_bindings.having(&volume).next().is_some()
+        && !components.any(|it| it.value.kept_volumes().contains(&*volume));
+    (is_former && mount.source.as_ref() != Some(&volume)).then_some(volume)
 }
 
 /// The persistent volume that replaces an anonymous volume at `path`, if any.

@@ -121,4 +121,19 @@ fn compose_project_is_taken_over_with_its_data_and_handed_back() {
         in_each("docker exec -u 70 shop-db-1", "cat rows; echo >>rows"),
         "compose\ncluster\n".repeat(5)
     );
+
+    // The volumes of the first takeover lack what was written since.
+    shell(0, "docker compose stop");
+    assert_has(&shell(6, "maelctl deploy"), &["earlier deployment"]);
+    for (command, flags) in [("maelctl volume rm", " --yes"), ("docker cp", "")] {
+        let plan = shell(3, "maelctl deploy --dry-run");
+        for remedy in plan.split('`').filter(|part| part.starts_with(command)) {
+            shell(0, &format!("{remedy}{flags}"));
+        }
+    }
+    shell(0, "maelctl deploy");
+    assert_eq!(
+        in_each("maelctl exec shop-db --", "cat rows"),
+        "compose\ncluster\n\n".repeat(5)
+    );
 }
