@@ -48,7 +48,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("deploy.resources:map deploy.resources.limits:map deploy.resources.limits.cpus deploy.resources.limits.memory deploy.resources.limits.pids deploy.resources.reservations:map deploy.resources.reservations.memory mem_limit mem_reservation cpus", Supported("Sets the component fields `memory`, `cpu` and `pids_limit`")),
     ("deploy.placement:map deploy.placement.constraints:list", Supported("Sets the component field `constraints`")),
     ("deploy.update_config.failure_action:rollback,pause,continue", Supported("`pause` halts a failed release once this service has changed, and `rollback` lets it roll back even after a new image has run on the service's volume")),
-    ("deploy.update_config:map deploy.update_config.order", Supported("Sets the update strategy. With `start-first`, the service has no published ports or static address")),
+    ("deploy.update_config:map deploy.update_config.order", Supported("Sets the update strategy. With `start-first`, the service has no published ports or static address. Ignored for a well-known database")),
     ("stop_signal stop_grace_period", Supported("Sets the component field `stop`")),
     ("logging:map logging.driver logging.options:map", Supported("Sets the component field `log`")),
     ("profiles:list extends:text|map extends.service extends.file label_file:text|list", Supported("Works as in Docker Compose")),

@@ -3,7 +3,9 @@
 
 use std::path::Path;
 
-use maelstrom_model::component::{BIND_FLAGS, CREATE, ENGINE_SOCKET_PATHS, PID_MAX};
+use maelstrom_model::component::{
+    BIND_FLAGS, CREATE, DATABASE_PORTS, ENGINE_SOCKET_PATHS, PID_MAX,
+};
 use serde_json::{Value as Json, json};
 
 use super::mounts::short_options;
@@ -23,6 +25,29 @@ const CPU_PERIOD: f64 = 100_000.0;
 const DATA_DIR: &str = "/var/lib/maelstrom";
 
 impl Service<'_> {
+    /// Ignores `start-first` for a database, as Docker Compose does: a second server would corrupt its files.
+    pub(super) fn keep_database_single(&mut self) {
+        let has_port = || {
+            self.declared_ports()
+                .iter()
+                .any(|port| DATABASE_PORTS.contains(port))
+        };
+        if self.node.get_text("deploy.update_config.order") != Some("start-first")
+            || !(self.is_store() || (self.node.get("volumes").is_some() && has_port()))
+        {
+            return;
+        }
+
+        let deploy = self.node.get_mut("deploy");
+        if let Some(order) = deploy.and_then(|it| it.get_mut("update_config")?.take("order")) {
+            let text = format!(
+                "{} is a database, so it stops before its replacement starts, as under Docker Compose",
+                self.name
+            );
+            self.diagnostics.note(&order, text);
+        }
+    }
+
     pub(super) fn read_options(&mut self, node: &Node) {
         let given = |keys: &'static str| {
             let all = keys

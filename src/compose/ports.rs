@@ -181,7 +181,7 @@ fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
 }
 
 impl Service<'_> {
-    fn is_store(&self) -> bool {
+    pub(super) fn is_store(&self) -> bool {
         let image = self.doc["image"].as_str();
         self.node.get("build").is_none() && image.is_some_and(is_database_image)
     }

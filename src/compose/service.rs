@@ -120,6 +120,7 @@ impl Service<'_> {
     /// Translates the keys that do not depend on other services.
     pub(super) fn read(&mut self, files: &ComposeFiles) {
         self.read_label_files(files);
+        self.keep_database_single();
         let node = self.node.clone();
         for (key, field) in DIRECT_MAPPED_KEYS {
             let is_limit = ["pids_limit", "cpu"].contains(&field);

@@ -495,6 +495,27 @@ fn a_service_is_direct_unless_it_asks_for_the_mesh() {
 }
 
 #[test]
+fn a_database_never_runs_twice_on_its_files_unless_the_file_asks_maelstrom_for_it() {
+    let cases = [
+        ("image: postgres:17", None),
+        ("image: own, expose: [5432], volumes: ['data:/data']", None),
+        ("image: pooler, expose: [5432]", Some("start-first")),
+        ("image: web, volumes: ['data:/data']", Some("start-first")),
+        (
+            "image: memcached, x-maelstrom: {update_order: start-first}",
+            Some("start-first"),
+        ),
+    ];
+    for (keys, order) in cases {
+        let deploy = "deploy: {update_config: {order: start-first}}";
+        let file = format!("services: {{a: {{{keys}, {deploy}}}}}\nvolumes: {{data: {{}}}}");
+        let project = good(&[("compose.yaml", &file)]);
+        let found = doc(&project, "a")["update_order"].as_str();
+        assert_eq!(found.filter(|it| *it != "stop-first"), order, "{keys}");
+    }
+}
+
+#[test]
 fn a_host_process_uses_the_services_that_it_depends_on() {
     let file = "services:
   web: {command: web, depends_on: {db: {condition: service_started}, init: {condition: service_completed_successfully}}}
