@@ -34,6 +34,7 @@ mod permissions;
 mod ports;
 mod preview;
 mod print;
+mod proxy_logins;
 mod schema;
 mod service;
 mod sleep;
@@ -159,6 +160,8 @@ pub struct Project {
     pub new_routes: Vec<NewRoute>,
     /// The sources that are routes, and have no name in the file.
     unnamed_routes: BTreeSet<String>,
+    /// The components whose labels make Traefik or Caddy restrict access.
+    guarded: Vec<String>,
 }
 
 impl Project {

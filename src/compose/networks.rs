@@ -167,25 +167,17 @@ impl Service<'_> {
                 text.is_some_and(|text| !text.is_empty())
             })
             .collect();
-        let find = |is_match: fn(&str) -> bool| pairs.iter().find(|(name, _)| is_match(name));
         let is_router = |name: &str| {
             name.starts_with("traefik.http.routers.")
                 || ["caddy", "caddy_0", "VIRTUAL_HOST"].contains(&name)
         };
 
-        if !self.has_own_source("http") {
-            if let Some((name, at)) = find(is_router) {
-                let text = format!(
-                    "`{name}` creates no route: only a proxy in this project reads it, and only for a direct service; to serve {0} through the ingress, deploy with `--host HOST={0}:PORT`",
-                    self.name
-                );
-                self.diagnostics.warn(at, text);
-            }
-        } else if let Some((name, at)) =
-            find(|name| name.starts_with("traefik.") && name.ends_with(".middlewares"))
+        if !self.has_own_source("http")
+            && let Some((name, at)) = pairs.iter().find(|(name, _)| is_router(name))
         {
             let text = format!(
-                "`{name}` does not apply to the route through the ingress; restrict access with `allow`, `basic_auth` or `forward_auth` in `x-maelstrom.http`"
+                "`{name}` creates no route: only a proxy in this project reads it, and only for a direct service; to serve {0} through the ingress, deploy with `--host HOST={0}:PORT`",
+                self.name
             );
             self.diagnostics.warn(at, text);
         }

@@ -17,6 +17,8 @@ use super::service::Service;
 
 const TCP_SOURCE_EFFECTS: &str = "the port then listens on every node, hides the client's address, and bypasses the protections of the routes";
 
+const OPEN_ROUTE_EFFECTS: &str = "the ingress does not apply the middleware in its labels, which may be a login; to protect the route, set `allow`, `basic_auth` or `forward_auth` in `x-maelstrom.http`";
+
 /// A class of permissions, as named by `--allow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -44,6 +46,8 @@ pub enum PermissionKind {
     VolumeDrivers,
     /// Publishing a well-known database port to other machines.
     DatabasePorts,
+    /// Serving a service without the login or allowlist that its labels configure in another proxy.
+    OpenRoutes,
     /// Keeping a published port open as a TCP source, in a project that sleeps or fails over. Unlike
     /// the others, a project can be deployed without it.
     TcpPorts,
@@ -80,6 +84,8 @@ impl fmt::Display for Permission {
             f.write_str(" (bind mount from the node)")?;
         } else if self.kind == PermissionKind::TcpPorts {
             write!(f, " ({TCP_SOURCE_EFFECTS})")?;
+        } else if self.kind == PermissionKind::OpenRoutes {
+            write!(f, " ({OPEN_ROUTE_EFFECTS})")?;
         } else if self.value.starts_with("component:") && !self.value.contains('@') {
             f.write_str(" (which does not exist)")?;
         } else if self.value.starts_with("aws-credentials:") {

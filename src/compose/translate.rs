@@ -13,6 +13,7 @@ use serde_json::{Value as Json, json};
 
 use super::diagnostics::Diagnostics;
 use super::merge::keep_last_for_each_target;
+use super::proxy_logins;
 use super::schema::{KeyPath, check_values};
 use super::service::Service;
 use super::topology::Topology;
@@ -39,6 +40,7 @@ impl ComposeFiles {
         }
 
         self.hosts.keep_route_names(&mut project);
+        proxy_logins::request_open_routes(&mut project, &self.hosts.last_sources);
         (!diagnostics.has_errors()).then_some(project)
     }
 
@@ -203,6 +205,8 @@ impl ComposeFiles {
             service.add_sources(project, &self.name, &host, &services);
             is_application.push(topology.is_application(service));
         }
+
+        project.guarded = proxy_logins::guarded(&services);
 
         // The TCP sources of a preview are disabled, and so need no permission.
         let mut sources = Vec::new();

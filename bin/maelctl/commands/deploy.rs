@@ -131,7 +131,7 @@ pub(crate) struct DeployArgs {
     /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
     /// host-process), host-process, host-access, privileged, network, capabilities, devices,
     /// security-options, ulimits, sysctls, logging, host-namespaces, priority, runtime,
-    /// volume-drivers, database-ports, tcp-ports, other-projects, or all. Adds to those in `MAEL_ALLOW`. `--yes`
+    /// volume-drivers, database-ports, open-routes, tcp-ports, other-projects, or all. Adds to those in `MAEL_ALLOW`. `--yes`
     /// grants none
     #[arg(long, value_name = "KIND[=VALUE]", value_delimiter = ',')]
     allow: Vec<AllowRule>,
