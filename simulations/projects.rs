@@ -278,10 +278,7 @@ impl Simulation {
             && project.release.parent.is_some()
             && project.release.put.contains(&web)
         {
-            project.release.stage = Stage::GoingBack(ReleaseFailure {
-                component: None,
-                text: "aborted".to_owned(),
-            });
+            project.release.stage = Stage::GoingBack(ReleaseFailure::new(None, "aborted"));
             node.write(&project, Versions::new(), self.tick);
         }
     }
@@ -367,7 +364,7 @@ impl Simulation {
             let component = name(component);
             let differs = versions[&component] != goal[&component];
             let outcome = if !differs && is_broken(&component, goal[&component]) {
-                Health::Failed("it exits".to_owned())
+                Health::Failed("it exits".into())
             } else {
                 Health::Ready
             };
@@ -421,7 +418,9 @@ impl Simulation {
                 }
                 ReleaseAction::Ran(job) => _ = (self.migrated.insert(id), release.ran.insert(job)),
                 ReleaseAction::Started(component) => _ = release.started.insert(component),
-                ReleaseAction::Tolerate(name, text) => _ = release.tolerated.insert(name, text),
+                ReleaseAction::Tolerate(name, reason) => {
+                    _ = release.tolerated.insert(name, reason.text)
+                }
                 ReleaseAction::Route => driver.is_routed = true,
                 ReleaseAction::Enter(stage) => release.stage = stage,
                 ReleaseAction::Pull(_)

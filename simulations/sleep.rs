@@ -505,8 +505,9 @@ impl Simulation {
                 self.later(delay, Event::Ready(id));
             }
             Effect::Watch(id, ..) => self.later(MS, Event::Ready(id)),
-            Effect::Log(_, _, text) => {
-                if let Some(project) = project_of(name).filter(|_| text.starts_with("draining"))
+            Effect::Log(_, _, reason) => {
+                if let Some(project) =
+                    project_of(name).filter(|_| reason.text.starts_with("draining"))
                     && std::mem::take(&mut self.projects[project].is_awake)
                 {
                     self.slept.push(project);

@@ -198,7 +198,7 @@ fn an_image_that_cannot_be_fetched_leaves_the_old_instance_running() {
             sim.handle_input(ActivationInput::StartFailed {
                 id,
                 phase,
-                reason,
+                reason: reason.into(),
                 log: Vec::new(),
             });
         }

@@ -13,6 +13,7 @@ use maelstrom_model::component::Kind;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
+use maelstrom_model::reason::Reason;
 
 use super::Effect;
 use super::start_order::UnreadyDependency;
@@ -72,7 +73,7 @@ pub(super) struct Instance {
     /// Consecutive failed health checks.
     pub(super) failures: u32,
     /// Why the latest of them failed.
-    pub(super) check_failure: String,
+    pub(super) check_failure: Reason,
     /// False for jobs, which run to completion.
     pub(super) has_health_checks: bool,
     /// Whether a health check is in flight.
@@ -124,7 +125,7 @@ impl Instance {
             endpoint: None,
             is_unreachable: false,
             failures: 0,
-            check_failure: String::new(),
+            check_failure: Reason::default(),
             has_health_checks: true,
             checking: false,
             next_check: now.mono,
@@ -143,7 +144,7 @@ impl Instance {
     }
 
     /// A log entry about this instance.
-    pub(super) fn log(&self, event: Option<EventKind>, text: impl Into<String>) -> Effect {
+    pub(super) fn log(&self, event: Option<EventKind>, text: impl Into<Reason>) -> Effect {
         Effect::Log(Some(self.id.clone()), event, text.into())
     }
 

@@ -44,6 +44,7 @@ use maelstrom_model::bake::BakeReport;
 use maelstrom_model::failover::LeaseFence;
 use maelstrom_model::failure::{Failure, Phase};
 use maelstrom_model::node_target::NodeTarget;
+use maelstrom_model::reason::Reason;
 use maelstrom_model::units::round_bytes;
 use maelstrom_model::volume_move::VolumeAccess;
 
@@ -65,7 +66,6 @@ pub use sleep::{GateOrder, GateState, Purpose};
 pub use start_order::{StartState, UnreadyDependency};
 use starts::StartBackoff;
 use stop_reason::StopReason;
-pub use stop_reason::without_output;
 
 /// During start backoff, an event is queued if the next attempt is due within this time. Otherwise
 /// it is rejected with the last start error.
@@ -527,7 +527,7 @@ impl Activation {
             // Only log the error, because the instance worker retries the stop.
             ActivationInput::Stopped(id, Err(reason)) => {
                 let text = format!("failed to stop: {reason}");
-                out.push(Effect::Log(Some(id), None, text));
+                out.push(Effect::Log(Some(id), None, text.into()));
             }
 
             // What an earlier daemon has left.
@@ -612,7 +612,7 @@ impl Activation {
                 out.push(Effect::Log(
                     None,
                     None,
-                    "definition changed: instances will be replaced".to_owned(),
+                    "definition changed: instances will be replaced".into(),
                 ));
             }
         }
@@ -821,7 +821,7 @@ impl Activation {
         if let Some(instance) = self.instances.get_mut(&id) {
             instance.is_unreachable = true;
         }
-        self.report_not_ready(id, Phase::Ready, reason, now, out);
+        self.report_not_ready(id, Phase::Ready, reason.into(), now, out);
         if let Some(failure) = self.backoff_failure(now.mono) {
             self.reject_all(&failure, out);
         }
@@ -832,7 +832,7 @@ impl Activation {
         &mut self,
         id: InstanceId,
         phase: Phase,
-        reason: String,
+        reason: Reason,
         now: Now,
         out: &mut Vec<Effect>,
     ) {

@@ -13,11 +13,12 @@ use maelstrom_model::component::Kind;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::ResourceUsage;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 use maelstrom_model::units::round_bytes;
 
 use super::instance::{Instance, State};
 use super::start_order::UnreadyDependency;
-use super::stop_reason::{StopReason, last_output};
+use super::stop_reason::StopReason;
 use super::{Activation, Effect, EffectError, StartFailureDetails};
 use crate::endpoints::Endpoint;
 
@@ -143,7 +144,7 @@ impl Activation {
         let text = format!(
             "ready after {all} ms (pull {pull} ms, start {start} ms, readiness check {ready} ms)"
         );
-        out.push(Effect::Log(Some(id.clone()), event, text));
+        out.push(Effect::Log(Some(id.clone()), event, text.into()));
     }
 
     /// Logs an oversized request, rate-limited.
@@ -158,7 +159,7 @@ impl Activation {
         let text = format!(
             "rejected a request body larger than {limit}; increase the component's `max_body` to accept larger requests"
         );
-        out.push(Effect::Log(None, Some(EventKind::Refused), text));
+        out.push(Effect::Log(None, Some(EventKind::Refused), text.into()));
     }
 
     /// Handles a start failure. Returns false if it is ignored because the start is unknown, was
@@ -179,7 +180,7 @@ impl Activation {
             "start failed in phase `{}`: {}",
             problem.phase, problem.reason
         );
-        out.push(Effect::Log(Some(id.clone()), Some(EventKind::Failed), text));
+        out.push(instance.log(Some(EventKind::Failed), problem.reason.reworded(text)));
 
         if instance.is_terminating() && problem.phase != Phase::Ready {
             // The start was already abandoned; the failure confirms that there is nothing to clean
@@ -249,7 +250,7 @@ impl Activation {
         if let Some(endpoint) = &instance.endpoint {
             endpoint.close();
         }
-        out.push(Effect::Log(Some(id.clone()), None, exit_status.clone()));
+        out.push(instance.log(None, exit_status.as_str()));
 
         let is_ended_job = instance.component.kind == Kind::Job && instance.endpoint.is_some();
         self.reset_failures(&instance, now.mono);
@@ -262,11 +263,9 @@ impl Activation {
         if let Some(UnreadyDependency::Starting(name)) = &instance.unready_dependency
             && !instance.is_terminating()
         {
-            let text = format!(
-                "{exit_status} before {name} was ready, and will start again{}",
-                last_output(&log)
-            );
-            out.push(instance.log(Some(EventKind::Stopped), text));
+            let text = format!("{exit_status} before {name} was ready, and will start again");
+            let reason = Reason::new(text, ProgramOutput::of_log(&log));
+            out.push(instance.log(Some(EventKind::Stopped), reason));
             self.starts.defer(now.mono);
             return out.extend([Effect::Abandon(id.clone()), Effect::Forget(id)]);
         }
@@ -326,6 +325,7 @@ impl Activation {
         problem.phase = Phase::Ready;
         problem
             .reason
+            .text
             .push_str(if instance.component.port_variable {
                 EARLY_EXIT_HINT
             } else {
@@ -505,7 +505,7 @@ impl Activation {
             let text = "no recent requests, but still using CPU; the instance will stop when \
                         its CPU is idle, or 24 hours after its last request";
             let kept = Some(EventKind::Kept);
-            out.push(Effect::Log(Some(id.clone()), kept, text.to_owned()));
+            out.push(Effect::Log(Some(id.clone()), kept, text.into()));
         }
         instance.last_busy = now;
     }
@@ -513,7 +513,7 @@ impl Activation {
     pub(super) fn checked(
         &mut self,
         id: InstanceId,
-        result: Result<(), EffectError>,
+        result: Result<(), Reason>,
         now: Now,
         rng: &mut Rng,
         out: &mut Vec<Effect>,
@@ -539,7 +539,7 @@ impl Activation {
                 instance.failures = instance.failures.saturating_add(1);
                 let count = instance.failures;
                 let of = instance.component.health.failures;
-                instance.check_failure.clone_from(&reason.0);
+                instance.check_failure.clone_from(&reason);
 
                 // Log failures only up to the threshold, at which the instance is unhealthy.
                 if count <= of.get() {
@@ -547,7 +547,7 @@ impl Activation {
                         "health check failed (consecutive failures: {count}, threshold: {of}): {reason}"
                     );
                     let event = (count == of.get()).then_some(EventKind::Unhealthy);
-                    out.push(Effect::Log(Some(id), event, text));
+                    out.push(Effect::Log(Some(id), event, reason.reworded(text)));
                 }
 
                 // A crash closes the port first, and a replacement can be ready before the runtime
@@ -557,9 +557,9 @@ impl Activation {
                     && instance.fingerprint == self.fingerprint
                     && now.mono.since(instance.timings.ready) < MIN_UPTIME
                 {
-                    let reason = format!(
+                    let reason = reason.reworded(format!(
                         "the instance failed its health check shortly after starting: {reason}"
-                    );
+                    ));
                     let problem = StartFailureDetails::new(Phase::Handler, reason, Vec::new(), now);
                     self.start_backoff(problem, now, rng, out);
                 }

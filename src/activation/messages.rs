@@ -10,11 +10,11 @@ use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failure::{Failure, Phase};
 use maelstrom_model::instance::{InstanceState, ResourceUsage};
 use maelstrom_model::node_target::NodeTarget;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 
 use super::queue::{Waiter, WaiterId};
 use super::sleep::GateState;
 use super::start_order::UnreadyDependency;
-use super::stop_reason::last_output;
 use crate::endpoints::Endpoint;
 
 /// A node's remaining capacity for new instances.
@@ -59,7 +59,7 @@ pub enum ActivationInput {
     StartFailed {
         id: InstanceId,
         phase: Phase,
-        reason: String,
+        reason: Reason,
         /// Tail of the instance's output.
         log: Vec<String>,
     },
@@ -67,9 +67,9 @@ pub enum ActivationInput {
     /// failure of the component's definition.
     NoRuntime(InstanceId, Phase, String),
     /// A starting instance is not ready yet, with a user-facing reason. It may still become ready.
-    NotReady(InstanceId, String),
+    NotReady(InstanceId, Reason),
     /// Like `NotReady`, but the health check has ruled out that the instance becomes ready.
-    Unhealthy(InstanceId, String),
+    Unhealthy(InstanceId, Reason),
     /// The instance is running but unreachable. Carries a user-facing reason, as in
     /// [`Self::NotReady`].
     Unreachable(InstanceId, String),
@@ -96,7 +96,7 @@ pub enum ActivationInput {
     /// The result of stopping the instance.
     Stopped(InstanceId, Result<(), EffectError>),
     /// The result of a health check.
-    Checked(InstanceId, Result<(), EffectError>),
+    Checked(InstanceId, Result<(), Reason>),
     /// A resource usage sample, taken with each health check.
     UsageSampled(InstanceId, ResourceUsage),
     /// The data plane could not reach the instance.
@@ -189,7 +189,7 @@ pub enum Effect {
     Forward(WaiterId),
     /// A line for the component's log. If it has an event kind, it goes into the cluster's event
     /// log as well.
-    Log(Option<InstanceId>, Option<EventKind>, String),
+    Log(Option<InstanceId>, Option<EventKind>, Reason),
     /// The instance is gone for good: drop its connections.
     Forget(InstanceId),
     /// Stop an instance whose component no longer exists.
@@ -227,26 +227,33 @@ pub struct InstanceView {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StartFailureDetails {
     pub phase: Phase,
-    pub reason: String,
+    /// Its output is that of a health check.
+    pub reason: Reason,
     /// Tail of the instance's output.
     pub log: Vec<String>,
     pub at: Wall,
 }
 
 impl StartFailureDetails {
-    pub(super) fn new(phase: Phase, reason: String, log: Vec<String>, now: Now) -> Self {
+    pub(super) fn new(phase: Phase, reason: impl Into<Reason>, log: Vec<String>, now: Now) -> Self {
         Self {
             phase,
-            reason,
+            reason: reason.into(),
             log,
             at: now.wall,
         }
     }
 
-    /// The failure reason and the last line of output. May contain passwords, so show it only to
-    /// the component's operators.
-    pub fn with_output(&self) -> String {
-        format!("{}{}", self.reason, last_output(&self.log))
+    /// The tail of the instance's output, and then that of its health check.
+    pub fn all_output(&self) -> Vec<String> {
+        let check = self.reason.output.lines().map(str::to_owned);
+        self.log.iter().cloned().chain(check).collect()
+    }
+
+    /// As [`Self::all_output`], with only the end of the instance's.
+    pub fn last_output(&self) -> ProgramOutput {
+        let last = ProgramOutput::of_log(&self.log);
+        ProgramOutput::new(last.lines().chain(self.reason.output.lines()))
     }
 }
 

@@ -154,7 +154,7 @@ impl Activation {
             out.push(Effect::Log(
                 Some(id.clone()),
                 Some(EventKind::Starting),
-                reason,
+                reason.into(),
             ));
 
             let component = Arc::clone(&self.component);

@@ -131,8 +131,8 @@ impl StartBackoff {
         self.problem().map(|problem| Failure::NotStarted {
             component: component.clone(),
             phase: problem.phase,
-            reason: problem.reason.clone(),
-            log: problem.log.clone(),
+            reason: problem.reason.text.clone(),
+            log: problem.all_output(),
             retry_after: self.next_try.since(now),
         })
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 
 use super::instance::{Instance, State};
 use super::{Activation, Effect};
@@ -126,13 +127,13 @@ impl Activation {
             return self.report_stopped(instance, out);
         }
 
-        let last = last_output(log);
         let (what, when) = if matches!(instance.state, State::Starting(_)) {
             (EventKind::Failed, " before it was ready")
         } else {
             (EventKind::Crashed, "")
         };
-        out.push(instance.log(Some(what), format!("{exit_status}{when}{last}")));
+        let reason = Reason::new(format!("{exit_status}{when}"), ProgramOutput::of_log(log));
+        out.push(instance.log(Some(what), reason));
     }
 
     /// Logs a job's exit if it failed. Successful exits are omitted so frequent jobs do not flood
@@ -146,33 +147,8 @@ impl Activation {
         out: &mut Vec<Effect>,
     ) {
         if !is_success {
-            let text = format!("the job {exit_status}{}", last_output(log));
-            out.push(instance.log(Some(EventKind::Failed), text));
+            let reason = Reason::new(format!("the job {exit_status}"), ProgramOutput::of_log(log));
+            out.push(instance.log(Some(EventKind::Failed), reason));
         }
-    }
-}
-
-/// A message without the instance's output, which may contain passwords, for the daemon's log.
-pub fn without_output(message: &str) -> &str {
-    message.split("; last output: ").next().unwrap_or(message)
-}
-
-/// Formats the last output line as a message suffix. Also includes any "permission denied" line,
-/// which is often buried by a stack trace.
-pub(super) fn last_output(log: &[String]) -> String {
-    let mut lines = log
-        .iter()
-        .rev()
-        .map(|line| line.trim())
-        .filter(|line| !line.is_empty())
-        .peekable();
-    let Some(last) = lines.peek().copied() else {
-        return String::new();
-    };
-
-    let denied = lines.find(|line| line.to_ascii_lowercase().contains("permission denied"));
-    match denied.filter(|denied| *denied != last) {
-        Some(denied) => format!("; last output: {last}; earlier output: {denied}"),
-        None => format!("; last output: {last}"),
     }
 }

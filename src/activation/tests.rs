@@ -78,7 +78,7 @@ impl Harness {
             .handle(input, self.now, headroom, &mut self.rng, &mut self.out);
         self.notes
             .extend(self.out.iter().filter_map(|effect| match effect {
-                Effect::Log(_, _, text) => Some(text.clone()),
+                Effect::Log(_, _, text) => Some(text.with_output()),
                 _ => None,
             }));
         self.out

@@ -12,6 +12,7 @@ use maelstrom_deploy::{
 };
 use maelstrom_io::clock::Clock;
 use maelstrom_model::bake::BakeReport;
+use maelstrom_model::reason::Reason;
 use maelstrom_node::ClusterView;
 use maelstrom_node::status::{ComponentCounters, StatusView};
 use maelstrom_registry::rows::projects::ReleaseOwner;
@@ -119,18 +120,20 @@ fn node_view(view: &StatusView, node: NodeId, counts: NodeProgress) -> RolloutNo
         ready: counts.ready,
         coming: counts.starting,
         old: counts.old,
-        problem: counts.problem,
+        problem: counts.problem.as_ref().map(Reason::with_output),
     }
 }
 
 fn problem(revision: &Revision, nodes: &[RolloutNode]) -> Option<String> {
     let now = nodes.iter().find_map(|node| node.problem.clone());
     let before = match &revision.why {
-        ChangeReason::Rollback { problem, .. } => Some(problem),
+        ChangeReason::Rollback {
+            problem, output, ..
+        } => Some(output.after(problem)),
         ChangeReason::Put | ChangeReason::Undo { .. } => None,
     };
     let failed = revision.outcome.as_ref().and_then(Outcome::problem);
-    failed.or(before).cloned().or(now)
+    failed.map(|it| it.with_output()).or(before).or(now)
 }
 
 fn message(

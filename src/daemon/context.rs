@@ -9,7 +9,6 @@ pub(crate) mod takeovers;
 
 use std::sync::Arc;
 
-use maelstrom_activation::without_output;
 use maelstrom_base::id::NodeName;
 use maelstrom_catalog::Catalog;
 use maelstrom_catalog::writer::RegistryWriter;
@@ -79,10 +78,10 @@ impl Context {
         let log = &self.event_log;
         let subject = entry.subject;
         let (kind, name) = subject.parts();
-        tracing::info!(kind, name, event = %entry.what, "{}", without_output(&entry.text));
+        tracing::info!(kind, name, event = %entry.what, "{}", entry.text);
 
         let component = entry.component.as_ref();
-        log.note(entry.what, subject.clone(), component, &entry.text);
+        log.note(entry.what, subject.clone(), component, entry.text);
 
         let Some((name, before)) = component.zip(entry.before) else {
             return;

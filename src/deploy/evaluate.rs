@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use maelstrom_model::Component;
 use maelstrom_model::bake::BakeReport;
+use maelstrom_model::reason::Reason;
 use maelstrom_model::units::format_duration;
 
 use crate::release::MIN_READY_TIME;
@@ -42,7 +43,7 @@ pub struct StartupObservation {
     /// Whether an instance has failed a health check in a way that waiting longer cannot fix.
     pub is_unhealthy: bool,
     /// Error of the last failed start.
-    pub problem: Option<String>,
+    pub problem: Option<Reason>,
     /// The fingerprints of the instances currently serving.
     pub serving: BTreeSet<String>,
 }
@@ -75,11 +76,9 @@ pub fn decide(
     let is_baking = is_in_progress && all.get(number)?.is_pending() && component.has_bake_time();
 
     let verdict = evaluate_revision(all, number, observed, rollout.deadline, may_roll_back);
-    let (mut problem, back_to, outcome): (_, _, fn(String) -> Outcome) = match verdict {
+    let (mut problem, back_to, outcome): (_, _, fn(Reason) -> Outcome) = match verdict {
         StartupVerdict::Settled => return None,
-        StartupVerdict::Failed { problem, back_to } => {
-            (problem, back_to, |problem| Outcome::Failed { problem })
-        }
+        StartupVerdict::Failed { problem, back_to } => (problem, back_to, Outcome::failed),
         _ if is_baking && let Some(problem) = bake_problem(bake?, observed, rollout.deadline) => {
             let good = all.good_before(number, &observed.serving);
             let back_to = if may_roll_back {
@@ -87,7 +86,9 @@ pub fn decide(
             } else {
                 None
             };
-            (problem, back_to, |problem| Outcome::Errors { problem })
+            (problem.into(), back_to, |it| Outcome::Errors {
+                problem: it.text,
+            })
         }
         StartupVerdict::Pending => return None,
         StartupVerdict::Healthy => {
@@ -106,7 +107,7 @@ pub fn decide(
         None => all.iter().count() == 1 && !observed.serving.is_empty(),
     };
     if is_setting {
-        problem.push_str(SETTINGS_ADVICE);
+        problem.text.push_str(SETTINGS_ADVICE);
     }
 
     Some(RolloutDecision {
@@ -148,7 +149,7 @@ enum StartupVerdict {
     Pending,
     Healthy,
     Failed {
-        problem: String,
+        problem: Reason,
         /// The rollback target, if rollbacks are enabled and an earlier revision worked.
         back_to: Option<u32>,
     },
@@ -181,8 +182,12 @@ fn evaluate_revision(
         return StartupVerdict::Settled;
     }
 
-    let reason = observed.problem.clone();
-    let problem = if observed.failures >= FAILED_STARTS_MAX {
+    let (reason, output) = observed
+        .problem
+        .clone()
+        .map(|it| (it.text, it.output))
+        .unzip();
+    let text = if observed.failures >= FAILED_STARTS_MAX {
         format!(
             "{} start attempts failed: {}",
             observed.failures,
@@ -204,6 +209,7 @@ fn evaluate_revision(
     } else {
         None
     };
+    let problem = Reason::new(text, output.unwrap_or_default());
     StartupVerdict::Failed { problem, back_to }
 }
 
@@ -232,7 +238,7 @@ mod tests {
     }
 
     fn observed(tried: u64, ready: Option<u64>, failures: u32) -> StartupObservation {
-        let problem = (failures > 0).then(|| "exited with code 1".to_owned());
+        let problem = (failures > 0).then(|| "exited with code 1".into());
         let tried = Duration::from_secs(tried);
         let ready = ready.map(Duration::from_secs);
         StartupObservation {
@@ -318,7 +324,7 @@ mod tests {
             verdict(&two(), 2, &observed(1, None, 2)),
             StartupVerdict::Pending
         );
-        let problem = "3 start attempts failed: exited with code 1".to_owned();
+        let problem = "3 start attempts failed: exited with code 1".into();
         assert_eq!(
             verdict(&two(), 2, &observed(1, None, 3)),
             StartupVerdict::Failed {
@@ -326,7 +332,7 @@ mod tests {
                 back_to: Some(1)
             }
         );
-        let problem = "not ready within 1m".to_owned();
+        let problem = "not ready within 1m".into();
         assert_eq!(
             verdict(&two(), 2, &observed(60, None, 0)),
             StartupVerdict::Failed {
@@ -334,7 +340,7 @@ mod tests {
                 back_to: Some(1)
             }
         );
-        let problem = "not ready within 1m: exited with code 1".to_owned();
+        let problem = "not ready within 1m: exited with code 1".into();
         assert_eq!(
             verdict(&two(), 2, &observed(60, None, 1)),
             StartupVerdict::Failed {
@@ -388,6 +394,7 @@ mod tests {
             of: 2,
             to: 1,
             problem: "x".into(),
+            output: Default::default(),
         };
         all.push(("b", &json!({})), "a".into(), Wall(3), back, json!({}));
         assert_eq!(
@@ -440,12 +447,7 @@ mod tests {
     #[test]
     fn failure_is_reported_once_and_recovery_is_healthy() {
         let mut all = two();
-        all.mark(
-            2,
-            Outcome::Failed {
-                problem: "x".into(),
-            },
-        );
+        all.mark(2, Outcome::failed("x"));
         assert_eq!(
             verdict(&all, 2, &observed(99, None, 9)),
             StartupVerdict::Settled

@@ -19,6 +19,7 @@ use std::time::Duration;
 use maelstrom_base::id::{ComponentName, NodeId, SourceName};
 use maelstrom_base::time::Wall;
 use maelstrom_base::wire::known_entries;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 use serde::{Deserialize, Serialize};
 
 use crate::Revision;
@@ -159,14 +160,22 @@ impl Stage {
 pub struct ReleaseFailure {
     pub component: Option<ComponentName>,
     pub text: String,
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    pub output: ProgramOutput,
 }
 
 impl ReleaseFailure {
-    pub fn of(component: &ComponentName, text: &str) -> Self {
+    pub fn new(component: Option<ComponentName>, reason: impl Into<Reason>) -> Self {
+        let Reason { text, output } = reason.into();
         Self {
-            component: Some(component.clone()),
-            text: text.to_owned(),
+            component,
+            text,
+            output,
         }
+    }
+
+    pub fn of(component: &ComponentName, reason: impl Into<Reason>) -> Self {
+        Self::new(Some(component.clone()), reason)
     }
 }
 
@@ -406,10 +415,7 @@ mod tests {
 
     #[test]
     fn the_history_is_bounded_and_keeps_the_running_release() {
-        let failed = Stage::Failed(ReleaseFailure {
-            component: None,
-            text: String::new(),
-        });
+        let failed = Stage::Failed(ReleaseFailure::new(None, ""));
         let mut project = after(None, Stage::Done);
         for _ in 0..20 {
             project = after(Some(&project), failed.clone());

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use maelstrom_base::time::Wall;
 use maelstrom_base::wire::known_entries;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -33,6 +34,8 @@ pub enum ChangeReason {
         to: u32,
         /// The failure message.
         problem: String,
+        #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+        output: ProgramOutput,
     },
 }
 
@@ -41,7 +44,11 @@ pub enum ChangeReason {
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     /// The revision's instances did not become ready.
-    Failed { problem: String },
+    Failed {
+        problem: String,
+        #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+        output: ProgramOutput,
+    },
     /// The rollout is done: the revision has started and passed its bake time.
     Healthy,
     /// The revision returned too many errors during its bake time.
@@ -49,10 +56,19 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns the failure message, if any.
-    pub fn problem(&self) -> Option<&String> {
+    pub fn failed(reason: impl Into<Reason>) -> Self {
+        let Reason { text, output } = reason.into();
+        Self::Failed {
+            problem: text,
+            output,
+        }
+    }
+
+    /// Returns the reason for the failure, if any.
+    pub fn problem(&self) -> Option<Reason> {
         match self {
-            Self::Failed { problem } | Self::Errors { problem } => Some(problem),
+            Self::Failed { problem, output } => Some(Reason::new(problem, output.clone())),
+            Self::Errors { problem } => Some(problem.as_str().into()),
             Self::Healthy => None,
         }
     }
@@ -261,9 +277,14 @@ impl Revisions {
     /// Records the outcome of the revision about to be replaced. A rollback marks it as failed.
     /// Otherwise, if it is serving, it becomes a valid rollback target.
     pub fn conclude(&mut self, fingerprint: &str, why: &ChangeReason, serves: bool) {
-        if let ChangeReason::Rollback { of, problem, .. } = why {
-            let problem = problem.clone();
-            self.mark(*of, Outcome::Failed { problem });
+        if let ChangeReason::Rollback {
+            of,
+            problem,
+            output,
+            ..
+        } = why
+        {
+            self.mark(*of, Outcome::failed(Reason::new(problem, output.clone())));
         }
 
         let open = self
@@ -406,15 +427,7 @@ mod tests {
         let mut all = of(&["a", "b", "c", "c2"]);
         let none = BTreeSet::new();
         assert_eq!(all.good_before(4, &none), None);
-        assert!(
-            all.mark(1, Outcome::Healthy)
-                && all.mark(
-                    3,
-                    Outcome::Failed {
-                        problem: "x".into()
-                    }
-                )
-        );
+        assert!(all.mark(1, Outcome::Healthy) && all.mark(3, Outcome::failed("x")));
         assert_eq!(
             all.good_before(4, &none).map(|revision| revision.number),
             Some(1)
@@ -429,21 +442,8 @@ mod tests {
     #[test]
     fn a_definition_that_served_in_spite_of_a_failure_is_healthy_and_stays_so() {
         let mut all = of(&["a", "b"]);
-        assert!(all.mark(
-            2,
-            Outcome::Failed {
-                problem: "x".into()
-            }
-        ));
-        assert!(
-            all.mark(2, Outcome::Healthy)
-                && !all.mark(
-                    2,
-                    Outcome::Failed {
-                        problem: "y".into()
-                    }
-                )
-        );
+        assert!(all.mark(2, Outcome::failed("x")));
+        assert!(all.mark(2, Outcome::Healthy) && !all.mark(2, Outcome::failed("y")));
         assert!(all.get(2).is_some_and(Revision::is_healthy) && !all.mark(7, Outcome::Healthy));
     }
 
@@ -475,6 +475,7 @@ mod tests {
             of: 2,
             to: 1,
             problem: "it exits".into(),
+            output: Default::default(),
         };
         for (side, at) in [(&mut left, 5), (&mut right, 6)] {
             side.push(

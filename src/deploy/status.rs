@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use maelstrom_base::id::NodeId;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 use serde::{Deserialize, Serialize};
 
 use crate::revisions::{ChangeReason, Revision};
@@ -36,6 +37,7 @@ pub struct StartFailure<'a> {
     pub count: u32,
     pub phase: Phase,
     pub problem: &'a str,
+    pub output: ProgramOutput,
 }
 
 /// Rollout progress on one node.
@@ -49,7 +51,7 @@ pub struct NodeProgress {
     /// rollout.
     pub old: u32,
     /// Error of the current definition's last failed start.
-    pub problem: Option<String>,
+    pub problem: Option<Reason>,
 }
 
 /// The state of a rollout.
@@ -101,7 +103,8 @@ pub fn progress<'a>(
         .into_iter()
         .filter(|failure| failure.fingerprint == revision.fingerprint)
     {
-        let problem = format!("{} (phase {})", failure.problem, failure.phase);
+        let text = format!("{} (phase {})", failure.problem, failure.phase);
+        let problem = Reason::new(text, failure.output);
         nodes.entry(failure.node).or_default().problem = Some(problem);
     }
 
@@ -161,6 +164,7 @@ mod tests {
             count: 1,
             phase: Phase::Start,
             problem: "it exits",
+            output: ProgramOutput::default(),
         }
     }
 
@@ -221,12 +225,7 @@ mod tests {
         let old = [instance(1, "old", InstanceState::Ready)];
         check(State::Failing, put, 0, &old, &[failure("new")]);
         check(State::Rolling, put, 0, &old, &[failure("old")]);
-        let failed = &new(
-            ChangeReason::Put,
-            Some(Outcome::Failed {
-                problem: "it exits".into(),
-            }),
-        );
+        let failed = &new(ChangeReason::Put, Some(Outcome::failed("it exits")));
         check(State::Failed, failed, 0, &old, &[failure("new")]);
         check(
             State::Done,
@@ -244,6 +243,7 @@ mod tests {
                 of: 2,
                 to: 1,
                 problem: "x".into(),
+                output: Default::default(),
             },
             Some(Outcome::Healthy),
         );

@@ -7,6 +7,7 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
+use maelstrom_model::reason::Reason;
 
 use crate::evaluate::StartupObservation;
 use crate::status::{InstanceReport, StartFailure};
@@ -86,7 +87,7 @@ impl RolloutTracker {
             is_tried = true;
             observation.failures = observation.failures.saturating_add(failure.count);
             observation.is_unhealthy |= failure.phase == Phase::Health;
-            observation.problem = Some(failure.problem.to_owned());
+            observation.problem = Some(Reason::new(failure.problem, failure.output));
         }
 
         let known = self.open.remove(name);

@@ -7,6 +7,8 @@ use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, VariantArray};
 
+use crate::reason::ProgramOutput;
+
 /// A problem that only one node can detect, as reported to its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalProblem {
@@ -14,8 +16,10 @@ pub struct LocalProblem {
     /// The name of the component, event source or node.
     pub subject: String,
     pub since: Wall,
-    /// Human-readable details.
+    /// Human-readable details, which alerts send to third parties.
     pub text: String,
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    pub output: ProgramOutput,
 }
 
 /// The category of a problem.

@@ -26,6 +26,7 @@ pub mod node_option;
 pub mod node_target;
 pub mod overrides;
 mod reader;
+pub mod reason;
 pub mod role;
 pub mod schedule;
 pub mod schema;

@@ -24,6 +24,7 @@ use maelstrom_model::image::ImageRef;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_model::node_target::NodeTarget;
+use maelstrom_model::reason::ProgramOutput;
 use maelstrom_model::snapshot::SnapshotSupport;
 use maelstrom_observe::outliers::LatencyEstimate;
 use maelstrom_pki::certificates::CaId;
@@ -188,6 +189,8 @@ pub struct StartFailure {
     /// The failed phase: `pull`, `start` or `ready`.
     pub phase: Phase,
     pub problem: String,
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    pub output: ProgramOutput,
     /// Time of the failure in Unix milliseconds.
     pub at: u64,
     /// See [`Activation::has_run`].
@@ -270,7 +273,8 @@ impl LoadSample {
             version: activation.fingerprint().to_owned(),
             failures: activation.failures(),
             phase: problem.phase,
-            problem: problem.with_output(),
+            problem: problem.reason.text.clone(),
+            output: problem.last_output(),
             at: problem.at.0,
             has_run: activation.has_run(),
         });
@@ -799,6 +803,7 @@ impl StatusView {
                     count: failure.failures,
                     phase: failure.phase,
                     problem: &failure.problem,
+                    output: failure.output.clone(),
                 })
         })
     }

@@ -262,7 +262,11 @@ impl Notifier {
             return None;
         }
 
-        let entries: Vec<NotificationEntry> = entries.cloned().collect();
+        let mut entries: Vec<NotificationEntry> = entries.cloned().collect();
+        for entry in &mut entries {
+            entry.problem.drop_earlier_output();
+        }
+
         self.sending = Some(entries.clone());
         self.next_repeat = now.after(REPEAT_INTERVAL);
         let more = self

@@ -5,6 +5,7 @@
 
 use maelstrom_base::time::Wall;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 use maelstrom_model::terminal::shortened;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +16,7 @@ pub use merged::{EventRecord, Filter, MergedEventLog};
 pub(crate) use ring::ENTRIES_PER_NODE;
 pub use ring::{EventBlock, EventRing};
 
-/// Maximum text length in bytes; longer texts are truncated. Fits two wide terminal lines: a reason
-/// and an instance's last output line.
+/// Maximum text length in bytes; longer texts are truncated. Fits two wide terminal lines.
 pub const TEXT_MAX: usize = 400;
 
 /// The resource that an event is about. Prefer existing variants: older nodes drop the whole block
@@ -87,6 +87,8 @@ pub struct Entry {
     pub component: Option<String>,
     /// The reason and other details; at most [`TEXT_MAX`] bytes.
     pub text: String,
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    pub output: ProgramOutput,
     /// Deduplication key for events that several nodes observe independently.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub once: Option<String>,
@@ -104,9 +106,10 @@ impl Entry {
         what: EventKind,
         subject: Subject,
         component: Option<&str>,
-        text: &str,
+        reason: impl Into<Reason>,
     ) -> Self {
-        let text = text.strip_prefix(&format!("{what}: ")).unwrap_or(text);
+        let Reason { text, output } = reason.into();
+        let text = text.strip_prefix(&format!("{what}: ")).unwrap_or(&text);
         let text = shortened(text, TEXT_MAX);
         Self {
             at,
@@ -114,6 +117,7 @@ impl Entry {
             subject,
             component: component.map(str::to_owned),
             text,
+            output,
             once: None,
             by: None,
         }

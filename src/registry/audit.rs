@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::Reason;
 use maelstrom_observe::events::Subject;
 use serde_json::Value;
 
@@ -16,7 +17,7 @@ pub struct AuditEntry {
     pub subject: Subject,
     /// The component under which the entry appears in the event log.
     pub component: Option<ComponentName>,
-    pub text: String,
+    pub text: Reason,
     /// The component's previous fingerprint, if the change may trigger a rollout.
     pub before: Option<String>,
 }
@@ -26,7 +27,7 @@ impl AuditEntry {
         what: EventKind,
         subject: Subject,
         component: Option<&ComponentName>,
-        text: impl Into<String>,
+        text: impl Into<Reason>,
     ) -> Self {
         Self {
             what,
@@ -41,13 +42,13 @@ impl AuditEntry {
     pub(crate) fn component(
         what: EventKind,
         name: &ComponentName,
-        text: impl Into<String>,
+        text: impl Into<Reason>,
     ) -> Self {
         Self::new(what, Subject::Component(name.to_string()), Some(name), text)
     }
 
     /// Creates an entry for a definition change. A second entry is logged if it triggers a rollout.
-    pub(crate) fn put(before: &Definitions, name: &ComponentName, text: impl Into<String>) -> Self {
+    pub(crate) fn put(before: &Definitions, name: &ComponentName, text: impl Into<Reason>) -> Self {
         Self {
             before: fingerprint(before, name),
             ..Self::component(EventKind::Put, name, text)

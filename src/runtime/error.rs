@@ -6,7 +6,13 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use maelstrom_model::reason::ProgramOutput;
+use maelstrom_model::terminal::shortened;
+
 use super::RuntimeError;
+
+/// Maximum length of a health check's command in a report, in bytes.
+const COMMAND_MAX: usize = 120;
 
 /// The reason that an instance failed a readiness or health check.
 #[derive(Debug, thiserror::Error)]
@@ -23,13 +29,13 @@ pub enum CheckError {
     PostgresStarting,
     #[error("cannot run the health check: {0}")]
     Exec(RuntimeError),
-    #[error("the health check exited with code {code}: {command}; output: {output:?}")]
+    #[error("the health check exited with code {code}")]
     ExecFailed {
         command: String,
         code: i64,
         output: String,
     },
-    #[error("the health check timed out after {limit:?}: {command}")]
+    #[error("the health check timed out after {limit:?}")]
     ExecTimedOut { command: String, limit: Duration },
     #[error("cannot run {0}: {1}")]
     Spawn(PathBuf, io::Error),
@@ -46,6 +52,21 @@ pub enum CheckError {
 }
 
 impl CheckError {
+    /// What the check has printed, after its command, which may have a password too.
+    pub fn output(&self) -> ProgramOutput {
+        let prompt = |command: &str| shortened(&format!("$ {command}"), COMMAND_MAX);
+        if let Self::ExecFailed {
+            command, output, ..
+        } = self
+        {
+            ProgramOutput::new([prompt(command).as_str(), output.as_str()])
+        } else if let Self::ExecTimedOut { command, .. } = self {
+            ProgramOutput::new([prompt(command).as_str()])
+        } else {
+            ProgramOutput::default()
+        }
+    }
+
     /// Whether the check's program is missing or not executable. Docker and shells report that with
     /// the exit codes 127 and 126.
     pub fn cannot_run(&self) -> bool {

@@ -110,9 +110,10 @@ pub(crate) fn subject(event: &EventView) -> String {
 }
 
 fn describe_event(event: &EventView) -> String {
+    let text = event.output.after(&event.text);
     match &event.by {
-        Some(by) => format!("{} (by {by})", event.text),
-        None => event.text.clone(),
+        Some(by) => format!("{text} (by {by})"),
+        None => text,
     }
 }
 
@@ -128,6 +129,8 @@ fn line(event: &EventView) -> String {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_model::reason::ProgramOutput;
+
     use super::*;
 
     #[test]
@@ -139,7 +142,8 @@ mod tests {
             what: "instance".into(),
             subject: "api-1".into(),
             component: Some("api".into()),
-            text: "last output: \u{1b}[2J\nx".into(),
+            text: "exited".into(),
+            output: ProgramOutput::new(["\u{1b}[2J\nx"]),
             by: None,
         };
         let text = line(&event);

@@ -54,7 +54,7 @@ impl Simulation {
         let input = ActivationInput::StartFailed {
             id,
             phase: Phase::Ready,
-            reason: "it does not listen".to_owned(),
+            reason: "it does not listen".into(),
             log: Vec::new(),
         };
         self.later(host, at, SimTask::Runtime(name, input));
@@ -88,8 +88,10 @@ impl Simulation {
         let coverage_point = match (decision.outcome.problem(), decision.back_to) {
             (None, _) => "revision found healthy",
             (Some(_), None) => "no revision to go back to",
-            (Some(problem), _) if problem.starts_with("not ready") => "rolled back at the deadline",
-            (Some(problem), _) if problem.contains("5xx") => "rolled back for its answers",
+            (Some(problem), _) if problem.text.starts_with("not ready") => {
+                "rolled back at the deadline"
+            }
+            (Some(problem), _) if problem.text.contains("5xx") => "rolled back for its answers",
             (Some(_), _) => "rolled back",
         };
 
@@ -183,7 +185,7 @@ impl Simulation {
             (Outcome::Failed { .. }, Some(back)) if !works(back) => {
                 "a rollback goes to a revision that worked"
             }
-            (Outcome::Failed { problem }, _) if works(current) => {
+            (Outcome::Failed { problem, .. }, _) if works(current) => {
                 // A working revision may legitimately miss the deadline if the owner missed its
                 // readiness report or its only instance crashed.
                 let may_be_late = now.since(self.put_at[version]) >= DEADLINE

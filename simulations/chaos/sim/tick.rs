@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use maelstrom_activation::{ActivationInput, Effect, EffectError};
+use maelstrom_activation::{ActivationInput, Effect};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_cron::worker;
@@ -299,7 +299,7 @@ impl Simulation {
                 let response = if is_present {
                     Ok(())
                 } else {
-                    Err(EffectError("connection refused".to_owned()))
+                    Err("connection refused".into())
                 };
                 self.later(
                     host,
@@ -310,7 +310,7 @@ impl Simulation {
             Effect::Grant(ticket, slots) => self.grant(host, ticket, slots),
             Effect::Reject(ticket, failure) => self.reject(host, ticket, failure),
             Effect::Forward(ticket) => self.redirect(host, ticket),
-            Effect::Log(id, _, text) => self.handle_log(host, name, id, &text),
+            Effect::Log(id, _, reason) => self.handle_log(host, name, id, &reason.text),
             Effect::RequestLease(_) | Effect::Abandon(_) | Effect::Forget(_) => {}
         }
     }
@@ -374,7 +374,7 @@ impl Simulation {
                     ActivationInput::StartFailed {
                         id,
                         phase,
-                        reason,
+                        reason: reason.into(),
                         log: Vec::new(),
                     },
                 ),

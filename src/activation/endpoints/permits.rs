@@ -10,6 +10,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::Mono;
+use maelstrom_model::reason::Reason;
 use maelstrom_observe::metrics::paths::PathMeter;
 use maelstrom_observe::metrics::{Meter, MetricCounters};
 use maelstrom_observe::outcomes::OutcomeTracker;
@@ -418,7 +419,7 @@ pub struct EndpointSet {
     /// Per-path metrics of the requests that entered the cluster at this node.
     pub paths: PathMeter,
     /// Why an instance fails its health checks, if that does not get it replaced.
-    pub failed_check: Mutex<Option<String>>,
+    pub failed_check: Mutex<Option<Reason>>,
     /// The instances that take TCP connections although they are not ready. Empty while any node has
     /// a ready one.
     pub starting: Mutex<Vec<(InstanceId, SocketAddr)>>,

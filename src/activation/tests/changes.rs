@@ -68,7 +68,7 @@ fn a_changed_definition_that_does_not_start_leaves_the_old_instance_serving() {
             harness.handle_input(ActivationInput::StartFailed {
                 id,
                 phase: Phase::Pull,
-                reason,
+                reason: reason.into(),
                 log: Vec::new(),
             });
         }
@@ -224,7 +224,7 @@ fn exclusive_instance_never_starts_while_another_is_stopping() {
     for _ in 0..3 {
         harness.handle_input(ActivationInput::Checked(
             old.clone(),
-            Err(EffectError("no answer".into())),
+            Err("no answer".into()),
         ));
     }
     assert_eq!(

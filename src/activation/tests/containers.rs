@@ -69,7 +69,7 @@ fn a_failed_volume_check_is_not_the_fault_of_the_container() {
         harness.handle_input(ActivationInput::StartFailed {
             id: id.clone(),
             phase: Phase::Start,
-            reason: "the volume is in use".to_owned(),
+            reason: "the volume is in use".into(),
             log: Vec::new(),
         });
         harness.pass(Duration::from_secs(60));
@@ -86,7 +86,7 @@ fn a_container_stays_if_a_new_one_cannot_be_started_either() {
         harness.handle_input(ActivationInput::StartFailed {
             id,
             phase: Phase::Start,
-            reason: "port is already allocated".to_owned(),
+            reason: "port is already allocated".into(),
             log: Vec::new(),
         });
         harness.pass(Duration::from_secs(60));

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_model::reason::{ProgramOutput, Reason};
+
 use super::*;
 
 #[test]
@@ -51,7 +53,7 @@ fn never_ready_instance_is_stopped_and_its_exit_keeps_the_error() {
     harness.handle_input(ActivationInput::StartFailed {
         id: id.clone(),
         phase: Phase::Ready,
-        reason,
+        reason: reason.into(),
         log: Vec::new(),
     });
     assert!(
@@ -68,7 +70,7 @@ fn never_ready_instance_is_stopped_and_its_exit_keeps_the_error() {
         harness
             .activation
             .problem()
-            .is_some_and(|problem| problem.reason.contains("accepts"))
+            .is_some_and(|problem| problem.reason.text.contains("accepts"))
     );
     assert!(harness.states().is_empty());
 }
@@ -85,7 +87,7 @@ fn repeated_start_failures_back_off_and_fail_fast() {
             harness.handle_input(ActivationInput::StartFailed {
                 id,
                 phase: Phase::Pull,
-                reason,
+                reason: reason.into(),
                 log: Vec::new(),
             });
         }
@@ -120,7 +122,7 @@ fn runtime_outage_backs_off_without_counting_against_definition() {
         harness
             .activation
             .problem()
-            .is_some_and(|problem| problem.reason.contains("Docker"))
+            .is_some_and(|problem| problem.reason.text.contains("Docker"))
     );
 }
 
@@ -130,7 +132,7 @@ fn fail_next_start(harness: &mut Harness) {
     harness.handle_input(ActivationInput::StartFailed {
         id,
         phase: Phase::Pull,
-        reason: "not found".to_owned(),
+        reason: "not found".into(),
         log: Vec::new(),
     });
 }
@@ -214,11 +216,14 @@ fn blocked_start_is_reported_but_not_counted_as_failure() {
     let address = ([127, 0, 0, 1], 1).into();
     harness.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
     let reason = "the program listens on port 8000".to_owned();
-    harness.handle_input(ActivationInput::NotReady(id.clone(), reason.clone()));
+    harness.handle_input(ActivationInput::NotReady(
+        id.clone(),
+        reason.as_str().into(),
+    ));
     let problem = harness
         .activation
         .problem()
-        .map(|problem| problem.reason.clone());
+        .map(|problem| problem.reason.to_string());
     assert_eq!((problem, harness.activation.failures()), (Some(reason), 0));
     harness.handle_input(ActivationInput::Ready(id));
     assert_eq!(harness.activation.problem(), None);
@@ -266,7 +271,7 @@ fn healthy_instance_resets_failure_count() {
     harness.handle_input(ActivationInput::StartFailed {
         id,
         phase: Phase::Pull,
-        reason,
+        reason: reason.into(),
         log: Vec::new(),
     });
     assert_eq!(harness.activation.failures(), 1);
@@ -293,7 +298,7 @@ fn healthy_instance_resets_failure_count() {
 fn an_early_crash_counts_once_whether_its_checks_or_its_exit_are_seen_first() {
     let (mut harness, id) = Harness::warm(|_| {});
     for _ in 0..3 {
-        let refused = EffectError("connection refused".into());
+        let refused = "connection refused".into();
         harness.handle_input(ActivationInput::Checked(id.clone(), Err(refused)));
     }
     assert_eq!(harness.activation.failures(), 1);
@@ -308,13 +313,27 @@ fn an_early_crash_counts_once_whether_its_checks_or_its_exit_are_seen_first() {
 }
 
 #[test]
+fn the_output_of_a_check_is_kept_beside_every_text() {
+    let (mut harness, id) = Harness::warm(|_| {});
+    let output = ProgramOutput::new(["hunter2"]);
+    for _ in 0..3 {
+        let reason = Reason::new("exited with code 1", output.clone());
+        harness.handle_input(ActivationInput::Checked(id.clone(), Err(reason)));
+    }
+
+    let problem = harness.activation.problem().expect("a failed start");
+    assert_eq!(problem.last_output(), output);
+    assert!(!problem.reason.text.contains("hunter2"));
+}
+
+#[test]
 fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
     let (mut harness, unhealthy) = Harness::warm(|c| c.max_instances = std::num::NonZeroU32::MIN);
     harness.pass(Duration::from_secs(11));
     for _ in 0..3 {
         harness.handle_input(ActivationInput::Checked(
             unhealthy.clone(),
-            Err(EffectError("GET / answered 500".into())),
+            Err("GET / answered 500".into()),
         ));
     }
     let new = harness.starts().pop().expect("a replacement");
@@ -365,7 +384,7 @@ fn stuck_instance_does_not_block_its_replacement() {
         for _ in 0..3 {
             harness.handle_input(ActivationInput::Checked(
                 stuck.clone(),
-                Err(EffectError("no answer".into())),
+                Err("no answer".into()),
             ));
         }
         assert!(endpoint.is_given_up() && endpoint.is_closed());
@@ -387,7 +406,7 @@ fn an_unhealthy_instance_gets_new_events_only_if_there_is_no_other() {
         for _ in 0..3 {
             harness.handle_input(ActivationInput::Checked(
                 id.clone(),
-                Err(EffectError("no answer".into())),
+                Err("no answer".into()),
             ));
         }
     };

@@ -10,6 +10,7 @@ use maelstrom_model::alert::ProblemKind;
 use maelstrom_model::component::Kind;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::reason::ProgramOutput;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -359,8 +360,12 @@ pub struct ProblemView {
     pub component: Option<String>,
     /// One short sentence without a full stop, such as `shop is failing`.
     pub title: String,
-    /// A detailed description.
+    /// A detailed description, without the output of a program.
     pub text: String,
+    /// The last lines that the program or its health check has printed. They may contain passwords.
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub output: ProgramOutput,
     pub since: u64,
     /// Time of resolution; absent while the problem is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::reason::ProgramOutput;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -517,6 +518,10 @@ pub struct EventView {
     pub component: Option<String>,
     /// Details and cause of the event.
     pub text: String,
+    /// The last lines that the program or its health check has printed. They may contain passwords.
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub output: ProgramOutput,
     /// The initiator: `user ann` on the reporting node, or `token ci from 203.0.113.7`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,

@@ -80,6 +80,7 @@ export function problemCard(problem, heading) {
       'div',
       h(heading, icon('bad', 'Problem:'), h('a', { href: link(view) }, problem.title)),
       h('p', 'Since ', h('b', when(problem.since)), ` (${ago(problem.since)}). ${problem.text}`),
+      problem.output && h('p', lastOutput(problem.output)),
       release && h('p', 'Last deployed: ', h('b', release.name), `, ${when(release.at)}.`),
       project &&
         location.hash !== link(['p', project]) &&
@@ -87,6 +88,10 @@ export function problemCard(problem, heading) {
     ),
     commands.length > 0 && advice(commands),
   );
+}
+
+function lastOutput(lines) {
+  return `Last output: ${withoutColours(lines.join(' | '))}`;
 }
 
 export function advice(commands) {
@@ -111,6 +116,7 @@ export function pastProblem(problem) {
       'div',
       h('a.name', { href: problemLink(problem) }, problem.title),
       h('span.soft', problem.text && `. ${problem.text}`),
+      problem.output && h('p.soft', lastOutput(problem.output)),
       // A failed release is over at once, but still has to be fixed.
       problem.kind === 'rollback' && h('p.step', nextStep(problem.commands[0])),
     ),

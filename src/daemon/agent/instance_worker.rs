@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use maelstrom_activation::without_output;
 use maelstrom_activation::{ActivationInput, EffectError};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::Backoff;
@@ -25,6 +24,7 @@ use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::failure::Phase;
+use maelstrom_model::reason::Reason;
 use maelstrom_model::volume_move::{VolumeAccess, VolumeMove};
 use maelstrom_registry::rows::{image_volumes, observations};
 use maelstrom_runtime::{
@@ -119,14 +119,16 @@ impl Agent {
         &self,
         component: &ComponentName,
         instance: Option<&InstanceId>,
-        text: &str,
+        reason: impl Into<Reason>,
     ) {
+        let reason: Reason = reason.into();
         match instance {
             Some(instance) => {
-                tracing::info!(%instance, "{}", without_output(text));
-                self.logs.system(Clock::wall(), instance, text);
+                tracing::info!(%instance, "{reason}");
+                self.logs
+                    .system(Clock::wall(), instance, &reason.with_output());
             }
-            None => tracing::info!(%component, "{}", without_output(text)),
+            None => tracing::info!(%component, "{reason}"),
         }
     }
 
@@ -386,7 +388,7 @@ impl InstanceTask {
             Ok(Err(error)) => self.handle_start_error(error).await,
             Err(_) => {
                 let reason = "internal runtime error; see the maelstromd log";
-                self.start_failed(Phase::Start, reason.into()).await;
+                self.start_failed(Phase::Start, reason).await;
             }
         }
         None
@@ -491,7 +493,8 @@ impl InstanceTask {
         true
     }
 
-    async fn start_failed(&self, phase: Phase, reason: String) {
+    async fn start_failed(&self, phase: Phase, reason: impl Into<Reason>) {
+        let reason = reason.into();
         let log = self.agent.last_lines(&self.id).await;
         self.report(ActivationInput::StartFailed {
             id: self.id.clone(),

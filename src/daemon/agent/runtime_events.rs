@@ -297,7 +297,7 @@ async fn report_final_failure(context: &Context, id: &InstanceId, exit: &Instanc
     if let Some(revision) = revision {
         let problem = format!("the instance {text}");
         let edit =
-            components::record_outcome(name, revision.number, Outcome::Failed { problem }, None);
+            components::record_outcome(name, revision.number, Outcome::failed(problem), None);
         if let Err(error) = context.audited_edit(edit).await {
             tracing::warn!(instance = %id, %error, "cannot record that a revision failed");
         }

@@ -83,10 +83,7 @@ impl ApiContext {
             && found.0.is_none()
             && observed.project.release.ran.is_empty()
         {
-            let problem = ReleaseFailure {
-                component: job,
-                text: "canceled by the client".to_owned(),
-            };
+            let problem = ReleaseFailure::new(job, "canceled by the client");
             self.edit(observed.enter(Stage::GoingBack(problem))).await?;
         }
 

@@ -481,7 +481,9 @@ impl ApiContext {
         };
         let mut error = ApiError::new(
             ErrorCode::Upstream,
-            format!("component {name} {outcome}: {failure}"),
+            failure
+                .output
+                .after(&format!("component {name} {outcome}: {failure}")),
         );
         error.hint = Some(hints.join("; ")).filter(|hint| !hint.is_empty());
         Err(error)
@@ -502,10 +504,10 @@ impl ApiContext {
         let mut problem = status
             .and_then(|status| status.problem.as_ref())
             .map(|problem| StartFailureView {
-                message: problem.reason.clone(),
+                message: problem.reason.text.clone(),
                 phase: problem.phase.into(),
                 at: rfc3339(problem.at),
-                log: problem.log.clone(),
+                log: problem.all_output(),
             });
 
         let cluster = self.view.status();
@@ -523,7 +525,7 @@ impl ApiContext {
                     message: format!("on node {node}: {}", failure.problem),
                     phase: failure.phase.into(),
                     at: rfc3339(Wall(failure.at)),
-                    log: Vec::new(),
+                    log: failure.output.lines().map(str::to_owned).collect(),
                 });
             }
         }

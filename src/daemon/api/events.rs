@@ -11,6 +11,7 @@ use maelstrom_admin::server::{Query, StreamPermit};
 use maelstrom_base::id::{ComponentName, NodeId, NodeName};
 use maelstrom_base::time::Wall;
 use maelstrom_io::clock::Clock;
+use maelstrom_model::reason::ProgramOutput;
 use maelstrom_observe::events::{EventRecord, Filter};
 use maelstrom_runtime::logs::LogFilter;
 use tokio::sync::broadcast::error::RecvError;
@@ -226,6 +227,7 @@ fn view(record: &Arc<EventRecord>, shared: &BTreeSet<String>) -> EventView {
         subject: subject.to_owned(),
         component: record.entry.component.clone(),
         text: record.entry.text.clone(),
+        output: record.entry.output.clone(),
         by: record.entry.by.clone(),
     }
 }
@@ -240,6 +242,7 @@ fn gap(at: String, node: String, text: String) -> EventView {
         subject: String::new(),
         component: None,
         text,
+        output: ProgramOutput::default(),
         by: None,
     }
 }

@@ -16,6 +16,7 @@ use maelstrom_deploy::plan::Plan;
 use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, RestartPolicy};
+use maelstrom_model::reason::Reason;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{ReleaseSide, set_field};
@@ -98,7 +99,10 @@ pub(super) async fn list_releases(
         author: release.author.clone(),
         commit: release.commit.clone(),
         undo_to: release.undo_to,
-        problem: release.stage.failure().map(ToString::to_string),
+        problem: release
+            .stage
+            .failure()
+            .map(|it| it.output.after(&it.to_string())),
         changes: past_changes(&context.catalog.read(), &owner, release),
     });
     Ok(context.list(views.collect()))
@@ -247,10 +251,8 @@ pub(super) async fn roll_back_project(
                 name: owner,
                 project,
             };
-            let failure = ReleaseFailure {
-                component: None,
-                text: "aborted by a manual rollback or a newer deploy".to_owned(),
-            };
+            let failure =
+                ReleaseFailure::new(None, "aborted by a manual rollback or a newer deploy");
             context.edit(observed.abort(failure)).await?;
         }
         return Ok(Json(plan));
@@ -434,7 +436,7 @@ impl ApiContext {
                 Some(RolloutState::Rolling | RolloutState::Failing) | None => Stage::Rolling,
                 Some(RolloutState::Failed) => Stage::Halted(ReleaseFailure::of(
                     name,
-                    &rollout.problem.unwrap_or_default(),
+                    rollout.problem.unwrap_or_default(),
                 )),
                 Some(RolloutState::Done | RolloutState::RolledBack | RolloutState::Stopped) => {
                     Stage::Done
@@ -492,7 +494,7 @@ impl ApiContext {
             release: format!("{:016x}", release.id),
             undo: release.undo_to.is_some(),
             began_at: rfc3339(release.began),
-            problem: problem.map(|problem| problem.text.clone()),
+            problem: problem.map(|problem| problem.output.after(&problem.text)),
             failed: problem.and_then(|problem| Some(problem.component.as_ref()?.to_string())),
             halted: matches!(release.stage, Stage::Halted(_)),
             host: flags.and_then(|content| content.host.clone()),
@@ -511,7 +513,7 @@ impl ApiContext {
                 .iter()
                 .map(|(name, status)| (name.to_string(), *status))
                 .collect(),
-            waiting,
+            waiting: waiting.iter().map(Reason::with_output).collect(),
             snapshots: snapshot_outcomes(release),
             operation: None,
             expires_at: preview.map(|preview| rfc3339(preview.expires)),

@@ -16,6 +16,7 @@ use maelstrom_gossip::Peer;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::Reason;
 use maelstrom_node::status::FORMAT;
 use maelstrom_observe::events::{
     Entry, EventBlock, EventRecord, EventRing, Filter, MergedEventLog, Subject,
@@ -255,15 +256,20 @@ impl EventLog {
         what: EventKind,
         subject: Subject,
         component: Option<&ComponentName>,
-        text: &str,
+        reason: impl Into<Reason>,
     ) {
         let component = component.map(ComponentName::as_str);
-        let entry = Entry::new(Clock::wall(), what, subject, component, text);
+        let entry = Entry::new(Clock::wall(), what, subject, component, reason);
         self.record(entry, PublishMode::Now);
     }
 
     /// Records an event of an instance on this node.
-    pub(crate) fn record_instance_event(&self, what: EventKind, instance: &InstanceId, text: &str) {
+    pub(crate) fn record_instance_event(
+        &self,
+        what: EventKind,
+        instance: &InstanceId,
+        reason: impl Into<Reason>,
+    ) {
         let component = instance.component();
         let subject = Subject::Instance(instance.to_string());
         if what == EventKind::Starting
@@ -272,7 +278,7 @@ impl EventLog {
             let text = format!("rescheduled from unavailable node {node}");
             self.note(EventKind::Moved, subject, Some(&component), &text);
         } else {
-            self.note(what, subject, Some(&component), text);
+            self.note(what, subject, Some(&component), reason);
         }
     }
 

@@ -232,6 +232,7 @@ impl Controller for AlertController {
     }
 }
 
+/// What a receiver learns about a problem. It is a third party, so `view.output` is not for it.
 fn problem(view: &ProblemView) -> Option<Problem> {
     let release = view.release.iter().map(|release| {
         let name = &release.name;

@@ -11,6 +11,7 @@ use maelstrom_base::time::{Mono, Now};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::{ProgramOutput, Reason};
 use maelstrom_model::terminal::shortened;
 use maelstrom_model::volume_restore::{BootFence, is_majority};
 use maelstrom_node::status::NodeInfo;
@@ -74,7 +75,7 @@ impl QueueHealthTracker {
         name: &str,
         queue: &QueueSummary,
         now: Mono,
-    ) -> Vec<(ProblemKind, String)> {
+    ) -> Vec<(ProblemKind, Reason)> {
         let waiting = queue.waiting;
         let (since, before) = *self.backlog.get_or_insert((now, waiting));
         if waiting < BACKLOG_THRESHOLD || waiting < before {
@@ -89,10 +90,13 @@ impl QueueHealthTracker {
 
         let fills =
             || format!("Queue {name} has a backlog of {waiting} messages that is not shrinking.");
-        let unreadable = queue
-            .problem
-            .as_ref()
-            .map(|problem| format!("Cannot poll queue {name}: {problem}."));
+        // The error quotes the server's response, which may repeat a credential.
+        let unreadable = queue.problem.as_deref().map(|error| {
+            Reason::new(
+                format!("Cannot poll queue {name}."),
+                ProgramOutput::new([error]),
+            )
+        });
         let orphans = (queue.orphans > 0).then(|| {
             let count = queue.orphans;
             let component = &queue.component;
@@ -102,9 +106,8 @@ impl QueueHealthTracker {
                  with `maelctl stop INSTANCE`."
             )
         });
-        let stuck = unreadable
-            .or(orphans)
-            .or_else(|| self.is_filling.then(fills));
+        let waits = orphans.or_else(|| self.is_filling.then(fills));
+        let stuck = unreadable.or(waits.map(Reason::from));
 
         let dead = self
             .last_dead
@@ -112,7 +115,7 @@ impl QueueHealthTracker {
             .map(|_| {
                 (
                     ProblemKind::DeadLetter,
-                    format!("One or more messages from queue {name} failed permanently."),
+                    format!("One or more messages from queue {name} failed permanently.").into(),
                 )
             });
 
@@ -217,7 +220,12 @@ impl Monitor {
             if let Some(reason) = set.failed_check.lock().as_ref() {
                 let text = format!("An instance on node {node} keeps running: {reason}.");
                 let name = set.component.as_str();
-                found.push(problem(ProblemKind::Unhealthy, name, now.wall, text));
+                found.push(problem(
+                    ProblemKind::Unhealthy,
+                    name,
+                    now.wall,
+                    reason.reworded(text),
+                ));
             }
         });
 
@@ -513,7 +521,7 @@ mod tests {
             QueueHealthTracker::default().observe("jobs", &queue, Mono(0))
         };
         assert_eq!(problems(0), []);
-        assert!(problems(1)[0].1.contains("maelctl stop"));
+        assert!(problems(1)[0].1.text.contains("maelctl stop"));
     }
 
     #[test]

@@ -63,7 +63,7 @@ fn project_release(release: &Release) -> ProjectRelease {
         began: release.began.0,
         in_progress: release.is_open(),
         halted: matches!(release.stage, Stage::Halted(_)),
-        problem: failure.map(|failure| failure.text.clone()),
+        problem: failure.map(|failure| failure.output.after(&failure.text)),
         failed: failed.map(ToString::to_string),
     }
 }

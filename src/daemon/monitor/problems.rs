@@ -17,6 +17,7 @@ use maelstrom_deploy::release::Stage;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::Reason;
 use maelstrom_node::status::StartFailure;
 use maelstrom_observe::events::{EventRecord, Filter, Subject};
 use maelstrom_observe::health::Fault;
@@ -93,13 +94,20 @@ struct Facts {
 /// An open problem, with the component whose fault causes it: the affected one or a dependency.
 type Diagnosis = (ProblemView, Option<(ComponentName, Fault)>);
 
-pub(super) fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
+pub(super) fn problem(
+    kind: ProblemKind,
+    subject: &str,
+    since: Wall,
+    reason: impl Into<Reason>,
+) -> LocalProblem {
     let subject = subject.to_owned();
+    let Reason { text, output } = reason.into();
     LocalProblem {
         kind,
         subject,
         since,
         text,
+        output,
     }
 }
 
@@ -331,7 +339,8 @@ impl Monitor {
                 "An instance failed to start on node {node}: {}.",
                 failure.problem
             );
-            problem(ProblemKind::Crash, name.as_str(), Wall(failure.at), text)
+            let reason = Reason::new(text, failure.output);
+            problem(ProblemKind::Crash, name.as_str(), Wall(failure.at), reason)
         });
         problems.collect()
     }
@@ -365,7 +374,7 @@ impl Monitor {
         let kind = ProblemKind::LostUpload;
         let problems = lost
             .iter()
-            .map(|(name, since)| problem(kind, name.as_str(), *since, text.into()));
+            .map(|(name, since)| problem(kind, name.as_str(), *since, text));
         problems.collect()
     }
 
@@ -588,7 +597,8 @@ fn recent_failures(facts: &Facts) -> Vec<LocalProblem> {
         };
 
         if facts.now.since(entry.at) < CRASH_DURATION {
-            found.push(problem(kind, component, since, text));
+            let reason = Reason::new(text, entry.output.clone());
+            found.push(problem(kind, component, since, reason));
         }
     }
     found
@@ -740,10 +750,12 @@ fn add_events(facts: &Facts, all: &mut Vec<ProblemView>) {
                 && view.subject == *subject
                 && view.since.abs_diff(entry.at.0) < millis(SAME_ROLLOUT)
         });
+        let output = entry.output.clone();
         match known {
-            Some(known) => known.text = text,
+            Some(known) => (known.text, known.output) = (text, output),
             None => all.push(ProblemView {
                 until: Some(entry.at.0),
+                output,
                 ..templates::view(
                     &problem(kind, subject, entry.at, text),
                     entry.component.clone(),

@@ -202,10 +202,7 @@ impl ReleaseProgress {
             if waited >= ROW_TIMEOUT {
                 let text =
                     "cannot roll back: the release's definitions are missing from the cluster state".to_owned();
-                let lost = ReleaseFailure {
-                    component: None,
-                    text,
-                };
+                let lost = ReleaseFailure::new(None, text);
                 context
                     .audited_edit(observed.enter(Stage::Failed(lost)))
                     .await?;
@@ -354,9 +351,9 @@ impl ReleaseProgress {
                 return Ok(());
             }
             ReleaseAction::Ran(name) => record(observed, |it| _ = it.ran.insert(name)),
-            ReleaseAction::Tolerate(name, reason) => {
-                record(observed, |it| _ = it.tolerated.insert(name, reason))
-            }
+            ReleaseAction::Tolerate(name, reason) => record(observed, move |it| {
+                _ = it.tolerated.insert(name, reason.with_output())
+            }),
             ReleaseAction::Probe(name) => {
                 // The unchanged services may still be starting.
                 if sleep_phase(context, observed) != Some(SleepPhase::Waking) {
@@ -402,7 +399,7 @@ impl ReleaseProgress {
         let observed = pass.observed;
         let edit = match component {
             _ if !pass.is_going_back && observed.project.release.aborted.is_none() => {
-                observed.abort(ReleaseFailure { component, text })
+                observed.abort(ReleaseFailure::new(component, text))
             }
             Some(name) => {
                 tracing::info!(component = %name, reason = text, "skipping a step that was refused");

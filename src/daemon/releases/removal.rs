@@ -41,10 +41,7 @@ pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, Api
         }
 
         // Its rollback would only start what is about to be removed.
-        let failure = ReleaseFailure {
-            component: None,
-            text: "the project was removed".to_owned(),
-        };
+        let failure = ReleaseFailure::new(None, "the project was removed");
         let observed = ObservedRelease {
             name: owner,
             project,

@@ -100,7 +100,7 @@ impl RolloutController {
         }
 
         if let Some(problem) = outcome.problem() {
-            tracing::warn!(component = %name, revision = number, back_to, problem, "a rollout failed");
+            tracing::warn!(component = %name, revision = number, back_to, %problem, "a rollout failed");
         }
         Some(components::record_outcome(
             name.clone(),

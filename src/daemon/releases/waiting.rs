@@ -7,6 +7,7 @@ use maelstrom_deploy::{Revision, progress};
 use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
 use maelstrom_model::instance::InstanceState;
+use maelstrom_model::reason::Reason;
 use maelstrom_node::ClusterView;
 use maelstrom_node::status::StatusView;
 use maelstrom_placement::scheduler::needs;
@@ -21,7 +22,7 @@ pub(crate) fn reasons(
     view: &ClusterView,
     owner: &ReleaseOwner,
     project: &Project,
-) -> Vec<String> {
+) -> Vec<Reason> {
     let release = &project.release;
     let mut stopping = Vec::new();
     if release.is_open() {
@@ -33,10 +34,13 @@ pub(crate) fn reasons(
             if let Some(home) = home
                 && !view.status().nodes.contains_key(&home.node)
             {
-                stopping.push(format!(
-                    "{name}: node {} must confirm that it has stopped, but is down",
-                    home.name
-                ));
+                stopping.push(
+                    format!(
+                        "{name}: node {} must confirm that it has stopped, but is down",
+                        home.name
+                    )
+                    .into(),
+                );
             }
         }
     }
@@ -54,22 +58,22 @@ pub(crate) fn reasons(
         if !release.put.is_empty() {
             return Vec::new();
         }
-        return vec!["the release's definitions have not replicated to this node yet".to_owned()];
+        return vec!["the release's definitions have not replicated to this node yet".into()];
     };
 
     let is_pulling =
         !target.plan.pulls.is_empty() && release.put.is_empty() && release.stopped.is_empty();
     match release.next_snapshot() {
         Some((_, SnapshotState::Pending)) | None if is_pulling && !release.is_locked => {
-            return vec!["the new images are being pulled".to_owned()];
+            return vec!["the new images are being pulled".into()];
         }
         Some((volume, _)) => {
-            return vec![format!("the snapshot of volume {volume} has not finished")];
+            return vec![format!("the snapshot of volume {volume} has not finished").into()];
         }
         None => {}
     }
     if release.needs_lock(&target.plan) {
-        return vec!["not all nodes have acknowledged the deploy lock".to_owned()];
+        return vec!["not all nodes have acknowledged the deploy lock".into()];
     }
 
     let names = target.components.keys().chain(target.external_jobs());
@@ -81,10 +85,8 @@ pub(crate) fn reasons(
                 return None;
             }
             let revision = revisions::current_revision(&catalog.read(), name)?;
-            Some(format!(
-                "{name}: {}",
-                reason(view, &entry.value, &revision)?
-            ))
+            let reason = reason(view, &entry.value, &revision)?;
+            Some(reason.reworded(format!("{name}: {reason}")))
         })
         .collect()
 }
@@ -99,7 +101,7 @@ pub(crate) fn start_problem(status: &StatusView, name: &ComponentName, problem: 
     }
 }
 
-fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Option<String> {
+fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Option<Reason> {
     let name = &component.name;
     let placement = view.placement();
     let needs = needs(component);
@@ -118,13 +120,13 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
     };
     let mut loads = status.loads.get(name).into_iter().flatten();
 
-    Some(if ready == 0 && !placement.fits_anywhere(&needs) {
+    let text = if ready == 0 && !placement.fits_anywhere(&needs) {
         format!(
             "no node can run the component: {}",
             placement.explain_no_fit(&needs)
         )
     } else if let Some(problem) = nodes.values().find_map(|node| node.problem.as_ref()) {
-        start_problem(&status, name, problem)
+        return Some(problem.reworded(start_problem(&status, name, &problem.text)));
     } else if let Some(failure) = status
         .sleep_status(component)
         .and_then(|it| it.failure.as_ref())
@@ -149,5 +151,6 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
         )
     } else {
         return None;
-    })
+    };
+    Some(text.into())
 }

@@ -9,6 +9,7 @@ use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Wall;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
+use maelstrom_model::reason::ProgramOutput;
 use maelstrom_model::snapshot::{
     Location, REPLICAS, RETIRED_RETENTION, Replica, Snapshot, SnapshotPolicy,
 };
@@ -275,6 +276,7 @@ impl VolumeStatus {
             subject: self.name.clone(),
             since: now,
             text,
+            output: ProgramOutput::default(),
         })
     }
 }

@@ -165,10 +165,7 @@ impl Scenario {
     }
 
     fn abort(&mut self) {
-        let failure = ReleaseFailure {
-            component: None,
-            text: "aborted".to_owned(),
-        };
+        let failure = ReleaseFailure::new(None, "aborted");
         if self.release.irreversible(&self.plan).next().is_none() {
             return self.enter(Stage::GoingBack(failure));
         }
@@ -250,7 +247,9 @@ impl Scenario {
                 }
             }
             ReleaseAction::Ran(name) => _ = self.release.ran.insert(name),
-            ReleaseAction::Tolerate(name, text) => _ = self.release.tolerated.insert(name, text),
+            ReleaseAction::Tolerate(name, reason) => {
+                _ = self.release.tolerated.insert(name, reason.text)
+            }
             ReleaseAction::Route => self.driver.is_routed = true,
             ReleaseAction::Enter(stage) => self.enter(stage),
         }

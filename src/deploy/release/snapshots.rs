@@ -124,10 +124,7 @@ mod tests {
     }
 
     fn failure() -> ReleaseFailure {
-        ReleaseFailure {
-            component: None,
-            text: String::new(),
-        }
+        ReleaseFailure::new(None, "")
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
+use maelstrom_model::reason::Reason;
 
 use super::{MIN_READY_TIME, Release, ReleaseFailure, Stage};
 use crate::plan::{Condition, HaltReason, Operation, Plan, Scope, Step};
@@ -54,7 +55,7 @@ pub enum Health {
     /// Instances are ready, so dependents may change, but the revision can still fail its bake.
     Baking,
     Ready,
-    Failed(String),
+    Failed(Reason),
 }
 
 /// What the driver of a release remembers. Losing it only repeats work. It starts afresh when a
@@ -90,7 +91,7 @@ pub enum ReleaseAction {
     /// Add the job to [`Release::ran`].
     Ran(ComponentName),
     /// Add the optional service to [`Release::tolerated`], with the reason why it has failed.
-    Tolerate(ComponentName, String),
+    Tolerate(ComponentName, Reason),
     /// Check that the service answers no worse than [`Release::answers`], unless that is in progress.
     Probe(ComponentName),
     /// Check that the ports to which URLs move are open, unless that is in progress.
@@ -154,8 +155,8 @@ impl Pass<'_> {
         if release.put.is_empty() {
             for name in &self.plan.pulls {
                 match &self.observations[name].pull {
-                    Health::Failed(text) => {
-                        let stage = Stage::GoingBack(ReleaseFailure::of(name, text));
+                    Health::Failed(reason) => {
+                        let stage = Stage::GoingBack(ReleaseFailure::of(name, reason.clone()));
                         self.actions = vec![ReleaseAction::Enter(stage)];
                         return false;
                     }
@@ -350,10 +351,10 @@ impl Pass<'_> {
         self.plan.forward.updates.iter().find_map(|step| {
             let name = &step.component;
             let observed = &self.observations[name];
-            if let (Some(Health::Failed(text)), _) | (_, Health::Failed(text)) =
+            if let (Some(Health::Failed(reason)), _) | (_, Health::Failed(reason)) =
                 (&observed.moved_routes, &observed.probe)
             {
-                return Some(ReleaseFailure::of(name, text));
+                return Some(ReleaseFailure::of(name, reason.clone()));
             }
 
             let health = match step.operation {
@@ -362,10 +363,10 @@ impl Pass<'_> {
                 Operation::Run => &observed.job,
                 Operation::Put | Operation::Stop | Operation::Remove => return None,
             };
-            let Health::Failed(text) = health else {
+            let Health::Failed(reason) = health else {
                 return None;
             };
-            Some(ReleaseFailure::of(name, text))
+            Some(ReleaseFailure::of(name, reason.clone()))
         })
     }
 
@@ -431,8 +432,8 @@ impl Pass<'_> {
                         Progress::Watched
                     }
                     Health::Pending => so_far,
-                    Health::Failed(text) if is_forward => {
-                        return self.fail_step(name, text, so_far);
+                    Health::Failed(reason) if is_forward => {
+                        return self.fail_step(name, reason, so_far);
                     }
                     Health::Baking | Health::Ready | Health::Failed(_) => Progress::Done,
                 }
@@ -440,7 +441,7 @@ impl Pass<'_> {
             Operation::Run if release.ran.contains(name) => Progress::Done,
             Operation::Run => match &observed.job {
                 Health::Ready => self.act(ReleaseAction::Ran(name.clone())),
-                Health::Failed(text) => return self.fail_step(name, text, Progress::Blocked),
+                Health::Failed(reason) => return self.fail_step(name, reason, Progress::Blocked),
                 Health::Pending | Health::Baking => {
                     if !release.started.contains(name) {
                         self.act(ReleaseAction::Started(name.clone()));
@@ -456,13 +457,13 @@ impl Pass<'_> {
     fn fail_step(
         &mut self,
         name: &ComponentName,
-        text: &str,
+        reason: &Reason,
         so_far: Progress,
     ) -> (Progress, bool) {
         if !self.plan.optional.contains(name) {
             return (so_far, true);
         }
-        let action = ReleaseAction::Tolerate(name.clone(), text.to_owned());
+        let action = ReleaseAction::Tolerate(name.clone(), reason.clone());
         (self.act(action), false)
     }
 

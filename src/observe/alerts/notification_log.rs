@@ -20,7 +20,10 @@ const TEXT_MAX: usize = 600;
 /// Occurrences per hour at which a problem counts as flapping.
 const FLAPPING_THRESHOLD: u32 = 3;
 
-/// A condition that needs operator attention.
+/// What earlier versions put between their own words and a program's output, which ends the line.
+const EARLIER_OUTPUT_MARKS: [&str; 2] = ["; last output: ", "; output: "];
+
+/// A condition that needs operator attention. It leaves the cluster, so it has no program's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     /// Cluster-wide deduplication key, such as `crash/shop`.
@@ -43,6 +46,17 @@ impl Problem {
     pub(super) fn bounded_text(&self) -> String {
         let lines: Vec<_> = self.text.lines().map(sanitized).collect();
         shortened(&lines.join("\n"), TEXT_MAX)
+    }
+
+    /// Converts a text of an earlier version, which has no separate field for a program's output. Such
+    /// texts come from peers during an upgrade, and from what they have stored.
+    pub(super) fn drop_earlier_output(&mut self) {
+        let lines = self.text.lines().map(|line| {
+            let marks = EARLIER_OUTPUT_MARKS.iter();
+            let end = marks.filter_map(|mark| line.find(mark)).min();
+            end.map_or_else(|| line.to_owned(), |end| format!("{}.", &line[..end]))
+        });
+        self.text = lines.collect::<Vec<_>>().join("\n");
     }
 }
 

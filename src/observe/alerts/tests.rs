@@ -10,6 +10,7 @@ use super::*;
 struct NotifierScenario {
     format: AlertFormat,
     kind: ProblemKind,
+    text: String,
     /// Each problem's subject and active time range, in seconds.
     problems: Vec<(String, Range<u64>)>,
     is_disk_full: bool,
@@ -26,6 +27,7 @@ fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> NotifierScenario
     NotifierScenario {
         format,
         kind: ProblemKind::Crash,
+        text: "It says <é>. ".repeat(100),
         problems: problems.collect(),
         is_disk_full: false,
         busy_until: 0,
@@ -57,7 +59,7 @@ impl NotifierScenario {
                     subject: name.clone(),
                     component: Some(name.clone()),
                     title: format!("{name} crashes"),
-                    text: "It says <é>. ".repeat(100),
+                    text: self.text.clone(),
                     since: Wall(open.start * 1000),
                 });
             notifier.handle_tick(open.collect(), stored.clone(), true, now);
@@ -273,4 +275,26 @@ fn conflicting_notifications_are_resent() {
     assert!(is_notified(told(None), told(None)));
     assert!(!is_notified(told(None), told(Some(Wall(2)))));
     assert!(!is_notified(told(Some(Wall(2))), told(None)));
+}
+
+#[test]
+fn output_in_the_text_of_an_earlier_version_is_in_no_firing_and_no_resolution() {
+    for said in [
+        "; last output: hunter2; earlier output: hunter2",
+        "; output: \"hunter2\"; last output: hunter2",
+    ] {
+        let scenario = NotifierScenario {
+            text: format!("It exited{said}.\nTo investigate, run `maelctl logs web`."),
+            ..rig(AlertFormat::Webhook, &[("web", 0..60)])
+        };
+        let sent = scenario.run(600);
+
+        assert_eq!(sent.len(), 2);
+        for (_, message) in sent {
+            assert_eq!(
+                message.marks[0].problem.text,
+                "It exited.\nTo investigate, run `maelctl logs web`."
+            );
+        }
+    }
 }

@@ -64,6 +64,7 @@ impl EventBlock {
 fn size(entry: &Entry) -> usize {
     // Estimate about 100 bytes for the entry's other fields.
     100 + entry.text.len()
+        + entry.output.lines().map(str::len).sum::<usize>()
         + entry.subject.parts().1.len()
         + entry.component.as_ref().map_or(0, String::len)
 }

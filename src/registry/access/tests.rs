@@ -518,7 +518,7 @@ fn automatic_rollback_does_not_restore_privileges_after_a_token_could_write() {
     let number = current(&model);
     let problem = "crashed".to_owned();
     let failed =
-        components::record_outcome(name("shop"), number, Outcome::Failed { problem }, Some(1));
+        components::record_outcome(name("shop"), number, Outcome::failed(problem), Some(1));
     model.allows("node", failed);
     assert_eq!(current(&model), number);
     model.denies("shop", undo("shop"), "a host path mount");
@@ -539,7 +539,7 @@ fn automatic_rollback_does_not_fall_back_to_a_shared_setting() {
     let failed = components::record_outcome(
         name("shop"),
         current.number,
-        Outcome::Failed { problem },
+        Outcome::failed(problem),
         Some(1),
     );
     model.allows("node", failed);

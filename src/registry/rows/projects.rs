@@ -21,6 +21,7 @@ use maelstrom_model::blob::Artifact;
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::Reason;
 use maelstrom_model::seed::DesiredSeed;
 use maelstrom_observe::events::Subject;
 
@@ -539,7 +540,7 @@ pub(super) fn failed_since(
     definitions: &Definitions,
     name: &ComponentName,
     since: Wall,
-    problem: &str,
+    problem: &Reason,
 ) -> Result<Option<Write>, EditError> {
     let owner = ReleaseOwner::Component(name.clone());
     let Some(mut row) = definitions
@@ -552,7 +553,7 @@ pub(super) fn failed_since(
 
     for release in std::iter::once(&mut row.release).chain(&mut row.history) {
         if release.stage == Stage::Done && release.began > since {
-            release.stage = Stage::Failed(ReleaseFailure::of(name, problem));
+            release.stage = Stage::Failed(ReleaseFailure::of(name, problem.clone()));
         }
     }
     ProjectRows::write(&owner, Some(json_row(&row))).map(Some)
@@ -703,7 +704,9 @@ impl ObservedRelease {
             ),
         };
 
-        let mut edit_outcome = logged(Vec::new(), what, &self.name, text);
+        let output = stage.failure().map(|failure| failure.output.clone());
+        let reason = Reason::new(text, output.unwrap_or_default());
+        let mut edit_outcome = logged(Vec::new(), what, &self.name, reason);
         // Alerts report failed rollouts by component.
         if let (Stage::Failed(problem), [entry]) = (&stage, &mut edit_outcome.audit[..]) {
             entry.component.clone_from(&problem.component);
@@ -798,7 +801,12 @@ pub(super) fn remove_rows(
 
 /// Builds the edit outcome, with an audit entry for project releases only. A single-component
 /// release is already logged as a component change.
-fn logged(writes: Vec<Write>, what: EventKind, owner: &ReleaseOwner, text: String) -> EditOutcome {
+fn logged(
+    writes: Vec<Write>,
+    what: EventKind,
+    owner: &ReleaseOwner,
+    text: impl Into<Reason>,
+) -> EditOutcome {
     let edit_outcome = EditOutcome::of(writes);
     match owner {
         ReleaseOwner::Project(name) => edit_outcome.logged(AuditEntry::new(

@@ -17,7 +17,7 @@ use crate::CheckError;
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 /// Trailing bytes of output that are reported with a failure.
-const OUTPUT_MAX: usize = 500;
+const OUTPUT_MAX: usize = 400;
 
 /// Runs the health check once, for at most `limit`. The error says how it failed.
 pub(super) async fn run(

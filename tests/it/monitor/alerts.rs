@@ -3,13 +3,13 @@
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, dir, index_of};
 use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::{code_and_text, expect};
-use crate::support::webhook::receiver;
+use crate::support::webhook::{alerts, receiver};
 
 /// Runs `maelctl alert`, expects this exit code, and returns what it has printed.
 fn alert(node: &Daemon, line: &str, code: i32) -> String {
@@ -79,6 +79,39 @@ fn sender_failure_and_recovery_are_each_notified_once() {
     cluster.until("the list shows the receiver that hangs", || {
         view(&cluster.nodes[0], "hangs")["error"] == "request timed out after 10s"
     });
+}
+
+#[test]
+fn a_programs_output_is_shown_to_operators_but_sent_to_no_receiver() {
+    let node = Daemon::start("process");
+    let (url, requests) = receiver(200);
+    alert(&node, &format!("put {url} --group-wait 1s"), 0);
+
+    // The shell joins the password, so that it is in no definition.
+    let script = "echo \"password hunter$((1 + 1))\" >&2; exit 1";
+    let crashing = json!({"command": ["/bin/sh", "-c", script], "min": 1});
+    node.put("components", "web", &crashing);
+    node.until("the crash and its rollout are notified", || {
+        let sent = alerts(&requests);
+        let has = |kind: &str| sent.iter().any(|alert| alert["labels"]["kind"] == kind);
+        has("crash") && has("rollback")
+    });
+
+    let sent = format!("{:?}", requests.lock().expect("a lock"));
+    assert!(
+        sent.contains("exited with code 1") && !sent.contains("hunter2"),
+        "{sent}"
+    );
+    for line in [
+        "status",
+        "events -o wide",
+        "comp show web",
+        "comp ls -o json",
+    ] {
+        let words: Vec<_> = line.split(' ').collect();
+        let (_, text) = code_and_text(&node, &words);
+        assert!(text.contains("hunter2"), "{line}: {text}");
+    }
 }
 
 #[test]

@@ -140,7 +140,9 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         let subject = events::subject(event);
         format!(
             "{at} ago on {}: {subject} {}: {}",
-            event.node, event.kind, event.text
+            event.node,
+            event.kind,
+            event.output.after(&event.text)
         )
     });
     details.field("events", events.collect::<Vec<_>>().join("\n"));

@@ -153,7 +153,7 @@ impl<'a> Screen<'a> {
         });
 
         let width = self.columns.min(TEXT_WIDTH).saturating_sub(2);
-        let texts = [problem.text.clone()]
+        let texts = [problem.output.after(&problem.text)]
             .into_iter()
             .chain(release)
             .flat_map(|text| wrapped(&text, width));

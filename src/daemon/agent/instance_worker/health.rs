@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use maelstrom_activation::{ActivationInput, EffectError};
+use maelstrom_activation::ActivationInput;
 use maelstrom_base::id::InstanceId;
 use maelstrom_catalog::SettingError;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
+use maelstrom_model::reason::Reason;
 use maelstrom_runtime::probe::ProbeTarget;
 use maelstrom_runtime::{CheckError, InstanceSpec, probe};
 
@@ -41,6 +42,15 @@ pub(super) enum HealthError {
     Setting(#[from] SettingError),
 }
 
+impl From<HealthError> for Reason {
+    fn from(error: HealthError) -> Self {
+        if let HealthError::Check(check) = &error {
+            return Self::new(check.to_string(), check.output());
+        }
+        error.to_string().into()
+    }
+}
+
 impl Agent {
     /// Runs one health check in its own task, so that a slow one does not delay a thaw.
     pub(crate) fn check(
@@ -59,7 +69,7 @@ impl Agent {
             let result = agent
                 .check_health(&id, &component, &target)
                 .await
-                .map_err(|error| EffectError(error.to_string()));
+                .map_err(Reason::from);
             agent
                 .report(&id, ActivationInput::Checked(id.clone(), result))
                 .await;

@@ -134,7 +134,7 @@ impl InstanceTask {
                 });
             }
             // Only report the failure; the node task then sends the command to stop the instance.
-            Some(Err(error)) => self.start_failed(Phase::Ready, error.to_string()).await,
+            Some(Err(error)) => self.start_failed(Phase::Ready, error).await,
             None => {
                 // A worker may be mid-task even before it is ready, so give it the full stop grace
                 // period.
@@ -192,7 +192,8 @@ impl InstanceTask {
                         .read()
                         .is_health_awaited(&component.name))
             {
-                let input = ActivationInput::Unhealthy(self.id.clone(), problem.to_string());
+                let input =
+                    ActivationInput::Unhealthy(self.id.clone(), HealthError::Check(problem).into());
                 self.report(input).await;
             }
             tokio::time::sleep(component.health.interval.max(PORT_POLL_INTERVAL)).await;
@@ -301,7 +302,8 @@ impl InstanceTask {
                 // Report the probe error only for HTTP health checks; `detect_listen_address` gives
                 // a better diagnosis for a closed port.
                 if component.health.path.is_some() {
-                    let input = ActivationInput::NotReady(self.id.clone(), error.to_string());
+                    let input =
+                        ActivationInput::NotReady(self.id.clone(), error.to_string().into());
                     // The report is informational, so dropping it is harmless.
                     let message = Message::Input(self.id.component(), input);
                     let _ = self.agent.messages.try_send(message);
@@ -372,7 +374,7 @@ impl InstanceTask {
                 let mut pause = PROBE_INTERVAL;
                 if left().is_zero() {
                     let problem = probe.regression(status, before);
-                    self.report(ActivationInput::Unhealthy(self.id.clone(), problem))
+                    self.report(ActivationInput::Unhealthy(self.id.clone(), problem.into()))
                         .await;
                     pause = component.health.interval;
                 }
@@ -441,11 +443,8 @@ impl InstanceTask {
 
             if elapsed >= report_after {
                 report_after = elapsed * 2;
-                self.report(ActivationInput::NotReady(
-                    self.id.clone(),
-                    problem.to_string(),
-                ))
-                .await;
+                self.report(ActivationInput::NotReady(self.id.clone(), problem.into()))
+                    .await;
             }
 
             failures += 1;
@@ -588,7 +587,7 @@ impl InstanceTask {
                     format_duration(Duration::from_secs(limit.as_secs())),
                     port_list(ports)
                 );
-                self.report(ActivationInput::NotReady(self.id.clone(), text))
+                self.report(ActivationInput::NotReady(self.id.clone(), text.into()))
                     .await;
             }
             tokio::time::sleep(WAKE_POLL_INTERVAL.max(waited / 100)).await;
@@ -721,7 +720,7 @@ impl InstanceTask {
                 }
                 PortDiagnosis::Warn(text) if waited >= WARN_AFTER && !has_warned => {
                     has_warned = true;
-                    self.report(ActivationInput::NotReady(self.id.clone(), text))
+                    self.report(ActivationInput::NotReady(self.id.clone(), text.into()))
                         .await;
                 }
                 // The detected port does not speak HTTP and may belong to a database, so warn
@@ -729,7 +728,7 @@ impl InstanceTask {
                 PortDiagnosis::Use(found) if waited >= WARN_AFTER && !has_warned => {
                     has_warned = true;
                     let text = other_port(component, found, address);
-                    self.report(ActivationInput::NotReady(self.id.clone(), text))
+                    self.report(ActivationInput::NotReady(self.id.clone(), text.into()))
                         .await;
                 }
                 PortDiagnosis::Unreachable(text)

@@ -59,16 +59,16 @@ impl NodeTask {
                         .handle_input(component, ActivationInput::ForwardEnded, now);
                 }
             }
-            Effect::Log(instance, kind, text) => {
-                agent.note(component, instance.as_ref(), &text);
+            Effect::Log(instance, kind, reason) => {
+                agent.note(component, instance.as_ref(), reason.clone());
                 let event_log = &self.context.event_log;
                 match (kind, &instance) {
                     (Some(kind), Some(instance)) => {
-                        event_log.record_instance_event(kind, instance, &text)
+                        event_log.record_instance_event(kind, instance, reason)
                     }
                     (Some(kind), None) => {
                         let subject = Subject::Component(component.to_string());
-                        event_log.note(kind, subject, Some(component), &text);
+                        event_log.note(kind, subject, Some(component), reason);
                     }
                     (None, _) => {}
                 }

@@ -98,7 +98,7 @@ pub(crate) fn add_problems(checks: &mut Vec<CheckResult>, overview: Overview) {
         .filter(|problem| problem.until.is_none())
     {
         let finding = Finding::failed(
-            format!("{}. {}", problem.title, problem.text),
+            format!("{}. {}", problem.title, problem.output.after(&problem.text)),
             &problem
                 .kind
                 .known()

@@ -39,6 +39,7 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
         subject: subject.clone(),
         title: fill(title),
         text: found.text.clone(),
+        output: found.output.clone(),
         since: found.since.0,
         until: None,
         cause: None,

@@ -2,6 +2,7 @@
 
 use maelstrom_base::id::NodeId;
 use maelstrom_base::time::Mono;
+use maelstrom_model::reason::ProgramOutput;
 use maelstrom_observe::events::Entry;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -321,6 +322,27 @@ fn a_bad_release_beside_serving_instances_is_one_resolved_problem() {
         assert_eq!(monitor.open_at(second), [""; 0]);
         assert_eq!(monitor.problems.len(), 1);
         assert_eq!(monitor.get("rollback/web").text, "It broke.");
+    }
+}
+
+#[test]
+fn the_output_of_an_event_stays_out_of_its_problems_text() {
+    use EventKind::{Crashed, RolledBack, RolloutFailed, Unhealthy};
+    let output = ProgramOutput::new(["hunter2"]);
+
+    for what in [Crashed, Unhealthy, RolloutFailed, RolledBack] {
+        let mut monitor = TestMonitor::default();
+        monitor.log(what, "web", 0);
+        monitor.log(what, "web", 1);
+        for record in &mut monitor.facts.events {
+            Arc::get_mut(record).expect("one owner").entry.output = output.clone();
+        }
+        monitor.open_at(2);
+
+        let [view] = &monitor.problems[..] else {
+            panic!("{what}: {:?}", monitor.problems)
+        };
+        assert!(view.output == output && !view.text.contains("hunter2"));
     }
 }
 

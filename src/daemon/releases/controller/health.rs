@@ -13,6 +13,7 @@ use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
+use maelstrom_model::reason::Reason;
 use maelstrom_model::units::format_duration;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::revisions;
@@ -65,13 +66,13 @@ impl HealthTracker {
 
         let is_judged = release.undo_to.is_none() && release.introduced(name, &revision);
         if is_judged && let Some(Outcome::Errors { problem }) = &revision.outcome {
-            return Health::Failed(problem.clone());
+            return Health::Failed(problem.into());
         }
         if is_judged
             && component.is_completed()
-            && let Some(Outcome::Failed { problem }) = &revision.outcome
+            && let Some(Outcome::Failed { problem, output }) = &revision.outcome
         {
-            return Health::Failed(problem.clone());
+            return Health::Failed(Reason::new(problem, output.clone()));
         }
 
         match component.kind {
@@ -153,8 +154,8 @@ impl HealthTracker {
         drop(status);
 
         let ready: u32 = nodes.values().map(|node| node.ready).sum();
-        if let (Some(Outcome::Failed { problem }), 0) = (&revision.outcome, ready) {
-            return Health::Failed(problem.clone());
+        if let (Some(Outcome::Failed { problem, output }), 0) = (&revision.outcome, ready) {
+            return Health::Failed(Reason::new(problem, output.clone()));
         }
 
         let problem = nodes.values().find_map(|node| node.problem.as_ref());
@@ -194,10 +195,8 @@ impl HealthTracker {
         }
         let waited = now.since(*since);
         if waited >= UNSCHEDULABLE_TIMEOUT && ready == 0 && !placement.fits_anywhere(&needs) {
-            return Health::Failed(format!(
-                "no node can run the component: {}",
-                placement.explain_no_fit(&needs)
-            ));
+            let why = placement.explain_no_fit(&needs);
+            return Health::Failed(format!("no node can run the component: {why}").into());
         }
 
         if waited < component.rollout.deadline {
@@ -205,11 +204,11 @@ impl HealthTracker {
         }
         let reason = problem
             .cloned()
-            .unwrap_or_else(|| format!("see `maelctl explain {name}`"));
+            .unwrap_or_else(|| format!("see `maelctl explain {name}`").into());
         let time = format_duration(component.rollout.deadline);
-        Health::Failed(format!(
+        Health::Failed(reason.reworded(format!(
             "timed out after {time} with only {ready} instance(s) ready: {reason}"
-        ))
+        )))
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom_activation::without_output;
 use maelstrom_base::id::ComponentName;
 use maelstrom_deploy::release::{Health, Observation, Presence, ReleaseAction};
 
@@ -34,12 +33,13 @@ impl ReleaseLog {
 
         let context = &pass.agent.context;
         let observed = pass.observed;
-        let mut reasons = waiting::reasons(
+        let reasons = waiting::reasons(
             &context.catalog,
             &context.view,
             &observed.name,
             &observed.project,
         );
+        let mut reasons: Vec<_> = reasons.into_iter().map(|it| it.text).collect();
         for (name, seen) in observations {
             if seen.presence == Presence::Stopping {
                 reasons.push(format!("{name}: its instances have not exited yet"));
@@ -51,8 +51,8 @@ impl ReleaseLog {
             reasons.push("the probes of its routes have not finished".to_owned());
         }
 
-        for reason in reasons.iter().map(|it| without_output(it)) {
-            if self.waits.insert(reason.to_owned()) {
+        for reason in reasons {
+            if self.waits.insert(reason.clone()) {
                 tracing::info!(reason, "the release is waiting");
             }
         }
@@ -65,10 +65,8 @@ fn log_action(action: &ReleaseAction) {
     } else if let ReleaseAction::Ran(job) = action {
         tracing::info!(%job, "the job has succeeded");
     } else if let ReleaseAction::Tolerate(component, reason) = action {
-        let reason = without_output(reason);
-        tracing::info!(%component, reason, "continuing without an optional service");
+        tracing::info!(%component, %reason, "continuing without an optional service");
     } else {
-        let action = format!("{action:?}");
-        tracing::debug!(action = without_output(&action), "a step is due");
+        tracing::debug!(?action, "a step is due");
     }
 }

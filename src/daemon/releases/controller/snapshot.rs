@@ -71,10 +71,7 @@ impl ReleaseProgress {
             let text = format!(
                 "the pre-release snapshot of volume {volume} failed: {cause}; to deploy without a snapshot, add --no-snapshot"
             );
-            observed.enter(Stage::GoingBack(ReleaseFailure {
-                component: None,
-                text,
-            }))
+            observed.enter(Stage::GoingBack(ReleaseFailure::new(None, text)))
         } else {
             observed.with(None, move |_, project| {
                 for (volume, current) in &mut project.release.snapshots {

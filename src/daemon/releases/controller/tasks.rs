@@ -47,7 +47,9 @@ fn spawn(work: impl Future<Output = Result<(), String>> + Send + 'static) -> Tas
     let guard = dropped.clone().drop_guard();
     telemetry::spawn("release task", async move {
         if let Some(outcome) = dropped.run_until_cancelled(work).await {
-            result.send_replace(outcome.map_or_else(Health::Failed, |()| Health::Ready));
+            result.send_replace(
+                outcome.map_or_else(|text| Health::Failed(text.into()), |()| Health::Ready),
+            );
         }
     });
     (health, guard)

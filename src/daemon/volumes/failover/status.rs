@@ -11,6 +11,7 @@ use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::failover::{Facts, Offer, Terms};
+use maelstrom_model::reason::ProgramOutput;
 use maelstrom_model::units::format_duration;
 use maelstrom_model::volume_restore::is_majority;
 use maelstrom_observe::events::{Filter, Subject};
@@ -201,6 +202,7 @@ pub(crate) fn problems(context: &Context, now: Wall) -> Vec<LocalProblem> {
             subject: project.to_string(),
             since: report.problem_since?,
             text: format!("Failover is {}.", report.text.trim_end_matches('.')),
+            output: ProgramOutput::default(),
         })
     };
     projects.into_iter().filter_map(problem).collect()

@@ -261,6 +261,6 @@ pub(super) fn result(is_success: bool) -> Health {
     if is_success {
         Health::Ready
     } else {
-        Health::Failed("it does not work".to_owned())
+        Health::Failed("it does not work".into())
     }
 }

@@ -8,6 +8,7 @@ use maelstrom_model::Component;
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::NodeBinding;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::Reason;
 
 use super::ComponentRows;
 use crate::access::{Change, Principal};
@@ -124,25 +125,23 @@ pub fn record_outcome(
         };
 
         let (kind, text) = outcome_event(definitions, &name, &outcome, rollback_to);
-        let edit_outcome = match (outcome, rollback_to) {
-            (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(to)) => {
+        let edit_outcome = match outcome.problem().zip(rollback_to) {
+            Some((problem, to)) => {
                 let writes = roll_back(definitions, &name, (number, to), &problem, now)?;
                 // The writer would reject the whole edit, and the failure would never be recorded.
                 if let Err(denied) =
                     Change::of_writes(definitions, &writes)?.check(&Principal::Rollback, now)
                 {
-                    let problem = format!(
+                    let text = format!(
                         "not rolled back, because {}; rollout failure: {problem}",
                         denied.message
                     );
-                    return record_outcome(name, number, Outcome::Failed { problem }, None)
-                        .check(definitions, now);
+                    let outcome = Outcome::failed(problem.reworded(text));
+                    return record_outcome(name, number, outcome, None).check(definitions, now);
                 }
                 EditOutcome::of(writes)
             }
-            (outcome, _) => {
-                EditOutcome::of(revisions::marked(definitions, &name, number, outcome)?)
-            }
+            None => EditOutcome::of(revisions::marked(definitions, &name, number, outcome)?),
         };
         Ok(edit_outcome.logged(AuditEntry::component(kind, &name, text)))
     })
@@ -154,17 +153,20 @@ fn outcome_event(
     name: &ComponentName,
     outcome: &Outcome,
     rollback_to: Option<u32>,
-) -> (EventKind, String) {
+) -> (EventKind, Reason) {
     let label = revisions::label(definitions, name);
     match (outcome.problem(), rollback_to) {
-        (None, _) => (EventKind::RolledOut, format!("{label} is rolled out")),
+        (None, _) => (
+            EventKind::RolledOut,
+            format!("{label} is rolled out").into(),
+        ),
         (Some(problem), Some(_)) => (
             EventKind::RolledBack,
-            format!("{label} failed and was rolled back: {problem}"),
+            problem.reworded(format!("{label} failed and was rolled back: {problem}")),
         ),
         (Some(problem), None) => (
             EventKind::RolloutFailed,
-            format!("{label} failed: {problem}"),
+            problem.reworded(format!("{label} failed: {problem}")),
         ),
     }
 }
@@ -262,7 +264,7 @@ fn roll_back(
     definitions: &Definitions,
     name: &ComponentName,
     (of, to): (u32, u32),
-    problem: &str,
+    problem: &Reason,
     now: Wall,
 ) -> Result<Vec<Write>, EditError> {
     let all = definitions.revisions(name).unwrap_or_default();
@@ -276,7 +278,8 @@ fn roll_back(
     let why = ChangeReason::Rollback {
         of,
         to,
-        problem: problem.to_owned(),
+        problem: problem.text.clone(),
+        output: problem.output.clone(),
     };
     let mut writes = put(
         definitions,
