@@ -49,7 +49,8 @@ def request(site: str, path: str = '/', body: str | None = None, node: str = 'n2
     what = f'{"POST" if body else "GET"} {site}{path} through {node}'
     try:
         with contextlib.closing(http.client.HTTPConnection(NODES[node], 8008, timeout=PATIENCE)) as connection:
-            connection.request('POST' if body else 'GET', path, body, {'Host': f'{site}.example.com'})
+            headers = {'Host': f'{site}.example.com', 'X-Forwarded-Proto': 'https'}  # As a load balancer's.
+            connection.request('POST' if body else 'GET', path, body, headers)
             response = connection.getresponse()
             text = response.read().decode()
     except (OSError, http.client.HTTPException) as error:

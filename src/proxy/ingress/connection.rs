@@ -53,8 +53,7 @@ pub(super) struct Connection {
     pub(super) info: ConnectionInfo,
     /// Whether the remote end is a trusted proxy.
     pub(super) is_trusted: bool,
-    /// Whether hosts with a certificate are redirected to https.
-    pub(super) redirects: bool,
+    pub(super) role: ListenerRole,
     /// Stream state that records raw HTTP/1 request heads; `None` for HTTP/2.
     pub(super) head: Option<Arc<ClientStreamState>>,
     pub(super) meter: Arc<Meter>,
@@ -79,7 +78,7 @@ impl Connection {
             },
             info,
             is_trusted,
-            redirects: port == ListenerRole::Redirect,
+            role: port,
             head,
             meter: Arc::clone(meter),
             closing: server.connections.closing().child_token(),

@@ -21,8 +21,8 @@ use super::connection::Connection;
 use super::enqueue::enqueue;
 use super::stream::{self, ClientStreamState};
 use super::{
-    CHALLENGE, ClientLimits, HEALTH, Routes, Server, compression, cors, forward_auth, policy,
-    redirect,
+    CHALLENGE, ClientLimits, HEALTH, ListenerRole, Routes, Server, compression, cors, forward_auth,
+    policy, redirect,
 };
 use crate::ingress::error_response::{self, ErrorFormat, RequestRejection};
 use crate::{Body, Payload, Scheme, headers};
@@ -332,16 +332,8 @@ fn builtin_response(
         return Some(server.failed(&Failure::NoRoute, format));
     }
 
-    if !connection.redirects {
+    if !must_use_https(connection, request) {
         return None;
-    }
-    if headers::has_token(request.headers(), &headers::FORWARDED_PROTO, "https") {
-        if connection.is_trusted {
-            return None;
-        }
-        let what = "was redirected to HTTPS, because X-Forwarded-Proto is ignored from untrusted \
-                    clients; if the client is your proxy, add its address to `--trusted-proxies`";
-        server.limited(connection.info.client.ip().into(), what);
     }
 
     let target = request
@@ -350,6 +342,27 @@ fn builtin_response(
         .map(|target| target.as_str())
         .filter(|target| target.starts_with('/'))?;
     error_response::redirect(&tls.secure_url(host, target)?)
+}
+
+/// Whether a request is redirected if its host has a certificate.
+fn must_use_https(connection: &Connection, request: &Request<Payload>) -> bool {
+    if connection.info.scheme == Scheme::Https {
+        return false;
+    }
+
+    let was_secure = headers::has_token(request.headers(), &headers::FORWARDED_PROTO, "https");
+    if connection.role == ListenerRole::Http {
+        // An unlisted proxy would loop. A client that forges the header exposes only its own request.
+        return !connection.is_trusted && !was_secure;
+    }
+
+    if was_secure && !connection.is_trusted {
+        let what = "was redirected to HTTPS, because X-Forwarded-Proto is ignored from untrusted \
+                    clients; if the client is your proxy, add its address to `--trusted-proxies`";
+        let client = connection.info.client.ip();
+        connection.server.limited(client.into(), what);
+    }
+    !(was_secure && connection.is_trusted)
 }
 
 fn health(server: &Server, query: Option<&str>) -> Response<Body> {

@@ -77,6 +77,47 @@ async fn localhost_routes_serve_only_loopback_clients() {
 }
 
 #[tokio::test]
+async fn the_plain_port_redirects_a_host_with_a_certificate_unless_a_proxy_asks() {
+    let (instance, _) = well_behaved().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let source = harness.source.as_ref().expect("a listener");
+    let (remote, trusted) = ([192, 0, 2, 7], [127, 0, 0, 1]);
+    let redirected = if TOPOLOGY == Topology::Tls { 308 } else { 200 };
+
+    for (address, path, headers, status) in [
+        (remote, "/head", "Host: a:8008", redirected),
+        (
+            remote,
+            "/head",
+            "Host: a\r\nX-Forwarded-Proto: http",
+            redirected,
+        ),
+        (remote, "/head", "Host: a\r\nX-Forwarded-Proto: https", 200),
+        (remote, "/head", "Host: no-certificate", 200),
+        (remote, "/.well-known/maelstrom/health", "Host: a", 200),
+        (trusted, "/head", "Host: a", 200),
+    ] {
+        let (client, stream) = tokio::io::duplex(4096);
+        let ends = ConnectionInfo {
+            client: (address, 50_000).into(),
+            local: ([192, 0, 2, 1], 8008).into(),
+            scheme: Scheme::Http,
+        };
+        source.serve_stream(stream, ends);
+
+        let mut client = Client::of(client);
+        client
+            .send(&format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n"))
+            .await;
+        let response = client.read_response().await;
+        has(&response, &format!("HTTP/1.1 {status}"));
+        if status == 308 {
+            has(&response, "https://a/head");
+        }
+    }
+}
+
+#[tokio::test]
 async fn redirect_keeps_port_path_and_query_and_never_loops() {
     let harness = routed(
         refusing(),
