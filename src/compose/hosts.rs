@@ -5,6 +5,7 @@ use std::fmt;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
+use maelstrom_admin::api::ComponentSpec;
 use maelstrom_model::address::parse_host;
 use maelstrom_model::source::{Http, Trigger};
 use maelstrom_model::{Source, ValueError};
@@ -28,8 +29,8 @@ pub struct HostFlag {
 /// Where the requests for a hostname go, as `SERVICE[:PORT]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Target {
-    service: String,
-    port: Option<u16>,
+    pub(super) service: String,
+    pub(super) port: Option<u16>,
 }
 
 /// The route of a `--host` that has a new target, which no deploy has tried yet.
@@ -104,6 +105,10 @@ pub struct Hosts {
     pub last_flags: BTreeMap<String, String>,
     /// The `sources` of the last release.
     pub last_sources: BTreeMap<String, Json>,
+    /// The `components` of the last release.
+    pub last_components: BTreeMap<String, ComponentSpec>,
+    /// The `unrouted_ports` of the last release.
+    pub last_unrouted: BTreeMap<String, BTreeSet<u16>>,
 }
 
 impl Hosts {
@@ -393,8 +398,8 @@ impl Resolver<'_, '_> {
         }
     }
 
-    /// Chooses `site`, or else the only entry of `ports` that could serve `host`, unless the file has a
-    /// site of its own.
+    /// Chooses `site`, or else the only entry of `ports` that is open to all and could serve `host`, unless
+    /// the file has a site of its own.
     fn choose(&self, host: &str, site: Option<Target>) -> Option<Target> {
         let mut roots = self.root_routes();
         let covers = |(_, http): &(&str, Node)| {
@@ -427,6 +432,8 @@ impl Resolver<'_, '_> {
 
         let remedy = remedy(host, self.services);
         let first = &self.services.first()?.node;
+        let local = candidates.iter().find(|(_, port)| port.is_loopback());
+        let local = local.map(|(_, port)| port.node.clone());
         match &preferred(candidates, |(_, port)| port)[..] {
             [(service, port)] if roots.is_empty() => {
                 return Some(Target {
@@ -440,6 +447,12 @@ impl Resolver<'_, '_> {
                 let text = format!("several ports could serve {host}; {remedy}");
                 self.diagnostics.error(&port.node, text);
             }
+            [] if let Some(entry) = &local => {
+                let text = format!(
+                    "{host} needs a service, because a route would make this loopback port public; {remedy}"
+                );
+                self.diagnostics.error(entry, text);
+            }
             _ => {
                 let text =
                     format!("{host} is not served, because no route covers its `/`; {remedy}");
@@ -452,20 +465,24 @@ impl Resolver<'_, '_> {
 
 /// Lists the flags that would give `host` to one of `services`.
 fn remedy(host: &str, services: &[Service<'_>]) -> String {
+    // A shell would expand a wildcard.
+    let quote = if host.contains('*') { "'" } else { "" };
+    let flag = |target: &str| format!("`--host {quote}{host}={target}{quote}`");
+
     let mut flags = Vec::new();
     for service in services {
         let ports = service.routable_ports().into_iter();
-        flags.extend(ports.map(|port| format!("`--host {host}={}:{port}`", service.name)));
+        flags.extend(ports.map(|port| flag(&format!("{}:{port}", service.name))));
     }
     if flags.is_empty() {
-        flags.push(format!("`--host {host}=SERVICE:PORT`"));
+        flags.push(flag("SERVICE:PORT"));
     }
     format!("choose with {}", flags.join(" or "))
 }
 
 impl Service<'_> {
     /// The ports in `ports` and `expose` that could serve HTTP.
-    fn routable_ports(&self) -> Vec<u16> {
+    pub(super) fn routable_ports(&self) -> Vec<u16> {
         let mut ports = self.declared_ports();
         for published in self.ports() {
             ports.remove(&published.target);

@@ -19,6 +19,7 @@ mod diagnostics;
 mod docker;
 mod failover;
 mod filter;
+mod former_routes;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod hosts;

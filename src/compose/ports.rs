@@ -1,5 +1,5 @@
-//! Translates `ports`. Docker publishes them as written, except those that have a route, belong to a
-//! database, or belong to a service in the mesh, a preview or a project that sleeps.
+//! Translates `ports`. Docker publishes them as written, except those that have or have had a route, belong
+//! to a database, or belong to a service in the mesh, a preview or a project that sleeps.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,6 +10,7 @@ use maelstrom_model::source::Trigger;
 use maelstrom_model::{Component, Source};
 use serde_json::json;
 
+use super::former_routes::DeployedPorts;
 use super::service::Service;
 use super::yaml::Node;
 use super::{ComposeFiles, PermissionKind, Project};
@@ -18,6 +19,7 @@ use super::{ComposeFiles, PermissionKind, Project};
 pub const OWN_PROXY_RECIPE: &str = "docs/guides/compose.md#a-projects-own-nginx-caddy-or-traefik";
 
 const IN_PREVIEW: &str = "this is a preview";
+const HAD_ROUTE: &str = "it was behind a route, whose protections Docker does not apply";
 const IS_DATABASE: &str = "it belongs to a database";
 
 const HTTPS_PORTS: [u16; 3] = [443, 8443, 9443];
@@ -50,6 +52,22 @@ impl PublishedPort {
     /// The host address, unless it is a wildcard.
     fn bound_address(&self) -> Option<IpAddr> {
         self.address.filter(|address| !address.is_unspecified())
+    }
+
+    pub(super) fn is_loopback(&self) -> bool {
+        self.address.is_some_and(|address| address.is_loopback())
+    }
+
+    /// Whether a route of its service would keep the port private, as a way around that route.
+    fn is_https(&self) -> bool {
+        // HTTP/3 uses UDP port 443. On other numbers, UDP is more likely media.
+        self.bound_address().is_none()
+            && HTTPS_PORTS.contains(&self.target)
+            && (!self.is_udp || self.target == 443)
+    }
+
+    fn is_mapped_by(&self, mapping: &PortMapping) -> bool {
+        (mapping.container_port.get(), mapping.is_udp) == (self.target, self.is_udp)
     }
 
     /// Whether this is the port's number on the host or in the container.
@@ -261,7 +279,7 @@ impl Service<'_> {
 
     /// Sets the main port, if the service has an event source and the file says which port gets its
     /// events. Returns the ports that the ingress serves.
-    fn read_routed_ports(&mut self) -> BTreeSet<u16> {
+    fn read_routed_ports(&mut self, deployed: &DeployedPorts) -> BTreeSet<u16> {
         let number = |node: Option<&Node>| node?.text()?.parse::<u16>().ok();
         let mut main = number(self.extension("port"));
         let declared = self.declared_ports();
@@ -273,7 +291,7 @@ impl Service<'_> {
             }
 
             let given = number(section.and_then(|section| section.get("port")));
-            let port = given.or(main).or_else(|| self.only_port(&source));
+            let port = given.or(main).or_else(|| self.only_port(&source, deployed));
             if section.is_some() {
                 routed.extend(port);
             }
@@ -293,14 +311,21 @@ impl Service<'_> {
 
     /// The port for a source that names none. Asks the user if there are several. With none, the node
     /// detects the port when the service starts.
-    fn only_port(&self, source: &Node) -> Option<u16> {
+    fn only_port(&self, source: &Node, deployed: &DeployedPorts) -> Option<u16> {
         let mut ports = Vec::new();
         if source.get("tcp").is_none() {
-            ports.extend(
-                preferred(self.http_candidates(), |port| port)
-                    .iter()
-                    .map(|port| port.target),
-            );
+            let candidates = self.http_candidates();
+            let has_loopback = candidates.iter().any(PublishedPort::is_loopback);
+            let public = preferred(candidates, |port| port);
+            ports.extend(public.iter().map(|port| port.target));
+
+            // A loopback port may be a console beside the site, so it wins only if it serves already.
+            if ports.is_empty() && has_loopback {
+                ports = self.routable_ports();
+                if let Some(main) = deployed.main.filter(|main| ports.contains(main)) {
+                    return Some(main);
+                }
+            }
         }
         if ports.is_empty() {
             ports.extend(self.declared_ports());
@@ -327,6 +352,7 @@ impl Service<'_> {
         &mut self,
         kind: Kind,
         is_direct: bool,
+        deployed: &DeployedPorts,
         files: &ComposeFiles,
         project: &mut Project,
     ) -> Option<u16> {
@@ -334,7 +360,7 @@ impl Service<'_> {
         let sleeps = self.doc.get("sleep_after").is_some();
         let needs_sources = (sleeps || project.spec.failover_seconds.is_some()) && !is_preview;
 
-        let routed = self.read_routed_ports();
+        let routed = self.read_routed_ports(deployed);
         if self.extension("network").and_then(Node::text) == Some("host") {
             return None;
         }
@@ -347,10 +373,8 @@ impl Service<'_> {
             .filter_map(|entry| PortMapping::parse(entry.text()?))
             .collect();
         for port in self.ports() {
-            let is_same = |mapping: &PortMapping| {
-                (mapping.container_port.get(), mapping.is_udp) == (port.target, port.is_udp)
-            };
-            if explicit.iter().any(is_same) || (!port.is_udp && routed.contains(&port.target)) {
+            let is_explicit = explicit.iter().any(|mapping| port.is_mapped_by(mapping));
+            if is_explicit || (!port.is_udp && routed.contains(&port.target)) {
                 continue;
             }
 
@@ -367,6 +391,13 @@ impl Service<'_> {
                     self.name
                 );
                 self.diagnostics.warn(&port.node, text);
+                continue;
+            }
+
+            if !is_preview && self.was_behind_route(&port, deployed) {
+                let unrouted = &mut project.spec.unrouted_ports;
+                unrouted.insert(self.name.to_owned(), &deployed.routed - &routed);
+                self.keep_private(&port, HAD_ROUTE, false, needs_sources);
                 continue;
             }
 
@@ -388,12 +419,7 @@ impl Service<'_> {
                 "the service is in the service mesh"
             } else if self.starts_first() {
                 "with `start-first`, two containers would need it at once"
-            } else if self.has_own_source("http")
-                && port.bound_address().is_none()
-                && HTTPS_PORTS.contains(&port.target)
-                // HTTP/3 uses UDP port 443. On other numbers, UDP is more likely media.
-                && (!port.is_udp || port.target == 443)
-            {
+            } else if self.has_own_source("http") && port.is_https() {
                 "it would bypass the access policy of the service's route"
             } else if let Some(mapping) = port.published.and_then(|host| port.mapping(host)) {
                 self.push("publish", &port.node, mapping.to_string());
@@ -404,6 +430,16 @@ impl Service<'_> {
             self.keep_private(&port, reason, is_convertible, needs_sources);
         }
         tls_port
+    }
+
+    /// Whether only a route that is gone has kept a port private.
+    fn was_behind_route(&self, port: &PublishedPort, deployed: &DeployedPorts) -> bool {
+        let was_routed = !port.is_udp && deployed.routed.contains(&port.target);
+        let is_tls = port.is_https() || (port.bound_address().is_none() && port.has_number(443));
+        let lost_all = !deployed.routed.is_empty() && !self.has_own_source("http");
+
+        let is_published = deployed.published.iter().any(|it| port.is_mapped_by(it));
+        !is_published && (was_routed || (is_tls && lost_all))
     }
 
     /// Whether a TCP source may take the place of a published port. The ingress has ports 80 and 443.
@@ -495,16 +531,10 @@ impl Service<'_> {
     }
 }
 
-/// Keeps the entries that are open to all, or else those on the loopback interface, which are meant
-/// for a reverse proxy. A port on another address, such as that of a VPN, must not become public.
+/// Keeps the entries that are open to all. A port on one address, such as the loopback interface or a
+/// VPN, must not become public.
 pub(super) fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort) -> Vec<T> {
-    let has_public = all
-        .iter()
-        .any(|entry| port(entry).bound_address().is_none());
-    all.retain(|entry| {
-        let address = port(entry).bound_address();
-        address.is_none_or(|address| address.is_loopback() && !has_public)
-    });
+    all.retain(|entry| port(entry).bound_address().is_none());
 
     // The ingress needs that port for itself, and so takes over its clients.
     if all.iter().any(|entry| port(entry).published == Some(80)) {

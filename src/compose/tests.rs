@@ -561,7 +561,12 @@ fn a_host_takes_the_only_candidate_port_and_a_routed_port_is_not_published() {
             Json::Null,
         ),
         (host, "['1:2368', '25:25']", json!(2368), json!(["25:25"])),
-        (host, "['127.0.0.1:1:80']", json!(80), Json::Null),
+        (
+            "x-maelstrom: {host: a.test=a}",
+            "['127.0.0.1:1:80']",
+            json!(80),
+            Json::Null,
+        ),
         (
             host,
             "['10.0.0.1:1:80']",
@@ -1021,8 +1026,7 @@ services:
                     let web = doc(project.as_ref().expect("a project"), "web");
                     assert_eq!((&web["port"], &web["publish"]), (&json!(80), &Json::Null));
                 }
-                let is_private =
-                    web.contains("5432") || (web.contains("127.") && !route.is_empty());
+                let is_private = web.contains("5432") || web.contains("127.");
                 assert!(!(is_web && is_private), "{file}");
             }
         }

@@ -160,10 +160,13 @@ impl ComposeFiles {
                 .iter()
                 .map(|service| topology.peers(service))
                 .collect();
+            let mut deployed = self.hosts.deployed_ports();
             for (index, service) in services.iter_mut().enumerate() {
                 service.join_networks(self, &top, kinds[index], direct[index]);
                 service.set_peers(&peers[index]);
-                let tls_port = service.read_ports(kinds[index], direct[index], self, &mut project);
+                let ports = deployed.remove(service.name).unwrap_or_default();
+                let tls_port =
+                    service.read_ports(kinds[index], direct[index], &ports, self, &mut project);
                 if tls_port.is_some() {
                     project.former_tls_servers.push(service.component.clone());
                 }
@@ -174,6 +177,8 @@ impl ComposeFiles {
                     service.set("direct", &node, true);
                 }
             }
+            self.remember_skipped(deployed, &mut project);
+
             // The project's own proxy reads the labels of its direct services.
             for (service, is_direct) in services.iter().zip(direct) {
                 if project.former_tls_servers.is_empty() || !is_direct {

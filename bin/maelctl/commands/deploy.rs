@@ -280,6 +280,8 @@ impl DeployArgs {
             last_name,
             last_flags,
             last_sources: spec.sources,
+            last_components: spec.components,
+            last_unrouted: spec.unrouted_ports,
         };
 
         files.idle = self.idle.clone().or_else(|| match &before {

@@ -37,6 +37,10 @@ pub struct ProjectSpec {
     /// an empty string. They are remembered for the next release. `sources` are what takes effect.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<String, String>,
+    /// The container ports that have lost their route, by service. They are remembered so that
+    /// `maelctl deploy` does not publish them. The `publish` fields of the components are what takes effect.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unrouted_ports: BTreeMap<String, BTreeSet<u16>>,
     /// The value of `maelctl deploy --idle`, which is remembered for the next release. The `sleep`
     /// fields of the components are what takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]

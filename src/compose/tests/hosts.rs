@@ -22,6 +22,8 @@ fn deploy(file: &Json, flags: &[String], last: &ProjectSpec) -> (Option<ProjectS
         last_name: last.host.clone(),
         last_flags: last.hosts.clone(),
         last_sources: last.sources.clone(),
+        last_components: last.components.clone(),
+        last_unrouted: last.unrouted_ports.clone(),
     };
 
     let spec = files.translate(true, &diagnostics).map(|it| it.spec);
@@ -255,4 +257,101 @@ fn a_served_hostname_does_not_move_to_an_undeclared_port() {
     let added = deploy_with(&file("3000"), flags, &served).expect("valid");
     assert!(routes(&added)["admin.test/"].ends_with("p-web:9000"));
     assert_eq!(deploy_with(&file("3000"), "", &added).as_ref(), Ok(&added));
+}
+
+#[test]
+fn a_loopback_port_gets_a_route_only_if_it_is_named_or_has_one() {
+    let none = ProjectSpec::default();
+    for address in ["127.0.0.1", "[::1]", "localhost"] {
+        let file = json!({"services": {
+            "web": {"image": "web", "expose": [8080]},
+            "admin": {"image": "admin", "ports": [format!("{address}:80:8081")]},
+        }});
+
+        let refusal = deploy_with(&file, "a.test", &none).expect_err(address);
+        let flags = ["`--host a.test=web:8080`", "`--host a.test=admin:8081`"];
+        assert!(flags.iter().all(|it| refusal.contains(it)), "{refusal}");
+        let refusal = deploy_with(&file, "*.test", &none).expect_err(address);
+        assert!(refusal.contains("`--host '*.test=web:8080'`"), "{refusal}");
+
+        // An earlier version has made this choice for a bare flag.
+        let mut chosen = deploy_with(&file, "a.test=admin", &none).expect("valid");
+        chosen.hosts = [("a.test".to_owned(), "admin:8081".to_owned())].into();
+        for flags in ["", "a.test"] {
+            assert_eq!(deploy_with(&file, flags, &chosen).as_ref(), Ok(&chosen));
+        }
+    }
+}
+
+#[test]
+fn a_route_of_the_file_does_not_prefer_a_loopback_port_unless_it_has_it() {
+    let file = |expose: &[u16]| {
+        json!({"services": {"web": {
+            "image": "web",
+            "expose": expose,
+            "ports": ["127.0.0.1:9090:9090", "127.0.0.1:5432:5432"],
+            "x-maelstrom": {"http": {"host": "a.test"}},
+        }}})
+    };
+    let none = ProjectSpec::default();
+
+    let refusal = deploy_with(&file(&[8080]), "", &none).expect_err("two candidates");
+    assert!(refusal.contains("8080, 9090?"), "{refusal}");
+
+    let first = deploy_with(&file(&[]), "", &none).expect("one candidate");
+    let second = deploy_with(&file(&[8080]), "", &first).expect("a deployed route");
+    assert_eq!(routes(&second)["a.test/"], "p-web p-web:9090");
+}
+
+fn published<'a>(spec: &'a ProjectSpec, component: &str) -> &'a Json {
+    &spec.components[component].definition["publish"]
+}
+
+#[test]
+fn the_ports_behind_a_route_stay_private_after_it_until_the_file_publishes_them() {
+    let mut file = json!({"services": {
+        "blue": {"image": "web", "ports": ["8000:80", "443:443", "8443:8443", "2222:22"]},
+        "green": {"image": "web", "ports": ["8001:80"]},
+    }});
+    let first = deploy_with(&file, "a.test=blue:80", &ProjectSpec::default()).expect("valid");
+    assert_eq!(published(&first, "p-blue"), &json!(["2222:22"]));
+    assert!(first.unrouted_ports.is_empty());
+
+    let (moved, text) = deploy(&file, &["a.test=green".to_owned()], &first);
+    let moved = moved.expect("valid");
+    assert_eq!(published(&moved, "p-blue"), &json!(["2222:22"]));
+    assert!(text.contains("{publish: ['8000:80']}"), "{text}");
+    assert_eq!(deploy_with(&file, "", &moved).as_ref(), Ok(&moved));
+
+    let mut scaled_down = file.clone();
+    scaled_down["services"]["blue"]["scale"] = 0.into();
+    let skipped = deploy_with(&scaled_down, "a.test=green", &first).expect("valid");
+    assert_eq!(deploy_with(&file, "", &skipped).as_ref(), Ok(&moved));
+
+    let back = deploy_with(&file, "a.test=blue:80", &moved).expect("valid");
+    assert_eq!(published(&back, "p-green"), &Json::Null);
+
+    file["services"]["blue"]["x-maelstrom"] = json!({"publish": ["8000:80"]});
+    let asked = deploy_with(&file, "", &moved).expect("valid");
+    assert_eq!(published(&asked, "p-blue"), &json!(["8000:80", "2222:22"]));
+}
+
+#[test]
+fn removing_a_route_or_an_allowlist_from_the_file_publishes_no_port() {
+    let bare = json!({"services": {"web": {"image": "web", "ports": ["8000:80"]}}});
+    for (source, expected) in [
+        (json!({"http": {"host": "a.test"}}), Json::Null),
+        (
+            json!({"tcp": {"listen": 81, "allow": ["10.0.0.0/8"]}}),
+            Json::Null,
+        ),
+        (json!({"tcp": {"listen": 81}}), json!(["8000:80"])),
+    ] {
+        let mut file = bare.clone();
+        file["services"]["web"]["x-maelstrom"] = source.clone();
+        let first = deploy_with(&file, "", &ProjectSpec::default()).expect("valid");
+
+        let second = deploy_with(&bare, "", &first).expect("valid");
+        assert_eq!(published(&second, "p-web"), &expected, "{source}");
+    }
 }

@@ -168,6 +168,7 @@ pub(super) async fn get_spec(
         sources: sources.map(|(name, doc)| (name.to_string(), doc)).collect(),
         host: now.host,
         hosts: now.hosts,
+        unrouted_ports: now.unrouted_ports,
         idle: now.idle,
         failover: now.failover,
         failover_seconds: now.failover_lease.map(|it| it.as_secs()),

@@ -99,6 +99,7 @@ pub(crate) async fn check_spec(
     content.optional_sources = spec.optional_sources;
     content.host = spec.host;
     content.hosts = spec.hosts;
+    content.unrouted_ports = spec.unrouted_ports;
     content.idle = spec.idle;
 
     if spec.preview_ttl_seconds.is_none() {

@@ -82,6 +82,9 @@ pub struct ProjectState {
     /// See `ProjectSpec::hosts` of the admin API.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<String, String>,
+    /// See `ProjectSpec::unrouted_ports` of the admin API.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unrouted_ports: BTreeMap<String, BTreeSet<u16>>,
     /// See `ProjectSpec::idle` of the admin API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle: Option<String>,
@@ -191,6 +194,7 @@ impl ProjectState {
         before.seeds = self.seeds;
         before.host = self.host;
         before.hosts = self.hosts;
+        before.unrouted_ports = self.unrouted_ports;
         before.idle = self.idle;
         before.failover = self.failover;
         before.failover_lease = self.failover_lease;
@@ -371,6 +375,7 @@ impl Definitions {
             sources: members.sources.iter().filter_map(source).collect(),
             host: first.host.clone(),
             hosts: first.hosts.clone(),
+            unrouted_ports: first.unrouted_ports.clone(),
             idle: first.idle.clone(),
             failover: first.failover.clone(),
             failover_lease: first.failover_lease,
