@@ -3,6 +3,7 @@
 pub(crate) mod controller;
 pub(crate) mod held_tags;
 pub(crate) mod locks;
+pub(crate) mod login_files;
 pub(crate) mod planner;
 pub(crate) mod planning;
 pub(crate) mod previews;

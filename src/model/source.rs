@@ -136,14 +136,6 @@ impl Source {
         tcp.listen.map(u16::from)
     }
 
-    /// The setting that holds the users and passwords of an HTTP source.
-    pub fn password_file(&self) -> Option<&CfgName> {
-        let Trigger::Http(http) = &self.trigger else {
-            return None;
-        };
-        http.guards.basic_auth.as_ref()
-    }
-
     /// Returns the forward auth endpoint of an HTTP source.
     pub fn forward_auth(&self) -> Option<&ForwardAuth> {
         let Trigger::Http(http) = &self.trigger else {

@@ -16,8 +16,9 @@ pub(crate) mod error_response;
 mod forward_auth;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
-pub mod htpasswd;
+mod htpasswd;
 pub mod log_sink;
+pub mod login_file;
 pub(crate) mod meter;
 mod policy;
 mod redirect;
@@ -157,9 +158,10 @@ impl Options {
 /// The role of a listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListenerRole {
+    /// Redirects the hosts that have a certificate to https, unless the client seems to be a proxy.
     Http,
     Https,
-    /// As `Http`, but hosts that have a certificate are redirected to https.
+    /// As `Http`, but redirects a proxy too, unless it is trusted and has terminated TLS.
     Redirect,
 }
 

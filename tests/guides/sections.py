@@ -239,13 +239,13 @@ def _(reader):
 
 @section('ingress: Basic authentication and IP allowlists')
 def _(reader):
-    reader.write('users.txt', 'ann:password\n')
+    reader.write('users.txt', 'ann:$2y$05$abcdefghijklmnopqrstuulzd.YqjLDl8lvpSmVj3De/fioSBHnUa\n')
     reader.run_quoted('maelctl secret put')
     reader.next()
     wiki, from_office = 'https://wiki.example.com/', ['--interface', OFFICE]
     await_page(reader, wiki, '', status=403)
     reader.expect_page(wiki, '', *from_office, status=401)
-    reader.expect_page(wiki, '', *from_office, '--user', 'ann:password')
+    reader.expect_page(wiki, '', *from_office, '--user', 'ann:hush')
 
     protect = reader.take().text
     reader.run(protect, site=403)

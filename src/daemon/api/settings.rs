@@ -1,4 +1,4 @@
-//! Handlers for settings. Secrets are encrypted on arrival and never decrypted here.
+//! Handlers for settings. Secrets are encrypted on arrival, and no response has one.
 
 use axum::extract::State;
 use axum::response::IntoResponse;
@@ -16,6 +16,7 @@ use maelstrom_registry::rows::settings::{self, Setting};
 use maelstrom_registry::secrets;
 
 use super::{ApiContext, ApiResult, ApiState, change};
+use crate::releases::login_files;
 
 /// Maximum value size in list responses, in bytes. Keeps 1,000 settings to about 1 MB.
 const MAX_LISTED_VALUE: usize = 1024;
@@ -89,8 +90,10 @@ pub(super) async fn put_setting(
     let (row, warning) = context.catalog.setting_row(&key, &value, query.secret)?;
     let note = usage_note(&context.catalog.read(), &key);
 
+    context.preflight(|change| _ = change.settings.insert(key.clone(), true))?;
+    login_files::check_setting(&context.catalog, &key, &value)?;
+
     let mut response = if query.dry_run {
-        context.preflight(|change| _ = change.settings.insert(key.clone(), true))?;
         check_setting(&context.catalog, &key, &row, &precondition)?
     } else {
         let edit = settings::put(key.clone(), row, change::expected(precondition)?);

@@ -19,6 +19,7 @@ use maelstrom_registry::rows::{Definitions, Entry, sources};
 
 use super::{ApiContext, ApiResult, ApiState, change, schedules};
 use crate::cluster::rpc::Rpc;
+use crate::releases::login_files;
 use crate::releases::planner::ReleasePlanner;
 use crate::sources::pollers::{ListPollers, ListQueueErrors};
 use crate::sources::queue_advice::queue_advice;
@@ -102,7 +103,7 @@ pub(super) async fn put_source(
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
     context.preflight(|change| _ = change.sources.insert(name.clone(), Some(new.clone())))?;
-    ReleasePlanner::of(&context).check_password_file(&new, None)?;
+    login_files::check_route(&context.catalog, &new)?;
 
     let old_type = context
         .catalog

@@ -22,7 +22,7 @@ use maelstrom_node::status::StartFailure;
 use maelstrom_observe::events::{EventRecord, Filter, Subject};
 use maelstrom_observe::health::Fault;
 use maelstrom_proxy::components::ComponentLookup as _;
-use maelstrom_proxy::ingress::htpasswd;
+use maelstrom_proxy::ingress::login_file::LoginFile;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::queued_events::EventState;
 use maelstrom_registry::rows::revisions;
@@ -411,20 +411,22 @@ impl Monitor {
         problems.collect()
     }
 
-    /// The routes whose password file was changed to one that locks a user out.
+    /// The routes whose password or token file has a line that locks a user out.
     fn password_problems(&self, now: Wall) -> Vec<LocalProblem> {
         let catalog = &self.context.catalog;
         let mut routes = Vec::new();
         for source in catalog.read().sources.values().map(|entry| &entry.value) {
-            if source.enabled && source.password_file().is_some() {
+            if source.enabled && LoginFile::of(source).next().is_some() {
                 routes.push(Arc::clone(source));
             }
         }
 
         let problems = routes.iter().filter_map(|route| {
-            let name = route.password_file()?;
-            let error = htpasswd::check(&catalog.setting(&route.component, name)?).err()?;
-            let text = format!("In secret {name}, {error}.");
+            let text = LoginFile::of(route).find_map(|(kind, name)| {
+                let file = catalog.setting(&route.component, name)?;
+                let error = kind.check_stored(&file).err()?;
+                Some(format!("In secret {name}, {error}."))
+            })?;
             Some(problem(
                 ProblemKind::Password,
                 route.name.as_str(),

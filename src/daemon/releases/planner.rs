@@ -48,6 +48,7 @@ use serde_json::{Value, json};
 use self::change::{Change, Effect};
 use crate::context::Context;
 use crate::context::binding_resolver::BindingResolver;
+use crate::releases::login_files;
 
 pub(crate) use self::history::past_changes;
 pub(crate) use self::networking::describe_ports;
@@ -165,7 +166,7 @@ impl<'a> ReleasePlanner<'a> {
         });
         plan.name = owner.as_str().to_owned();
         if !options.is_undo {
-            self.check_password_files(target)?;
+            login_files::check_release(self.catalog, owner, &before, target)?;
         }
         sources::plan(
             &mut plan,

@@ -23,7 +23,7 @@ use crate::{ValueError, address};
 pub struct AccessPolicy {
     /// Allowed client networks. Empty allows all.
     pub allow: Vec<IpNet>,
-    /// The setting that holds basic auth credentials, one `USER:PASSWORD` per line.
+    /// The setting that holds basic auth credentials, as an htpasswd file.
     pub basic_auth: Option<CfgName>,
     /// The setting that holds bearer tokens, one per line.
     pub bearer_auth: Option<CfgName>,

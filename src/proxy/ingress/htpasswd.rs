@@ -1,4 +1,4 @@
-//! Verifies HTTP basic credentials against an htpasswd file of plaintext passwords or bcrypt hashes.
+//! Verifies HTTP basic credentials against a password file.
 //!
 //! bcrypt is slow by design, and anyone can request it. A node therefore computes one hash at a
 //! time, at low priority, and serves clients round-robin. Valid credentials are cached, so users
@@ -13,43 +13,16 @@ use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::{Mutex as FifoLock, oneshot};
 
+use super::login_file::{self, Password, secrets_match};
+
 /// Maximum time that a login waits in each of the two queues.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// Highest accepted bcrypt cost, which takes about one second.
-const COST_MAX: u32 = 14;
 
 /// Maximum number of clients with pending logins.
 const CLIENTS_MAX: usize = 256;
 
 /// Maximum number of cached credentials.
 const CACHE_MAX: usize = 10_000;
-
-/// The hash formats of htpasswd. Treating one as plaintext would make the hash itself a password.
-const HASH_PREFIXES: [&str; 9] = [
-    "$2a$", "$2b$", "$2x$", "$2y$", "$apr1$", "$1$", "$5$", "$6$", "{SHA}",
-];
-
-/// A line of a password file with which nobody can log in. The file is secret, so this has only the
-/// line's number.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the hash on line {0} is not bcrypt with a cost of at most {COST_MAX}; replace the line with the output of `htpasswd -nB USER`"
-)]
-pub struct UnsupportedHash(usize);
-
-/// Checks that every password of a file can be verified.
-pub fn check(file: &[u8]) -> Result<(), UnsupportedHash> {
-    for (index, line) in file.split(|byte| *byte == b'\n').enumerate() {
-        if let Some((_, stored)) = split(line.trim_ascii())
-            && is_hash(stored)
-            && !is_supported(stored)
-        {
-            return Err(UnsupportedHash(index + 1));
-        }
-    }
-    Ok(())
-}
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LoginError {
@@ -76,19 +49,17 @@ impl Verifier {
         file: &[u8],
         login: &[u8],
     ) -> Result<(), LoginError> {
-        let (user, password) = split(login).ok_or(LoginError::Invalid)?;
-        let entries: Vec<_> = lines(file)
-            .filter_map(split)
-            .filter(|(name, _)| *name == user)
-            .collect();
+        let (user, password) = login_file::split(login)
+            .filter(|(_, password)| !password.is_empty())
+            .ok_or(LoginError::Invalid)?;
 
         let mut result = Err(LoginError::Invalid);
-        for (_, stored) in entries {
-            if is_hash(stored) {
-                result = self.verify_hash(client, stored, password).await;
-            } else if secrets_match(stored, password) {
-                result = Ok(());
-            }
+        for stored in login_file::passwords(file, user) {
+            result = match stored {
+                Password::Bcrypt(hash) => self.verify_hash(client, hash, password).await,
+                Password::Plain(plain) if secrets_match(&plain, password) => Ok(()),
+                Password::Plain(_) | Password::Unusable => Err(LoginError::Invalid),
+            };
             if matches!(result, Ok(()) | Err(LoginError::Busy)) {
                 break;
             }
@@ -99,19 +70,15 @@ impl Verifier {
     async fn verify_hash(
         &self,
         client: ClientKey,
-        hash: &[u8],
+        hash: String,
         password: &[u8],
     ) -> Result<(), LoginError> {
-        let key = digest(&SHA256, &[hash, b"\n", password].concat());
+        let key = digest(&SHA256, &[hash.as_bytes(), b"\n", password].concat());
         let is_cached = || self.verified.lock().contains(key.as_ref());
         if is_cached() {
             return Ok(());
         }
-        if !is_supported(hash) {
-            return Err(LoginError::Invalid);
-        }
 
-        let hash = String::from_utf8_lossy(hash).into_owned();
         let queue = self.queue_of(client)?;
         let turn = tokio::time::timeout(WAIT_MAX, queue.lock()).await;
         let _turn = turn.map_err(|_| LoginError::Busy)?;
@@ -163,33 +130,6 @@ impl Verifier {
     }
 }
 
-/// The non-empty lines of a file, trimmed.
-pub(super) fn lines(file: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let lines = file.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    lines.filter(|line| !line.is_empty())
-}
-
-/// Compares digests, to prevent timing attacks.
-pub(super) fn secrets_match(a: &[u8], b: &[u8]) -> bool {
-    digest(&SHA256, a).as_ref() == digest(&SHA256, b).as_ref()
-}
-
-fn is_hash(stored: &[u8]) -> bool {
-    let mut prefixes = HASH_PREFIXES.iter();
-    prefixes.any(|prefix| stored.starts_with(prefix.as_bytes()))
-}
-
-fn is_supported(hash: &[u8]) -> bool {
-    let parts = String::from_utf8_lossy(hash).parse::<bcrypt::HashParts>();
-    parts.is_ok_and(|parts| parts.get_cost() <= COST_MAX)
-}
-
-/// Splits `USER:PASSWORD`. Returns `None` for a comment.
-fn split(line: &[u8]) -> Option<(&[u8], &[u8])> {
-    let colon = line.iter().position(|byte| *byte == b':')?;
-    (!line.starts_with(b"#")).then(|| (&line[..colon], &line[colon + 1..]))
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
@@ -206,13 +146,14 @@ mod tests {
         IpAddr::from([192, 0, 2, number]).into()
     }
 
-    #[test]
-    fn a_file_is_usable_if_each_password_is_plaintext_or_cheap_bcrypt() {
-        let with = |line: &str| check(format!("# a:$1$\nann:hush\n{EVE}\n{line}").as_bytes());
-
-        assert_eq!(with(""), Ok(()));
-        assert_eq!(with("md5:$apr1$a$b"), Err(UnsupportedHash(4)));
-        assert_eq!(with(&EVE.replace("$05$", "$15$")), Err(UnsupportedHash(4)));
+    #[tokio::test]
+    async fn an_empty_password_never_logs_in() {
+        let file = format!("ann:\nbob:{}", bcrypt::hash("", 4).expect("a hash"));
+        let verifier = Verifier::default();
+        for login in ["ann:", "bob:"] {
+            let result = verifier.verify(client(1), file.as_bytes(), login.as_bytes());
+            assert_eq!(result.await, Err(LoginError::Invalid), "{login}");
+        }
     }
 
     #[tokio::test]

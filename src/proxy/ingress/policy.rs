@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use super::Server;
 use super::htpasswd::{self, LoginError, Verifier};
+use super::login_file;
 use crate::ingress::error_response::RequestRejection;
 
 /// Maximum number of clients tracked by the rate limiter (about 100 bytes each).
@@ -118,7 +119,7 @@ pub(super) async fn check_credentials(
     let setting = |name: Option<_>| settings?.setting(&target.component, name?);
     if let Some(token) = credentials(headers, "bearer")
         && let Some(tokens) = setting(bearer)
-        && htpasswd::lines(&tokens).any(|line| htpasswd::secrets_match(line, token.as_bytes()))
+        && login_file::has_token(&tokens, token.as_bytes())
     {
         return Ok(());
     }

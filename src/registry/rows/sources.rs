@@ -349,7 +349,7 @@ fn check_queue_server(definitions: &Definitions, source: &Source) -> Result<(), 
 fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
     let secrets = match &source.trigger {
         Trigger::Http(Http { guards, .. }) => vec![
-            (&guards.basic_auth, "USER:PASSWORD"),
+            (&guards.basic_auth, "\"$(htpasswd -nB USER)\""),
             (&guards.bearer_auth, "TOKEN"),
         ],
         Trigger::Sqs(sqs) => vec![(&sqs.credentials, "ACCESS_KEY_ID:SECRET_ACCESS_KEY")],

@@ -23,6 +23,9 @@ fn node_with_app() -> Daemon {
     node
 }
 
+/// The password is `hush`.
+const ANN: &str = "ann:$2y$05$abcdefghijklmnopqrstuulzd.YqjLDl8lvpSmVj3De/fioSBHnUa";
+
 /// Sends a request as a trusted local proxy would on behalf of `client`.
 fn send_request(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, String) {
     let headers = format!("X-Forwarded-For: {client}\r\nAuthorization: {login}\r\n");
@@ -39,7 +42,7 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
         code != 0 && text.contains("setting USERS does not exist"),
         "{text}"
     );
-    expect(0, &node, "cfg put USERS=ann:hush --secret");
+    expect(0, &node, &format!("cfg put USERS={ANN} --secret"));
     expect(0, &node, "cfg put TOKENS=t0ken --secret");
     expect(0, &node, put);
     expect(0, &node, "es put open -c app --http-host app.test");
@@ -75,6 +78,45 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
     assert_eq!(node.api("DELETE", "/v1/cfg/USERS", "").0, 409);
     expect(0, &node, "cfg rm --yes USERS --force");
     assert_eq!(send_request(&node, "10.0.0.1", "/count", ann).0, 401);
+}
+
+#[test]
+fn a_login_file_is_checked_when_a_route_gets_it_and_when_it_changes() {
+    let node = node_with_app();
+    let store = |name: &str, file: &str| {
+        code_and_text(
+            &node,
+            &["cfg", "put", &format!("{name}={file}"), "--secret"],
+        )
+    };
+    let is_refusal = |(code, text): (i32, String), part: &str| {
+        assert!(code != 0 && text.contains(part), "{text}");
+        assert!(!text.contains("hush"), "{text}");
+    };
+    let status = |login| send_request(&node, "10.0.0.1", "/", login).0;
+    let put = "es put app -c app --http-host app.test --basic-auth USERS --bearer-auth TOKENS";
+
+    assert_eq!(store("TOKENS", "#\n#old\nt0ken").0, 0);
+    assert_eq!(store("USERS", "# staff\nann:hush").0, 0);
+    let words: Vec<_> = put.split_whitespace().collect();
+    is_refusal(code_and_text(&node, &words), "in secret USERS, line 2");
+
+    assert_eq!(store("USERS", &format!("\u{feff}{ANN}")).0, 0);
+    expect(0, &node, put);
+    is_refusal(store("USERS", "ann:hush"), "htpasswd -nB");
+    is_refusal(store("TOKENS", "t0ken\n!hush"), "line 2");
+
+    // A component's own setting hides the shared one.
+    let own = ["cfg", "put", "USERS=ann:hush", "--component", "app"];
+    is_refusal(code_and_text(&node, &own), "htpasswd -nB");
+
+    let logins = [
+        "Basic YW5uOmh1c2g=",
+        "Bearer t0ken",
+        "Bearer #",
+        "Bearer #old",
+    ];
+    assert_eq!(logins.map(status), [200, 200, 401, 401]);
 }
 
 #[test]

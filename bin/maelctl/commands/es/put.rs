@@ -86,7 +86,7 @@ struct HttpFlags {
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow: Vec<String>,
     /// Require HTTP basic authentication, using a stored secret or configuration value that
-    /// contains one USER:PASSWORD per line. Passwords may be bcrypt hashes from `htpasswd -B`
+    /// contains one line from `htpasswd -nB USER` for each user
     #[arg(long, value_name = "SETTING", add = names::settings())]
     basic_auth: Option<String>,
     /// Require a bearer token, using a stored secret or configuration value that contains one token

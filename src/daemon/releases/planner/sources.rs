@@ -5,65 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange, ProjectPlan};
 use maelstrom_deploy::plan::Operation;
 use maelstrom_model::Source;
-use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::source::{Http, Trigger};
-use maelstrom_proxy::components::ComponentLookup as _;
-use maelstrom_proxy::ingress::htpasswd;
+use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{
-    DesiredComponent, PAUSE_FIELDS, ProjectState, dropped_sources, is_same_trigger,
+    PAUSE_FIELDS, ProjectState, dropped_sources, is_same_trigger,
 };
-use maelstrom_registry::rows::settings::SettingRows;
 use maelstrom_registry::rows::sources::flat;
-use maelstrom_registry::rows::{Definitions, Rows as _};
 use maelstrom_router::pattern::is_localhost;
 use maelstrom_router::table::conflict;
 use serde_json::Value;
 
-use super::{PlanOptions, ReleasePlanner, planned, shown};
-
-impl ReleasePlanner<'_> {
-    /// Checks the password files of a release's routes, which the release may bring itself.
-    pub(super) fn check_password_files(&self, target: &ProjectState) -> Result<(), ApiError> {
-        for (name, doc) in &target.sources {
-            if let Ok(source) = Source::parse(name, doc) {
-                let wanted = target.components.get(&source.component);
-                self.check_password_file(&source, wanted)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Refuses a password file with an unsupported hash, unless the route names it already. The monitor
-    /// reports that case, which must not hold up other changes.
-    pub(crate) fn check_password_file(
-        &self,
-        source: &Source,
-        wanted: Option<&DesiredComponent>,
-    ) -> Result<(), ApiError> {
-        let Some(name) = source.password_file() else {
-            return Ok(());
-        };
-        let deployed = self.catalog.read().sources.get(&source.name).cloned();
-        if deployed.is_some_and(|it| it.value.password_file() == Some(name)) {
-            return Ok(());
-        }
-
-        let file = match wanted.and_then(|it| it.settings.get(name.as_str())) {
-            Some(row) => {
-                let key = CfgKey {
-                    component: Some(source.component.clone()),
-                    name: name.clone(),
-                };
-                let row_key = SettingRows::key(&key.row_name())?;
-                self.catalog.cluster_key.decrypt(&row_key, &row.row()).ok()
-            }
-            None => self.catalog.setting(&source.component, name),
-        };
-        htpasswd::check(&file.unwrap_or_default())
-            .map_err(|error| ApiError::invalid(format!("basic_auth: in secret {name}, {error}")))
-    }
-}
+use super::{PlanOptions, planned, shown};
 
 /// Plans the source changes. Rejects a source whose route or port conflicts with another, and the loss
 /// of a hostname or a protection that nobody has asked for.
