@@ -64,8 +64,9 @@ pub(crate) enum ProjectCommand {
     after_help = "A rollback restores the project's definitions, files and routes as a new \
                   release. It keeps the current values of secrets, does not restore volume data, \
                   and does not run jobs such as database migrations. Each further rollback goes \
-                  back one more release. A component outside any project counts as a project of \
-                  its own, of which only the definition is restored."
+                  back one more release. After a failed release that was already rolled back, \
+                  going back further needs `--to`. A component outside any project counts as a \
+                  project of its own, of which only the definition is restored."
 )]
 pub(crate) struct RollbackArgs {
     #[command(flatten)]

@@ -224,8 +224,9 @@ pub(super) async fn put_project(
 }
 
 /// Rolls back a project to the release given in `to`, without running jobs. If `to` is omitted, the
-/// latest or in-progress release is reverted. Secrets that still exist keep their current values.
-/// A component outside any project counts as a project of its own.
+/// latest or in-progress release is reverted, unless it has already been rolled back. Secrets that
+/// still exist keep their current values. A component outside any project counts as a project of its
+/// own.
 #[utoipa::path(
     post,
     path = "/v1/projects/{name}/rollback",
@@ -278,16 +279,6 @@ pub(super) async fn roll_back_project(
         plan.warnings.push(format!(
             "these secrets have changed since release {to}, and keep their current values: {}; to undo that too, restore them in `.env` or their files, and run `maelctl deploy`",
             kept.into_iter().collect::<Vec<_>>().join(", ")
-        ));
-    }
-
-    let number = project.release.number;
-    if matches!(project.release.stage, Stage::Failed(_))
-        && query.to.is_none()
-        && project.halted().is_none()
-    {
-        plan.warnings.push(format!(
-            "release {number} failed and was already rolled back; this command goes back further and also reverts the last successful release"
         ));
     }
     Ok(Json(plan))

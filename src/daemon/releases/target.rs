@@ -269,6 +269,10 @@ pub(crate) fn keep_restart_labels(definitions: &Definitions, target: &mut Projec
 }
 
 /// The number of the release that an undo restores, and its state.
+///
+/// # Errors
+/// There is no such release. Or `to` is not given, and the latest change has already been rolled back:
+/// the caller probably means that one, and not the good release before it.
 pub(crate) fn undo_target(
     definitions: &Definitions,
     owner: &ReleaseOwner,
@@ -283,41 +287,83 @@ pub(crate) fn undo_target(
             .map(|content| ProjectState::clone(content))
     };
 
-    // A halted release is reverted by going back to the last one that succeeded.
-    let Some(number) = to.or_else(|| project.halted()?.parent) else {
-        let found = project.origin().and_then(|origin| {
-            let mut before = content(origin, ReleaseSide::Before)?;
-            let parent = project
-                .releases()
-                .find(|release| Some(release.number) == origin.parent)
-                .and_then(|release| content(release, ReleaseSide::Target))
-                .unwrap_or_default();
-            before.seeds = parent.seeds;
-            // The state of that time includes pauses and protections, which are not the file's.
-            before.sources.extend(parent.sources);
-            Some((origin.parent?, before))
-        });
-        return found.ok_or_else(|| {
-            let mut message = format!("{name} has no earlier release to roll back to");
-            if let Stage::Failed(_) = project.release.stage {
-                let number = project.release.number;
-                message += &format!(": release {number} failed and was already rolled back");
-            }
-            ApiError::new(ErrorCode::NotFound, message).hint("deploy a corrected definition")
-        });
-    };
-
-    let release = project.succeeded().find(|release| release.number == number);
-    let found = release.and_then(|release| {
+    let numbered = |number: u32| {
+        let release = project.succeeded().find(|it| it.number == number)?;
         // The implied first release of a component has no previous state.
         let before = content(release, ReleaseSide::Before)
-            .or_else(|| release.parent.is_none().then(ProjectState::default));
-        content(release, ReleaseSide::Target).zip(before)
+            .or_else(|| release.parent.is_none().then(ProjectState::default))?;
+        let target = content(release, ReleaseSide::Target)?;
+        Some((number, target.applied_to(before)))
+    };
+    let previous = || {
+        let origin = project.origin()?;
+        let mut before = content(origin, ReleaseSide::Before)?;
+        let parent = project
+            .releases()
+            .find(|release| Some(release.number) == origin.parent)
+            .and_then(|release| content(release, ReleaseSide::Target))
+            .unwrap_or_default();
+        before.seeds = parent.seeds;
+        // The state of that time includes pauses and protections, which are not the file's.
+        before.sources.extend(parent.sources);
+        Some((origin.parent?, before))
+    };
+
+    if let Some(number) = to {
+        // A series of failures can push the previous release out of the history.
+        let found = numbered(number).or_else(|| previous().filter(|(it, _)| *it == number));
+        return found.ok_or_else(|| {
+            let message = format!("release {number} of {name} was not found or did not succeed");
+            let hint = format!("`maelctl project show {name}` lists its releases");
+            ApiError::new(ErrorCode::NotFound, message).hint(hint)
+        });
+    }
+
+    // A halted release is reverted by going back to the last one that succeeded.
+    let halted = project.halted().and_then(|release| release.parent);
+    let found = halted.map_or_else(previous, numbered);
+    match (found, rolled_back_change(definitions, project)) {
+        (Some(found), None) => Ok(found),
+        // Repeating a rollback that has failed undoes nothing else.
+        (Some(found), Some(_))
+            if project.release.undo_to == Some(found.0) && has_failed(project) =>
+        {
+            Ok(found)
+        }
+        (Some((number, _)), Some(change)) => {
+            let message =
+                format!("nothing was changed: {change} failed and was already rolled back");
+            Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
+                "to also undo the release that runs now, run `maelctl rollback {name} --to {number}`"
+            )))
+        }
+        (None, change) => {
+            let mut message = format!("{name} has no earlier release to roll back to");
+            if let Some(change) = change {
+                message += &format!(": {change} failed and was already rolled back");
+            }
+            Err(ApiError::new(ErrorCode::NotFound, message).hint("deploy a corrected definition"))
+        }
+    }
+}
+
+/// Names the latest change to a project or to one of its services, if it has been rolled back.
+fn rolled_back_change(definitions: &Definitions, project: &Project) -> Option<String> {
+    let services = project.members.components.iter().filter_map(|name| {
+        let owner = ReleaseOwner::Component(name.clone());
+        Some((name, definitions.projects.of(&owner)?))
     });
-    let (target, before) = found.ok_or_else(|| {
-        let message = format!("release {number} of {name} was not found or did not succeed");
-        let hint = format!("`maelctl project show {name}` lists its releases");
-        ApiError::new(ErrorCode::NotFound, message).hint(hint)
-    })?;
-    Ok((number, target.applied_to(before)))
+    let later = services.filter(|(_, row)| row.release.began > project.release.began);
+
+    match later.max_by_key(|(_, row)| row.release.began) {
+        Some((name, row)) if has_failed(row) => Some(format!("the last change of {name}")),
+        Some(_) | None => {
+            has_failed(project).then(|| format!("release {}", project.release.number))
+        }
+    }
+}
+
+/// Whether the latest release has failed and was rolled back.
+fn has_failed(project: &Project) -> bool {
+    matches!(project.release.stage, Stage::Failed(_))
 }
