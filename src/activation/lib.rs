@@ -629,7 +629,8 @@ impl Activation {
         let overrides = component.overrides;
         let is_started =
             overrides.completed < before.completed || (before.is_stopped && !overrides.is_stopped);
-        if is_started || component.is_completed() {
+        let is_ended = overrides.ended > before.ended;
+        if is_started || is_ended || component.is_completed() {
             self.starts.redefined();
         }
 
@@ -657,7 +658,7 @@ impl Activation {
         if let Some(failure) = self.forbidden() {
             self.reject_all(&failure, out);
         }
-        if overrides.ended > before.ended {
+        if is_ended {
             self.drain_where(now.mono, &StopReason::OperatorRequest, out, |_| true);
         }
     }

@@ -173,6 +173,13 @@ impl Client {
         }
     }
 
+    /// Restarts a component, or starts it if it is stopped.
+    pub async fn restart(&self, name: &str) -> Result<PutResponse, ClientError> {
+        let path = ["components", name, "restart"];
+        self.edit(Method::POST, &path, &(), "", &VersionPrecondition::Any)
+            .await
+    }
+
     /// Terminates an instance.
     pub async fn stop_instance(&self, id: &str) -> Result<InstanceView, ClientError> {
         self.post(&["instances", id, "stop"], &()).await

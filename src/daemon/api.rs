@@ -304,6 +304,7 @@ fn waiting_routes() -> Vec<Route> {
         components::put_component => Deploy, Component;
         components::patch_component => Deploy, Component;
         components::delete_component => Deploy, Component;
+        components::restart_component => Deploy, Component;
         projects::get_project => View, Project;
         projects::put_project => Deploy, Project;
         projects::delete_project => Deploy, Project;

@@ -472,7 +472,10 @@ fn restarts(facts: &Facts, new: &Services) -> BTreeMap<ComponentName, Restart> {
     let mut staying = BTreeSet::new();
     for (name, service) in new {
         match old.get(name) {
-            Some(was) if service.replaces(was) => replaced.insert(name),
+            // `maelctl restart` restarts the dependents itself, so that they keep their containers.
+            Some(was) if service.replaces(was) => {
+                !service.component.is_restart_of(&was.component) && replaced.insert(name)
+            }
             // A service that has failed for good counts as stopped.
             Some(was) if facts.failed.contains(name) && was.component.kind != Kind::Job => {
                 staying.insert(name)

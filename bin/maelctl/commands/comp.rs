@@ -5,7 +5,7 @@ use clap::Subcommand;
 use crate::context::Context;
 use crate::exit::Failure;
 
-pub(super) use put::patch;
+pub(super) use put::{patch, retry_while_busy};
 pub(super) use show::repin_advice;
 
 mod flags;

@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
-use maelstrom_admin::api::{ComponentView, PutOutcome, PutResponse, RolloutState, RolloutView};
+use maelstrom_admin::api::{
+    ComponentView, InstanceView, PutOutcome, PutResponse, RolloutState, RolloutView,
+};
+use maelstrom_model::instance::InstanceState;
 
 use super::targets::{self, Kind, Named, Scope};
 use crate::context::Context;
@@ -87,9 +90,51 @@ pub(super) fn check_not_job(view: &ComponentView, named: &[Named]) -> Result<(),
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {
     Start,
-    /// New instances are to replace those that run.
+    /// The instances that run are to end, and others to start.
     Restart,
     Scale,
+}
+
+/// A component as it was before its restart. A service that keeps its container also keeps its
+/// definition and instance ID, so its rollout does not show whether it has restarted.
+pub(super) struct BeforeRestart {
+    version: String,
+    instances: Vec<InstanceView>,
+}
+
+impl BeforeRestart {
+    pub(super) async fn look_up(name: &str, context: &Context) -> Result<Self, Failure> {
+        Ok(Self {
+            version: context.client.component(name).await?.version,
+            instances: instances(name, context).await?,
+        })
+    }
+
+    /// Takes out of `rollout` what is from before the restart. `now` are the current instances.
+    fn discount(&self, rollout: &mut RolloutView, version: &str, now: &[InstanceView]) {
+        let mut old = 0;
+        let mut ready = 0;
+        for instance in now {
+            let mut earlier = self.instances.iter();
+            let is_old =
+                earlier.any(|it| it.id == instance.id && it.started_at == instance.started_at);
+            if instance.state == InstanceState::Ready || instance.state == InstanceState::Frozen {
+                old += u32::from(is_old);
+                ready += u32::from(!is_old);
+            }
+        }
+
+        rollout.old = rollout.old.max(old);
+        rollout.ready = rollout.ready.min(ready);
+        if version == self.version {
+            rollout.state = RolloutState::Rolling.into();
+        }
+    }
+}
+
+async fn instances(name: &str, context: &Context) -> Result<Vec<InstanceView>, Failure> {
+    let name = name.parse().ok();
+    Ok(context.client.instances(name.as_ref()).await?.items)
 }
 
 /// The wait until one component is as requested.
@@ -97,6 +142,7 @@ pub(super) struct Wait {
     pub(super) request: Request,
     /// Whether its failure is only a warning.
     pub(super) is_optional: bool,
+    pub(super) before_restart: Option<BeforeRestart>,
     response: PutResponse,
     /// The failed starts at the first poll, which may be from before the request.
     old_failures: Option<u32>,
@@ -113,6 +159,7 @@ impl Wait {
         Self {
             request,
             is_optional: false,
+            before_restart: None,
             response,
             old_failures: None,
             has_reported_failure: false,
@@ -159,7 +206,12 @@ impl Wait {
     async fn poll(&mut self, context: &Context) -> Result<Option<String>, Failure> {
         let name = &self.response.name;
         let component = context.client.component(name).await?;
-        let rollout = context.client.rollout(name).await?;
+        let mut rollout = context.client.rollout(name).await?;
+        if let Some(before) = &self.before_restart {
+            let now = instances(name, context).await?;
+            before.discount(&mut rollout, &component.version, &now);
+        }
+
         if component.stopped && component.completed == 0 && self.request != Request::Scale {
             return Err(Failure::other(format!("{name} was stopped meanwhile")));
         }

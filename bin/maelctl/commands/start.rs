@@ -1,14 +1,13 @@
 //! `maelctl start` and `maelctl restart`: after either, the services run.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use maelstrom_admin::api::{Condition, PutQuery, VersionPrecondition, rfc3339};
-use maelstrom_model::component::RESTART_LABEL;
-use serde_json::json;
+use maelstrom_admin::api::Condition;
 
 use super::comp;
-use super::lifecycle::{self, Request, Services, Wait, Waiting};
-use super::targets::{self, Named, Target};
+use super::lifecycle::{self, BeforeRestart, Request, Services, Wait, Waiting};
+use super::targets::{self, Named, Scope, Target};
 use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -28,8 +27,9 @@ pub(crate) struct Start {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl restart web\n  maelctl restart --yes\n",
-    after_help = "A service that runs gets new instances, and one that is stopped starts. Its \
-                  dependents restart only if their `depends_on` has `restart: true`."
+    after_help = "A direct service stops and starts in the same container, and keeps its files. \
+                  Any other component gets new instances, as in an update. A service that is stopped \
+                  starts. Dependents restart only if their `depends_on` has `restart: true`."
 )]
 pub(crate) struct Restart {
     #[command(flatten)]
@@ -51,11 +51,44 @@ pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure
 pub(crate) async fn restart(args: &Restart, context: &Context) -> Result<(), Failure> {
     let (scope, named) = args.services.resolve(context).await?;
     let components = scope.components(&named, context).await?;
+    let components = with_followers(&scope, components, context).await?;
     let targets = targets::load(&scope, &components, false, context).await?;
 
     args.services
         .confirm("Restart", &scope, args.confirm.yes, context)?;
     bring_up(targets, &named, Request::Restart, args.waiting, context).await
+}
+
+/// Adds the running services that ask to restart along with one of `components`.
+async fn with_followers(
+    scope: &Scope,
+    mut components: Vec<String>,
+    context: &Context,
+) -> Result<Vec<String>, Failure> {
+    let mut specs = BTreeMap::new();
+    for name in &components {
+        if let Some(project) = scope.project_of(name)
+            && !specs.contains_key(name)
+        {
+            specs.extend(context.client.project_spec(&project.name).await?.components);
+        }
+    }
+
+    let mut pending = components.clone();
+    while let Some(restarted) = pending.pop() {
+        for (name, spec) in &specs {
+            let follows = spec.depends_on.get(&restarted).is_some_and(|it| it.restart);
+            if follows
+                && !components.contains(name)
+                && spec.definition["kind"] != "job"
+                && !context.client.component(name).await?.stopped
+            {
+                components.push(name.clone());
+                pending.push(name.clone());
+            }
+        }
+    }
+    Ok(components)
 }
 
 /// Starts or restarts each target after its dependencies, and waits until all run.
@@ -122,12 +155,14 @@ fn is_optional(name: &str, targets: &[Target], named: &[Named]) -> bool {
 }
 
 async fn send(name: &str, request: Request, context: &Context) -> Result<Wait, Failure> {
-    let response = if request == Request::Restart {
-        let changes = json!({"labels": {RESTART_LABEL: rfc3339(context.now)}});
-        let query = PutQuery::default();
-        comp::patch(name, &changes, &VersionPrecondition::Any, &query, context).await?
-    } else {
-        context.client.set_stopped(name, false).await?
-    };
-    Ok(Wait::new(request, response, context))
+    if request != Request::Restart {
+        let response = context.client.set_stopped(name, false).await?;
+        return Ok(Wait::new(request, response, context));
+    }
+
+    let before = BeforeRestart::look_up(name, context).await?;
+    let response = comp::retry_while_busy(|| context.client.restart(name), context).await??;
+    let mut wait = Wait::new(request, response, context);
+    wait.before_restart = Some(before);
+    Ok(wait)
 }

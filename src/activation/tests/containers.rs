@@ -141,3 +141,36 @@ fn an_outdated_container_stays_until_its_successor_is_ready() {
     harness.up(&new);
     assert!(!harness.activation.needs_container(&old));
 }
+
+/// Redefines the service as the registry does for a restart.
+fn restart(harness: &mut Harness) {
+    let mut component = Component::clone(harness.activation.component());
+    component.overrides = component.overrides.end(Wall(1));
+    let fingerprint = harness.activation.fingerprint().to_owned();
+    harness.handle_input(ActivationInput::Define(Arc::new(component), fingerprint));
+}
+
+#[test]
+fn a_restart_stops_and_starts_the_same_container() {
+    let (mut harness, id) = running();
+    restart(&mut harness);
+    assert_eq!(harness.starts(), []);
+    harness.handle_input(ActivationInput::Stopped(id.clone(), Ok(())));
+    assert_eq!(harness.starts(), [id]);
+}
+
+#[test]
+fn a_restart_ends_the_backoff() {
+    let (mut harness, id) = running();
+    crash(&mut harness, &id);
+    harness.handle_input(ActivationInput::Exited {
+        id: id.clone(),
+        how: "exited with code 1".to_owned(),
+        is_success: false,
+        log: Vec::new(),
+    });
+    assert_eq!(harness.starts(), []);
+
+    restart(&mut harness);
+    assert_eq!(harness.starts(), [id]);
+}

@@ -194,7 +194,7 @@ impl Client {
     ) -> Result<T, ClientError> {
         let timeout = match (&method, path) {
             // A component update may wait for a snapshot or a pre-deploy job, and a removal for an exit.
-            (_, ["components", _]) => CHANGE_TIMEOUT,
+            (_, ["components", _] | ["components", _, "restart"]) => CHANGE_TIMEOUT,
             // A project update waits for its images to replicate to a second node.
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => RESPONSE_TIMEOUT,

@@ -12,12 +12,12 @@ const EFFECTS = {
   project: {
     start: 'Its services start in dependency order. Its routes, schedules and queues resume.',
     stop: 'Its services stop, and stay stopped until you start them. Its routes answer with 503, and its schedules and queues pause. Volumes are kept.',
-    restart: 'Its services get new instances, in dependency order. One with a volume is briefly unavailable. Files outside volumes are lost, and jobs do not run.',
+    restart: 'Its services restart in dependency order, and may be briefly unavailable. Jobs do not run.',
   },
   component: {
     start: 'It starts, and its routes, schedules and queues resume.',
     stop: 'It stops, and stays stopped until you start it. Its routes answer with 503, and its schedules and queues pause. Volumes are kept.',
-    restart: 'It gets new instances. If it has a volume, it is briefly unavailable. Files outside volumes are lost.',
+    restart: 'It restarts, and may be briefly unavailable.',
   },
 };
 

@@ -18,8 +18,10 @@ use maelstrom_base::time::Wall;
 use maelstrom_catalog::image_digest::pin;
 use maelstrom_crdt::Sibling;
 use maelstrom_deploy::release::{Presence, Release};
+use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::component::{Kind, RESTART_LABEL};
 use maelstrom_model::failure::Phase;
 use maelstrom_node::status::StatusView;
 use maelstrom_registry::rows::projects::ReleaseOwner;
@@ -157,6 +159,52 @@ pub(super) async fn unstop_component(
 ) -> Result<PutResponse, ApiError> {
     let edit = overrides::stop(name.clone(), false);
     context.put(name.as_str(), edit).await
+}
+
+/// Restarts a component, or starts it if it is stopped. A direct service keeps its container and
+/// files, and any other component gets new instances. Its dependents are not restarted.
+#[utoipa::path(
+    post,
+    path = "/v1/components/{name}/restart",
+    responses((status = 200, body = PutResponse))
+)]
+pub(super) async fn restart_component(
+    State(context): ApiState,
+    Name(name): Name<ComponentName>,
+    _: Query<()>,
+) -> Result<PutResponse, ApiError> {
+    let current = context.current(&name);
+    let current = current.ok_or_else(|| context.unknown_component(&name))?;
+    let component = &current.value;
+
+    if component.overrides.is_stopped {
+        let edit = overrides::stop(name.clone(), false);
+        return context.put(name.as_str(), edit).await;
+    }
+    if component.kind == Kind::Job {
+        let message = format!("{name} is a job, which runs only for a release or an event");
+        return Err(
+            ApiError::invalid(message).hint(format!("run it now with `maelctl run {name}`"))
+        );
+    }
+    if component.keeps_container() {
+        let edit = overrides::restart(name.clone());
+        return context.put(name.as_str(), edit).await;
+    }
+
+    // A rollout replaces the instances without downtime.
+    let label = json!({"labels": {RESTART_LABEL: rfc3339(Clock::wall())}});
+    let change = ComponentUpdate::Patch(label);
+    let (precondition, query) = (VersionPrecondition::Any, PutQuery::default());
+    put(
+        &context,
+        name,
+        change,
+        precondition,
+        query,
+        &HeaderMap::new(),
+    )
+    .await
 }
 
 /// Removes a component, its event sources and its configuration values. If it has volumes or

@@ -478,13 +478,7 @@ fn refused(refusal: Refusal) -> ApiError {
 
 /// Gives the services that the plan restarts a new label, which replaces their instances.
 fn label_restarts(before: &ProjectState, target: &mut ProjectState) {
-    // `maelctl restart` gives all services the same time, so that each restarts only once.
-    let requested = target.components.iter().find_map(|(name, wanted)| {
-        let time = wanted.doc["labels"].get(RESTART_LABEL)?;
-        let was = before.components.get(name)?.doc["labels"].get(RESTART_LABEL);
-        (was.and_then(Value::as_str) < time.as_str()).then(|| time.clone())
-    });
-    let time = requested.unwrap_or_else(|| rfc3339(Clock::wall()).into());
+    let time = rfc3339(Clock::wall());
     for name in target.plan.restarts.keys() {
         let wanted = target
             .components

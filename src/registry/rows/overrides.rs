@@ -88,6 +88,18 @@ pub fn stop(name: ComponentName, is_stopped: bool) -> Edit {
     })
 }
 
+/// Terminates the instances of a component without changing its definition, so that a service that
+/// keeps its container starts that one again.
+pub fn restart(name: ComponentName) -> Edit {
+    Edit::new(move |definitions, now| {
+        definitions.require_component(&name)?;
+        let writes = vec![write(&name, definitions.overrides.of(&name).end(now))?];
+
+        let entry = AuditEntry::put(definitions, &name, "restarted");
+        Ok(EditOutcome::of(writes).logged(entry))
+    })
+}
+
 /// Builds the write that makes a job, or a service that has completed, run again.
 pub(crate) fn rerun(
     definitions: &Definitions,

@@ -213,7 +213,7 @@ pub(crate) async fn patch(
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends a change, retrying while another deploy of the component is in progress.
-async fn retry_while_busy<F>(
+pub(crate) async fn retry_while_busy<F>(
     change: impl Fn() -> F,
     context: &Context,
 ) -> Result<F::Output, Failure>
