@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import itertools
 import os
+import re
 import threading
 import time
 from collections import Counter
@@ -70,7 +71,10 @@ class ShopTrial(Trial):
             yield "the database was scaled"
         elif command == "rollback" and self.previous:
             can_read_files = self.previous.version == shop.version
-            if (maelctl("rollback", "--yes", "--no-snapshot") == 0) != can_read_files:
+            code = maelctl("rollback", "--yes", "--no-snapshot")
+            if named := re.search(r"--to (\d+)", self.maelstrom.transcript):  # The last release was rolled back.
+                code = maelctl("rollback", "--yes", "--no-snapshot", "--to", named[1])
+            if (code == 0) != can_read_files:
                 yield f"the rollback from {shop.page()} to {self.previous.page()} has the wrong exit code"
             if can_read_files:
                 self.deployed, self.previous = self.previous, None

@@ -148,6 +148,32 @@ fn a_release_that_may_not_roll_back_halts_until_a_rollback_restores_the_last_goo
 }
 
 #[test]
+fn a_rollback_after_an_automatic_one_undoes_only_a_release_that_is_named() {
+    let (node, laptop) = &deployed_site();
+    let mark = || node.get_json("/v1/components/shop-web")["definition"]["env"]["MARK"].clone();
+    let assert_refused = |change: &str| {
+        assert_has(
+            &laptop.expect(6, node, "rollback --yes"),
+            &[change, "`maelctl rollback shop --to 1`"],
+        );
+        assert_eq!(node.api("POST", "/v1/projects/shop/rollback", "").0, 409);
+        assert_eq!(mark(), "2");
+    };
+    write_site(laptop, "web", &json!({"MARK": "2"}));
+    laptop.expect(0, node, "deploy");
+
+    laptop.expect(1, node, "comp set web --env EXIT_AT_ONCE=1 --wait");
+    assert_refused("the last change of shop-web failed");
+
+    write_site(laptop, "web", &json!({"EXIT_AT_ONCE": "1"}));
+    laptop.expect(1, node, "deploy");
+    assert_refused("release 3 failed");
+
+    laptop.expect(0, node, "rollback shop --to 1 --yes");
+    assert_eq!(mark(), Value::Null);
+}
+
+#[test]
 fn a_pause_and_a_protection_outlast_renames_and_rollbacks() {
     let (node, laptop) = &deployed_site();
     let route = "es put shop-web --component shop-web --http-host shop.test --http-path /release";

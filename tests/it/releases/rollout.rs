@@ -400,6 +400,23 @@ fn undo_after_an_automatic_rollback_says_that_nothing_is_left_to_undo() {
 }
 
 #[test]
+fn undo_after_an_automatic_rollback_keeps_the_last_good_definition() {
+    let daemon = Daemon::start("process");
+    for mark in ["1", "2"] {
+        put(&daemon, json!({"env": {"MARK": mark}}));
+        daemon.until("it serves", || state(&daemon) == "done");
+    }
+    put(&daemon, json!({"env": {"EXIT_AT_ONCE": "7"}}));
+    daemon.until("it is rolled back", || state(&daemon) == "rolled-back");
+
+    let (code, text) = maelctl(&daemon, &["rollback", "api", "--yes"]);
+    let command = "`maelctl rollback api --to 1`";
+    assert!(code == 6 && text.contains(command), "{code}: {text}");
+    let component = daemon.get_json("/v1/components/api");
+    assert_eq!(component["definition"]["env"]["MARK"], "2");
+}
+
+#[test]
 fn a_setting_with_which_instances_fail_is_not_reported_as_rolled_back() {
     let daemon = Daemon::start("process");
     let script = format!("test $MODE = good && exec {}; exit 4", testapp().display());

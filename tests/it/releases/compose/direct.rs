@@ -280,6 +280,53 @@ services:
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn a_restart_keeps_the_containers_and_their_files() {
+    let machines = DockerHosts::start("restart", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let file = "name: p
+x-app: &app
+  image: sample-web:1
+  init: true
+  command: sh -c 'echo run >>/tmp/runs; exec httpd -f -p 8080 -h /tmp'
+  expose: [8080]
+services:
+  db: {<<: *app}
+  pool: {<<: *app, scale: 2}
+  web:
+    <<: *app
+    depends_on: {db: {condition: service_started, restart: true}, pool: {condition: service_started, restart: true}}
+    x-maelstrom: {http: {host: p.test}}
+";
+    laptop.write("compose.yaml", file);
+    let node = &cluster.nodes[0];
+    laptop.expect(0, node, "deploy");
+    let runs = |service: &str| {
+        let text = laptop.expect(0, node, &format!("exec {service} -- cat /tmp/runs"));
+        text.lines().filter(|line| *line == "run").count()
+    };
+
+    for (command, expected) in [
+        ("restart web", [1, 2]),
+        ("restart db", [2, 3]),
+        ("restart pool", [2, 4]),
+        ("restart --yes", [3, 5]),
+    ] {
+        laptop.expect(0, node, command);
+        assert_eq!(["db", "web"].map(runs), expected, "{command}");
+    }
+
+    assert_eq!(node.api("POST", "/v1/components/p-web/restart", "").0, 200);
+    node.until("it has run once more, and no request fails", || {
+        let (status, body) = node.ask("p.test", "/runs");
+        assert_eq!(status, 200, "{body}");
+        body.matches("run").count() == 6
+    });
+    assert_has(&laptop.expect(0, node, "deploy"), &["no changes"]);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn a_published_port_moves_only_if_an_operator_agrees() {
     let machines = DockerHosts::start("pinned-port", 2);
     let mut cluster = machines.cluster();

@@ -114,6 +114,6 @@ fn local_edits_and_writes_of_containers_are_both_kept() {
     m.node().until("the files are reverted", || {
         m.sh("web", "cat /conf/main; ls /conf/more") == "3"
     });
-    m.run(0, "rollback m --yes");
+    m.run(0, "rollback m --to 2 --yes");
     assert_eq!(m.sh("app", "cd /site; cat code both data/upload"), "2ww");
 }
