@@ -459,6 +459,40 @@ fn kind_and_restart_policy_follow_from_what_is_declared() {
 }
 
 #[test]
+fn restarts_are_limited_by_a_count_or_for_what_may_be_a_script() {
+    for (keys, limit) in [
+        ("command: import", Some("auto")),
+        ("restart: ''", Some("auto")),
+        ("scale: 2", Some("auto")),
+        ("healthcheck: {disable: true}", Some("auto")),
+        ("healthcheck: {test: 'true'}", None),
+        ("expose: [80]", None),
+        ("expose: [53/udp]", None),
+        ("x-maelstrom: {http: {host: a.test}}", None),
+        ("x-maelstrom: {restart_policy: on-failure}", None),
+        ("restart: on-failure", None),
+        ("restart: 'on-failure:0'", None),
+        ("restart: 'on-failure:2'", Some("2")),
+        ("restart: 'on-failure:2', expose: [80]", Some("2")),
+        ("deploy: {restart_policy: {delay: 1s}}", None),
+        ("deploy: {restart_policy: {max_attempts: 3}}", Some("3")),
+    ] {
+        let file = format!("services: {{a: {{image: x, {keys}}}}}");
+        let project = good(&[("compose.yaml", &file)]);
+        let doc = doc(&project, "a");
+        assert_eq!(doc["restart_policy"], "on-failure", "{keys}");
+        assert_eq!(doc["restart_limit"].as_str(), limit, "{keys}");
+    }
+
+    let file = "services: {a: {image: x, restart: 'on-failure:twice'}}";
+    let (project, text) = read(&[("compose.yaml", file)]);
+    assert!(
+        project.is_none() && text.contains("number of restarts"),
+        "{text}"
+    );
+}
+
+#[test]
 fn a_service_is_direct_unless_it_asks_for_the_mesh() {
     for (keys, is_direct) in [
         ("deploy: {replicas: 1}", true),
@@ -973,8 +1007,8 @@ fn x_maelstrom_accepts_the_deprecated_name_of_update_order() {
 fn ignored_restart_limits_and_file_modes_are_reported() {
     for (keys, is_reported) in [
         ("restart: 'no'", false),
-        ("restart: 'on-failure:3'", true),
-        ("deploy: {restart_policy: {max_attempts: 3}}", true),
+        ("restart: 'on-failure:3'", false),
+        ("restart: 'always:3'", true),
         ("configs: [{source: c, uid: '7'}]", true),
         ("restart: on-failure", false),
         ("restart: 'no', x-maelstrom: {kind: job}", false),

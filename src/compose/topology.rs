@@ -150,24 +150,46 @@ impl Service<'_> {
         }
     }
 
-    /// The `restart_policy` of a service with a fixed number of containers.
-    pub(super) fn restart_policy(&self) -> &'static str {
-        let given = self
-            .node
+    /// Sets the restart policy and limit of a service with a fixed number of containers.
+    pub(super) fn read_restart(&mut self, kind: Kind) {
+        let node = self.node.clone();
+        let given = node
             .get("restart")
-            .or_else(|| self.node.get("deploy.restart_policy.condition"));
-
-        let limit = given.filter(|at| at.text().is_some_and(|text| text.contains(':')));
-        if let Some(at) = limit.or_else(|| self.node.get("deploy.restart_policy.max_attempts")) {
-            let text = "restarts cannot be limited: a failed service is restarted with backoff, unless it has `restart: \"no\"`";
-            self.diagnostics.warn(at, text);
-        }
-
-        match given.and_then(Node::text) {
+            .or_else(|| node.get("deploy.restart_policy.condition"));
+        let text = given.and_then(Node::text).unwrap_or_default();
+        let policy = match text.split(':').next() {
             Some("always" | "unless-stopped" | "any") => "always",
             Some("no" | "false" | "none") => "no",
             Some(_) | None => "on-failure",
+        };
+        self.set("restart_policy", &node, policy);
+
+        let in_policy = given.zip(text.split_once(':').map(|(_, count)| count));
+        let attempts = node.get("deploy.restart_policy.max_attempts");
+        let count = in_policy.or_else(|| attempts.zip(attempts.and_then(Node::text)));
+        // To Docker, 0 means no limit.
+        match count.filter(|(_, count)| !["", "0"].contains(count)) {
+            Some((at, count)) if policy == "on-failure" => self.set("restart_limit", at, count),
+            Some((at, _)) if policy == "always" => {
+                let text = "as in Docker, only the restart policy `on-failure` can have a limit";
+                self.diagnostics.warn(at, text);
+            }
+            None if text.is_empty() && self.may_be_script(kind) => {
+                self.set("restart_limit", &node, "auto");
+            }
+            Some(_) | None => {}
         }
+    }
+
+    /// Whether nothing in the file says that the service is meant to keep running.
+    fn may_be_script(&self, kind: Kind) -> bool {
+        let check = self.doc["health"]["command"][0].as_str();
+        kind == Kind::Worker
+            && check.is_none_or(str::is_empty)
+            && self.declared_ports().is_empty()
+            && !self.declares_udp()
+            && self.node.get("deploy.restart_policy").is_none()
+            && self.extension("restart_policy").is_none()
     }
 }
 

@@ -455,7 +455,7 @@ impl Service<'_> {
         // A service that scales on demand must start again for the next event.
         let is_static = replicas.is_some() && self.doc["instances"].get("min").is_some();
         if is_container && is_static {
-            self.set("restart_policy", &node, self.restart_policy());
+            self.read_restart(kind);
         }
 
         // Use the service name as host name, which Docker resolves to the container's own address.

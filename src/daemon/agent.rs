@@ -2,6 +2,7 @@
 
 mod admission;
 pub(crate) mod deliveries;
+mod exits;
 pub mod fencing;
 pub(crate) mod gc;
 pub(crate) mod host_checks;

@@ -259,10 +259,12 @@ impl Service {
             || node(old).is_some_and(|old| node(self) != Some(old))
     }
 
-    /// A new service changes the peers of all others, which is no reason to run their jobs again.
+    /// A new service changes the peers of all others, and a restart limit can come from a default.
+    /// Neither is a reason to run a service's jobs again, or to start it if it is stopped.
     fn differs_beyond_peers(&self, old: &Self) -> bool {
         let mut rest = self.component.clone();
         rest.peers.clone_from(&old.component.peers);
+        rest.restart_limit = old.component.restart_limit;
         rest.to_doc() != old.component.to_doc() || self.settings != old.settings
     }
 

@@ -29,6 +29,7 @@ mod network;
 mod node_binding;
 mod privileges;
 mod publish;
+mod restart;
 mod rules;
 mod settings;
 mod sleep;
@@ -52,6 +53,7 @@ pub use network::{BRIDGE_NAME_OPTION, Endpoint, MTU_OPTION, ProjectNetwork};
 pub use node_binding::NodeBinding;
 pub use privileges::{Privilege, PrivilegeKind};
 pub use publish::PortMapping;
+pub use restart::RestartLimit;
 pub use sleep::{SLEEP_AFTER_RANGE, WAKE_TIMEOUT};
 pub(crate) use values::component_name;
 pub(crate) use volumes::absolute_path;
@@ -192,6 +194,8 @@ pub struct Component {
     /// Whether a changed component starts new instances before it stops old ones.
     pub update_order: UpdateOrder,
     pub restart_policy: RestartPolicy,
+    /// See [`Component::allowed_restarts`].
+    pub restart_limit: Option<RestartLimit>,
     /// Rollout strategy.
     pub rollout: RolloutStrategy,
     pub volumes: Vec<Volume>,

@@ -22,7 +22,7 @@ mod project_leases;
 mod project_moves;
 mod rollout;
 pub mod sleep;
-mod start_order;
+pub mod start_order;
 pub mod status;
 mod status_sync;
 mod tick;

@@ -5,14 +5,29 @@
 //! counts as a possible dependency during its first attempt. Later attempts do not, or two broken
 //! services could excuse each other for ever.
 
+use std::time::Duration;
+
 use maelstrom_activation::{ActivationInput, StartState, UnreadyDependency};
 use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_base::time::{Mono, Now};
 use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Phase;
 
 use super::Node;
 use super::status::StatusView;
+
+/// The time from a refused connection to the report that the program has exited.
+const EXIT_DELAY: Duration = Duration::from_secs(2);
+
+/// Another service of the project that can explain a failed start.
+#[derive(Debug)]
+pub struct Suspect {
+    pub name: ComponentName,
+    /// Whether the failed service has it in `depends_on`, directly or not.
+    pub is_declared: bool,
+    is_down: bool,
+}
 
 impl StatusView {
     /// The start state of a service, as far as the reports of all nodes show it.
@@ -40,29 +55,50 @@ impl Node {
 
     /// What would explain it if this instance failed to start now.
     pub fn unready_dependency(&self, id: &InstanceId, now: Mono) -> Option<UnreadyDependency> {
-        let name = id.component();
-        let since = self.instances.get(&name)?.starting_since(id, now)?;
-
-        let mut found = None;
-        for (other, is_declared) in self.definitions.possible_dependencies(&name) {
-            let Some(service) = self.instances.get(&other) else {
-                continue;
-            };
-            match service.start_state(now) {
-                StartState::Unneeded => {}
-                StartState::Ready(ready) if ready <= since => {}
-                StartState::Down | StartState::Blocked if is_declared => {
-                    found = Some(UnreadyDependency::Down);
-                }
-                StartState::Down | StartState::Blocked => {}
-                StartState::Pending | StartState::Started | StartState::Ready(_) => {
-                    if is_declared || !service.has_retried() {
-                        return Some(UnreadyDependency::Starting(other));
-                    }
-                }
-            }
+        let suspects = self.suspects(id, now, Duration::MAX);
+        let is_any = !suspects.is_empty();
+        match suspects.into_iter().find(|it| !it.is_down) {
+            Some(starting) => Some(UnreadyDependency::Starting(starting.name)),
+            None => is_any.then_some(UnreadyDependency::Down),
         }
-        found
+    }
+
+    /// The services that justify another run of an instance that has failed at `now`, although its
+    /// restarts are limited. A worker that went on after they were ready may have done part of its work.
+    pub fn excuses(&self, id: &InstanceId, now: Mono) -> Vec<Suspect> {
+        let service = self.instances.get(&id.component());
+        let is_worker = service.is_some_and(|it| it.component().kind == Kind::Worker);
+        self.suspects(id, now, if is_worker { EXIT_DELAY } else { Duration::MAX })
+    }
+
+    /// The services that have not been ready for all of an instance's start, of which only the last
+    /// `window` counts.
+    fn suspects(&self, id: &InstanceId, now: Mono, window: Duration) -> Vec<Suspect> {
+        let name = id.component();
+        let own = self.instances.get(&name);
+        let Some(since) = own.and_then(|it| it.starting_since(id, now)) else {
+            return Vec::new();
+        };
+
+        let others = self.definitions.possible_dependencies(&name).into_iter();
+        let suspects = others.filter_map(|(name, is_declared)| {
+            let service = self.instances.get(&name)?;
+            let is_down = match service.start_state(now) {
+                StartState::Unneeded => return None,
+                StartState::Ready(ready) if ready <= since || now.since(ready) > window => {
+                    return None;
+                }
+                StartState::Down | StartState::Blocked => true,
+                StartState::Pending | StartState::Started | StartState::Ready(_) => false,
+            };
+            let is_first_attempt = !is_down && !service.has_retried();
+            (is_declared || is_first_attempt).then_some(Suspect {
+                name,
+                is_declared,
+                is_down,
+            })
+        });
+        suspects.collect()
     }
 
     /// If `input` is a failed start that another service explains, tells the activation beforehand.

@@ -272,15 +272,19 @@ impl Runtime for DockerRuntime {
 
     fn exposed_ports<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Vec<u16>> {
         Box::pin(async move {
-            let own = local_image::find(&self.0.client, image).await;
-            let metadata = self
-                .0
-                .images
-                .metadata(&self.0.client, own.as_ref().unwrap_or(image));
-            metadata
-                .await
-                .map(|metadata| metadata.ports)
-                .unwrap_or_default()
+            let metadata = self.0.local_metadata(image).await;
+            metadata.map(|it| it.ports).unwrap_or_default()
+        })
+    }
+
+    fn is_server_image<'a>(
+        &'a self,
+        image: &'a Image,
+        uses_check: bool,
+    ) -> BoxFuture<'a, Option<bool>> {
+        Box::pin(async move {
+            let metadata = self.0.local_metadata(image).await?;
+            Some(metadata.has_ports || (uses_check && metadata.check.is_some()))
         })
     }
 
@@ -680,6 +684,13 @@ impl Runtime for DockerRuntime {
 }
 
 impl Shared {
+    /// The metadata of an image, if this node has it.
+    async fn local_metadata(&self, image: &Image) -> Option<image::ImageMetadata> {
+        let own = local_image::find(&self.client, image).await;
+        let image = own.as_ref().unwrap_or(image);
+        self.images.metadata(&self.client, image).await.ok()
+    }
+
     async fn freeze(&self, id: &InstanceId) -> Result<(), RuntimeError> {
         let Some(instance) = self.table.get(id).filter(|instance| !instance.is_ended()) else {
             return Err(unknown(id));

@@ -391,6 +391,17 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Vec::new() })
     }
 
+    /// Whether an image exposes a port, or has a health check and `uses_check` is set. `None` if the
+    /// image cannot be inspected.
+    fn is_server_image<'a>(
+        &'a self,
+        image: &'a Image,
+        uses_check: bool,
+    ) -> BoxFuture<'a, Option<bool>> {
+        let _ = (image, uses_check);
+        Box::pin(async { None })
+    }
+
     /// Resolves an image tag to its digest, which is the same on all nodes. Returns within seconds,
     /// with an explanation on failure.
     ///

@@ -6,11 +6,13 @@ The old build stores every kind of data (data.py). Then, depending on the action
 - `upgrade-together` is for a build whose nodes cannot talk to today's. It stops all nodes, and starts the new ones.
 - `record` saves a fixture, and ends there.
 
-After an upgrade, an unchanged deploy must change nothing, and the new build must be able to use all data.
+After an upgrade, an unchanged deploy may change nothing but a default that restarts no container, and the new build
+must be able to use all data.
 
 Usage: upgrade ACTION WORK-DIRECTORY OLD-BINARIES NEW-BINARIES|FIXTURE-DIRECTORY
 """
 import contextlib
+import json
 import re
 import sys
 import time
@@ -38,6 +40,8 @@ TRANSIENT = ('tick', 'hello-app', 'shop-migrate')
 REPLICAS = ('farm-web',)
 # Without a volume, a service moves to another node when its own stops.
 MOVABLE = ('farm-web', 'farm-client', 'site-web')
+# What a plan says about a service without `restart`, if the old build restarted it without end.
+NEW_DEFAULT = 'restart limit: none -> auto'
 SITES = 'shop safe bank vault wiki blog pr-1.blog moved site farm mailer'.split()
 
 failures: list[str] = []
@@ -121,10 +125,16 @@ def upgrade_together(cluster: Cluster) -> None:
 
 
 def deploy_unchanged(project: str, flags: str) -> None:
+    directory = f'projects/{project}'
     try:
-        ctl(f'deploy --dry-run --build {flags}', f'projects/{project}')
+        plan = json.loads(ctl(f'deploy --dry-run --build -o json {flags}', directory, codes=(0, 3)))
     finally:
-        ctl(f'deploy --yes {flags}', f'projects/{project}')
+        ctl(f'deploy --yes {flags}', directory)
+
+    if unexpected := [change for change in plan['changes'] if change.get('fields') != [NEW_DEFAULT]]:
+        raise Failure(f'the plan has changes: {unexpected}')
+    if plan['changes']:
+        ctl(f'deploy --dry-run --build {flags}', directory)
 
 
 def check_status() -> None:

@@ -215,6 +215,12 @@ impl Wait {
         if component.stopped && component.completed == 0 && self.request != Request::Scale {
             return Err(Failure::other(format!("{name} was stopped meanwhile")));
         }
+        if let Some(code) = component.failed_with
+            && self.request != Request::Scale
+        {
+            return Err(Failure::other(format!("{name} exited with code {code}"))
+                .hint(format!("see `maelctl logs {name}`")));
+        }
 
         let is_new = *self.old_failures.get_or_insert(rollout.failures) != rollout.failures;
         if let Some(state) = settled(self.request, &component, &rollout) {

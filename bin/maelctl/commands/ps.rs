@@ -114,7 +114,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             && let Ok(view) = context.client.component(name).await
             && (view.stopped || view.completed > 0)
         {
-            let state = if view.completed > 0 {
+            let state = if view.failed_with.is_some() {
+                "has failed"
+            } else if view.completed > 0 {
                 "has completed"
             } else {
                 "is stopped"

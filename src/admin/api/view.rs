@@ -147,6 +147,9 @@ pub struct ComponentView {
     /// The number of replicas of the current definition that have completed.
     #[serde(default)]
     pub completed: u32,
+    /// The exit code, if one of those replicas has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_with: Option<i32>,
     /// The node that the component is bound to by its volumes or a constraint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<NodeBindingView>,

@@ -7,16 +7,11 @@ use std::time::Duration;
 use maelstrom_activation::ActivationInput;
 use maelstrom_base::id::InstanceId;
 use maelstrom_base::time::Mono;
-use maelstrom_catalog::Catalog;
-use maelstrom_catalog::writer::RegistryWriter;
-use maelstrom_deploy::Outcome;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::component::Kind;
-use maelstrom_model::component::RestartPolicy;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_proxy::components::ComponentLookup as _;
-use maelstrom_registry::rows::{components, observations, revisions};
 use maelstrom_runtime::docker::DockerRuntime;
 use maelstrom_runtime::logs::{LogStore, Retention};
 use maelstrom_runtime::process::ProcessRuntime;
@@ -24,16 +19,12 @@ use maelstrom_runtime::{AdoptedInstance, InstanceExit, InstanceOwner, Runtime, R
 use tokio::sync::mpsc;
 
 use super::task::Message;
-use super::{Agent, sessions};
+use super::{Agent, exits, sessions};
 use crate::config::{Config, RuntimeChoice};
-use crate::context::Context;
 use crate::error::DaemonError;
 
 /// Retry delay for listing instances after the runtime recovers.
 const ADOPT_RETRY: Duration = Duration::from_secs(2);
-
-/// How long a hung disk or runtime may delay the handling of completed instances.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Capacity of the runtime event channel. Each event becomes one message to the node task.
 const EVENT_CHANNEL_CAPACITY: usize = 1024;
@@ -51,24 +42,6 @@ pub(crate) struct OpenRuntime {
     pub(super) found: Vec<AdoptedInstance>,
     /// Time for which the previous daemon may still send requests to these instances.
     pub(super) shared_for: Duration,
-}
-
-impl OpenRuntime {
-    /// Records the instances that completed while no daemon was running. Call it before the node
-    /// task starts, which would replace them.
-    pub(crate) async fn record_completions(&self, catalog: &Catalog, writer: &RegistryWriter) {
-        let record = async {
-            for id in self.runtime.exited_before_adoption() {
-                if can_complete(catalog, id)
-                    && let Some((version, code)) = self.runtime.own_exit(id).await
-                    && is_final(catalog, id, code)
-                {
-                    record_completion(writer, id, version).await;
-                }
-            }
-        };
-        _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
-    }
 }
 
 /// Opens the log store and the runtime, and lists the instances left by the previous daemon.
@@ -167,16 +140,9 @@ pub(crate) async fn follow_runtime(mut events: mpsc::Receiver<RuntimeEvent>, age
     while let Some(event) = events.recv().await {
         match event {
             RuntimeEvent::Exited(id, exit) => {
-                if !exit.is_graceful_stop
-                    && exit
-                        .code
-                        .is_some_and(|code| is_final(&agent.context.catalog, &id, code))
-                {
+                if exits::may_be_final(&agent.context.catalog, &id, &exit) {
                     // Waiting for Docker and the disk must not delay other events.
-                    telemetry::spawn(
-                        "completion",
-                        report_final_exit(Arc::clone(&agent), id, exit),
-                    );
+                    telemetry::spawn("completion", exits::judge(Arc::clone(&agent), id, exit));
                 } else {
                     report_exit(&agent, id, &exit).await;
                 }
@@ -212,9 +178,12 @@ pub(crate) async fn follow_runtime(mut events: mpsc::Receiver<RuntimeEvent>, age
     }
 }
 
-async fn report_exit(agent: &Agent, id: InstanceId, exit: &InstanceExit) {
+/// Reports an exit after which the instance is replaced.
+pub(super) async fn report_exit(agent: &Agent, id: InstanceId, exit: &InstanceExit) {
     let log = agent.last_lines(&id).await;
+    let mut can_complete = false;
     if let Some((component, _)) = agent.context.catalog.live(&id.component()) {
+        can_complete = component.can_complete();
         agent.host_ports.exited(&component, &log);
 
         // Sleep cannot see a task that a worker takes from its own project's queue.
@@ -232,100 +201,10 @@ async fn report_exit(agent: &Agent, id: InstanceId, exit: &InstanceExit) {
         id: id.clone(),
         how: exit.to_string(),
         // An instance that could have completed, but did not, was interrupted.
-        is_success: exit.code == Some(0) && !can_complete(&agent.context.catalog, &id),
+        is_success: exit.code == Some(0) && !can_complete,
         log,
     };
     agent.report(&id, input).await;
-}
-
-/// Reports an exit as a completion, if the runtime confirms that nobody stopped the instance.
-async fn report_final_exit(agent: Arc<Agent>, id: InstanceId, exit: InstanceExit) {
-    let context = &agent.context;
-    let name = id.component();
-    let own_exit = context.runtime.own_exit(&id).await;
-    let Some((version, code)) =
-        own_exit.filter(|(version, _)| context.catalog.read().awaits_completion(&name, version))
-    else {
-        return report_exit(&agent, id, &exit).await;
-    };
-
-    if code != 0 {
-        if came_too_early(&agent, &id).await {
-            return report_exit(&agent, id, &exit).await;
-        }
-        report_final_failure(context, &id, &exit).await;
-    }
-
-    if let Some((component, _)) = context.catalog.live(&name) {
-        // A quick exit cancels the claim that follows the start.
-        let claim = agent.volume_guard.claim(component.writable_volumes());
-        _ = tokio::time::timeout(RECORD_TIMEOUT, claim).await;
-    }
-
-    agent
-        .report(&id, ActivationInput::Completed(id.clone()))
-        .await;
-    record_completion(&context.registry_writer, &id, version).await;
-}
-
-/// Whether a service has exited while one that it may need was not ready. `restart: "no"` then does
-/// not apply, unless a deploy has started both, as `docker compose up` would.
-async fn came_too_early(agent: &Agent, id: &InstanceId) -> bool {
-    let name = id.component();
-    let revision = revisions::current_revision(&agent.context.catalog.read(), &name);
-    let sleeps = agent
-        .event_sender
-        .component(&name)
-        .is_some_and(|it| it.sleeps_with_project());
-
-    let id = id.clone();
-    let now = agent.context.clock.mono();
-    let dependency = agent.inspect(move |node| node.unready_dependency(&id, now));
-    (sleeps || revision.is_some_and(|it| it.is_healthy()))
-        && matches!(dependency.await, Some(Some(_)))
-}
-
-/// Raises a crash for an instance that is not restarted, and fails its release if that is in progress.
-async fn report_final_failure(context: &Context, id: &InstanceId, exit: &InstanceExit) {
-    let text = format!("{exit}, and is not restarted because of `restart: \"no\"`");
-    context
-        .event_log
-        .record_instance_event(EventKind::Crashed, id, &text);
-
-    let name = id.component();
-    let revision = revisions::current_revision(&context.catalog.read(), &name);
-    if let Some(revision) = revision {
-        let problem = format!("the instance {text}");
-        let edit =
-            components::record_outcome(name, revision.number, Outcome::failed(problem), None);
-        if let Err(error) = context.audited_edit(edit).await {
-            tracing::warn!(instance = %id, %error, "cannot record that a revision failed");
-        }
-    }
-}
-
-/// Whether the restart policy leaves an instance that exited with `code` unreplaced.
-fn is_final(catalog: &Catalog, id: &InstanceId, code: i32) -> bool {
-    let definitions = catalog.read();
-    definitions.component(&id.component()).is_some_and(|entry| {
-        entry.value.can_complete() && (code == 0 || entry.value.restart_policy == RestartPolicy::No)
-    })
-}
-
-fn can_complete(catalog: &Catalog, id: &InstanceId) -> bool {
-    let definitions = catalog.read();
-    definitions
-        .component(&id.component())
-        .is_some_and(|entry| entry.value.can_complete())
-}
-
-async fn record_completion(writer: &RegistryWriter, id: &InstanceId, version: String) {
-    if let Err(error) = writer
-        .edit(observations::complete(id.clone(), version))
-        .await
-    {
-        tracing::warn!(instance = %id, %error, "cannot record that a one-shot service completed; the service will run again");
-    }
 }
 
 /// Adopts the runtime's instances after a reconnect, retrying if they cannot be listed yet.

@@ -617,6 +617,7 @@ impl ApiContext {
             asleep,
             stopped: entry.value.overrides.is_stopped,
             completed: entry.value.overrides.completed,
+            failed_with: definitions.final_failure(&entry.value).map(|it| it.code),
             conflict: self.conflict(&entry.others, |doc| {
                 let other = Component::parse(name, doc).ok();
                 other.map(|other| other.redacted())

@@ -569,6 +569,9 @@ impl ApiContext {
         let component = definitions
             .component(name)
             .map(|entry| Arc::clone(&entry.value));
+        let has_failed = component
+            .as_ref()
+            .is_some_and(|it| definitions.final_failure(it).is_some());
         drop(definitions);
 
         // Pass empty counters, because only instance counts are shown.
@@ -582,6 +585,7 @@ impl ApiContext {
         let old = view.old;
         let problem = view.nodes.iter().find_map(|node| node.problem.as_ref());
         match (component.kind, problem) {
+            _ if component.is_completed() && has_failed => "failed".to_owned(),
             _ if component.is_completed() && component.restart_policy == RestartPolicy::No => {
                 "exited".to_owned()
             }

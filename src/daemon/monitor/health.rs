@@ -7,7 +7,7 @@ use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::{Mono, Wall};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
-use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::component::{Kind, Singleton};
 use maelstrom_model::instance::InstanceState;
 use maelstrom_node::sleep::SleepPhase;
@@ -16,7 +16,7 @@ use maelstrom_observe::health::{self, ComponentState, Fault};
 use maelstrom_placement::scheduler::needs;
 
 use super::Monitor;
-use super::problems::OpenProblems;
+use super::problems::{OpenProblems, problem};
 
 /// The components that differ from their desired state, each with the time since when.
 pub(super) type Faults = BTreeMap<ComponentName, (Mono, Fault)>;
@@ -49,6 +49,23 @@ impl Monitor {
             })
             .collect();
         *self.faults.lock() = faults;
+    }
+
+    /// The services that have failed and are not restarted, until an operator starts or stops them.
+    pub(super) fn final_failures(&self) -> Vec<LocalProblem> {
+        let definitions = self.context.catalog.read();
+        let unhandled = definitions
+            .kept()
+            .filter(|name| !definitions.overrides.of(name).is_stopped);
+        let problems = unhandled.filter_map(|name| {
+            let failure = definitions.final_failure(&definitions.component(name)?.value)?;
+            let code = failure.code;
+            let text = format!(
+                "It exited with code {code}, and its restart policy does not restart it. Run it again with `maelctl start {name}`, or leave it off with `maelctl stop {name}`."
+            );
+            Some(problem(ProblemKind::Crash, name.as_str(), failure.at, text))
+        });
+        problems.collect()
     }
 
     pub(super) fn definition(&self, name: &ComponentName) -> Option<Arc<Component>> {

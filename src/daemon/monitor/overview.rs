@@ -330,6 +330,7 @@ impl Monitor {
             let is_migrated = !sources.contains_key(name)
                 && component.overrides.rerun.is_none()
                 && project.is_some_and(|(_, project)| has_run(project, name));
+            let has_failed = definitions.final_failure(component).is_some();
             let summary = ComponentSummary {
                 kind: component.kind.into(),
                 project: project.map(|(project, _)| project.to_string()),
@@ -347,7 +348,7 @@ impl Monitor {
                 max: component.max_instances.get(),
                 stopped: component.overrides.is_stopped,
                 asleep: self.context.view.status().is_asleep(component),
-                completed: component.is_completed() || is_migrated,
+                completed: (component.is_completed() && !has_failed) || is_migrated,
                 unavailable: false,
                 limit: None,
             };

@@ -138,6 +138,7 @@ impl Monitor {
 
         let faults = self.faults.lock().clone();
         let mut reported = self.reported_problems();
+        reported.extend(self.final_failures());
         reported.extend(self.failed_starts());
         reported.extend(self.offsite_problem(now));
         reported.extend(self.schedule_problems(now));

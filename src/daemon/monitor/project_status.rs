@@ -21,7 +21,14 @@ pub(crate) fn project_status(context: &Context, project: &Project) -> ProjectSta
         };
         let is_routed = context.catalog.read().sources.is_routed(name);
         let status = service_status(&context.view.status(), &component, project);
-        if component.kind == Kind::Job || (component.is_completed() && !is_routed) {
+        let has_failed = {
+            let definitions = context.catalog.read();
+            definitions.final_failure(&component).is_some()
+                && !definitions.overrides.of(name).is_stopped
+        };
+        if has_failed && component.is_completed() {
+            services.push((Down, is_routed));
+        } else if component.kind == Kind::Job || (component.is_completed() && !is_routed) {
             jobs.push((status, is_routed));
         } else {
             services.push((status, is_routed));

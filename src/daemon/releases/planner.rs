@@ -36,7 +36,7 @@ use maelstrom_deploy::release::{Project, ProjectResources};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::component::{
-    Kind, ONE_OFF_LABEL, RESTART_LABEL, UpdateOrder, VolumeKind, merge,
+    Kind, ONE_OFF_LABEL, RESTART_LABEL, RestartLimit, UpdateOrder, VolumeKind, merge,
 };
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_node::ClusterView;
@@ -56,13 +56,14 @@ pub(super) use self::placement::DataSearch;
 pub(crate) use self::sources::listens_to;
 
 /// Prefixes of the fields whose values are safe to show.
-const NON_SECRET_FIELD_PREFIXES: [&str; 11] = [
+const NON_SECRET_FIELD_PREFIXES: [&str; 12] = [
     "image",
     "sleep_after",
     "pull",
     "kind",
     "port",
     "publish",
+    "restart_limit",
     "instances",
     "memory",
     "cpu",
@@ -258,6 +259,8 @@ impl<'a> ReleasePlanner<'a> {
                     let is_undo = request.is_rollback;
                     plan.warnings
                         .extend(data_warnings(&old.component, &new.component, is_undo));
+                    plan.notes
+                        .extend(restart_default_note(&old.component, &new.component));
                     changes.push(self.describe_change(comparison, old, new, runs));
                 }
                 Some(_) if runs => changes.push(run(name)),
@@ -486,6 +489,17 @@ fn label_restarts(before: &ProjectState, target: &mut ProjectState) {
             .or_insert_with(|| before.components[name].clone());
         merge(&mut wanted.doc, &json!({"labels": {RESTART_LABEL: time}}));
     }
+}
+
+/// Explains the limit that a service gets when it has no `restart`.
+fn restart_default_note(old: &Component, new: &Component) -> Option<String> {
+    let name = &new.name;
+    let is_new = new.restart_limit != old.restart_limit;
+    (is_new && new.restart_limit == Some(RestartLimit::Auto)).then(|| {
+        format!(
+            "{name} will stay down if it fails, unless its image has a port or a health check; to have it restarted, set `restart: on-failure`"
+        )
+    })
 }
 
 fn completed_server_warning(component: &Component) -> Option<String> {

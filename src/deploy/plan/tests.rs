@@ -708,3 +708,64 @@ fn the_uptime_of_a_worker_counts_towards_the_time_that_a_release_must_be_steady(
         assert_eq!(is_over, is_ready_by_uptime);
     }
 }
+
+/// A project in which `app` waits for the job `migrate`, and restarts with `db`.
+fn shop(app: &serde_json::Value, db: &serde_json::Value) -> Services {
+    let service = |name: &str, changes: &serde_json::Value, depends_on: &[&str]| {
+        let name: ComponentName = name.parse().unwrap();
+        let mut doc = serde_json::json!({"image": "app", "kind": "worker"});
+        maelstrom_model::component::merge(&mut doc, changes);
+        let component = Component::parse(&name, &doc).unwrap();
+        let follows = Dependency {
+            restart: true,
+            ..Dependency::default()
+        };
+        let depends_on = depends_on.iter().map(|it| (it.parse().unwrap(), follows));
+        let service = Service {
+            runs: component.kind == Kind::Job,
+            component,
+            depends_on: depends_on.collect(),
+            settings: 0,
+        };
+        (name, service)
+    };
+    Services::from([
+        service("app", app, &["db", "migrate"]),
+        service("db", db, &[]),
+        service("migrate", &serde_json::json!({"kind": "job"}), &[]),
+    ])
+}
+
+#[test]
+fn a_new_restart_limit_runs_and_starts_nothing() {
+    let same = serde_json::json!({});
+    let facts = Facts {
+        deployed: shop(&same, &same),
+        stopped: ["app".parse().unwrap()].into(),
+        ..Facts::default()
+    };
+    let request = Request {
+        services: shop(&serde_json::json!({"restart_limit": "auto"}), &same),
+        ..Request::default()
+    };
+
+    let plan = plan(&facts, &request).unwrap();
+    assert_eq!(plan.jobs().count(), 0);
+    assert!(plan.starts.is_empty() && plan.restarts.is_empty());
+}
+
+#[test]
+fn a_dependent_is_replaced_with_a_changed_service_but_not_with_a_restarted_one() {
+    let same = serde_json::json!({});
+    let facts = Facts {
+        deployed: shop(&same, &same),
+        ..Facts::default()
+    };
+    for (label, restarts) in [("version", 1), (RESTART_LABEL, 0)] {
+        let request = Request {
+            services: shop(&same, &serde_json::json!({"labels": {label: "2"}})),
+            ..Request::default()
+        };
+        assert_eq!(plan(&facts, &request).unwrap().restarts.len(), restarts);
+    }
+}

@@ -175,6 +175,7 @@ impl Component {
                 "container_name",
                 "port_variable",
                 "restart_policy",
+                "restart_limit",
             ] {
                 doc.remove(field);
             }

@@ -15,8 +15,9 @@ use crate::blob::Digest;
 use crate::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, Endpoint,
     EventFormat, HOST_NUMBERS, HealthCheckConfig, HealthPolicy, Image, Kind, LogOptions,
-    PullPolicy, RestartPolicy, RolloutOrder, RolloutStrategy, SLEEP_AFTER_RANGE, Singleton,
-    StopConfig, UpdateOrder, Volume, VolumeKind, Workload, direct, mesh, settings, values, volumes,
+    PullPolicy, RestartLimit, RestartPolicy, RolloutOrder, RolloutStrategy, SLEEP_AFTER_RANGE,
+    Singleton, StopConfig, UpdateOrder, Volume, VolumeKind, Workload, direct, mesh, settings,
+    values, volumes,
 };
 use crate::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::{address, source};
@@ -329,6 +330,10 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// start`. Global components are always restarted [default: always]
     #[flag(Rollouts, 9, "POLICY")]
     restart_policy: live "restart_policy" choice() = RestartPolicy::Always,
+    /// How often the policy `on-failure` replaces a container that fails: a number for each replica,
+    /// or `auto`, which replaces it only if it has a port or a health check [default: no limit]
+    #[flag(Rollouts, 10, "N|auto")]
+    restart_limit: live "restart_limit" parsed(RestartLimit::parse),
     /// Placement constraint on node labels, such as zone=a, disk!=hdd or node=NAME (repeatable). A
     /// node must match all constraints
     #[flag(Scaling, 7, "CONDITION", long = "constraint")]

@@ -354,6 +354,7 @@ impl Component {
             before: _,
             update_order: _,
             restart_policy: _,
+            restart_limit: _,
             rollout:
                 RolloutStrategy {
                     order: _,

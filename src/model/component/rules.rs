@@ -134,6 +134,7 @@ impl Component {
                 "restart_policy",
                 self.restart_policy != super::RestartPolicy::Always,
             ),
+            ("restart_limit", self.restart_limit.is_some()),
         ] {
             if is_given && is_process {
                 let problem =

@@ -99,7 +99,7 @@ fn an_image_alone_gets_every_default() {
     assert_eq!(component.to_doc(), json!({"image": "nginx:latest"}));
     let container = json!({
         "user": null, "cwd": null, "hostname": null, "peers": [], "network_aliases": [], "network_links": [], "project": null, "host_number": null, "network_options": [], "container_name": null, "direct": false, "sleep_after": null, "read_only": false, "privileged": false, "host_access": false, "cap_add": [], "cap_drop": [], "security_opt": [],
-        "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "publish": [], "devices": [], "restart_policy": "always",
+        "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "publish": [], "devices": [], "restart_policy": "always", "restart_limit": null,
     });
     let engine = json!({
         "tty": false, "stdin_open": false, "internal": false, "unset_env": [], "domainname": null, "dns": [], "dns_search": [],

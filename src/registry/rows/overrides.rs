@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::Component;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::overrides::{OperatorOverrides, Rerun};
 
@@ -76,13 +77,8 @@ pub fn stop(name: ComponentName, is_stopped: bool) -> Edit {
         };
 
         let mut writes = vec![write(&name, overrides.stop(is_stopped))?];
-        if runs_again {
-            let fingerprint = definitions.fingerprint(component);
-            writes.push(
-                definitions
-                    .observations
-                    .reset_completions(&name, &fingerprint)?,
-            );
+        if !is_stopped {
+            writes.extend(forget_exits(definitions, component)?);
         }
         Ok(EditOutcome::of(writes).logged(AuditEntry::component(kind, &name, text)))
     })
@@ -92,12 +88,29 @@ pub fn stop(name: ComponentName, is_stopped: bool) -> Edit {
 /// keeps its container starts that one again.
 pub fn restart(name: ComponentName) -> Edit {
     Edit::new(move |definitions, now| {
-        definitions.require_component(&name)?;
-        let writes = vec![write(&name, definitions.overrides.of(&name).end(now))?];
+        let component = definitions.require_component(&name)?;
+        let mut writes = vec![write(&name, definitions.overrides.of(&name).end(now))?];
+        writes.extend(forget_exits(definitions, component)?);
 
         let entry = AuditEntry::put(definitions, &name, "restarted");
         Ok(EditOutcome::of(writes).logged(entry))
     })
+}
+
+/// The write that lets the replicas of a component run again with all their restarts, as a manual start
+/// does in Docker. `None` if there is nothing to forget.
+fn forget_exits(
+    definitions: &Definitions,
+    component: &Component,
+) -> Result<Option<Write>, EditError> {
+    let name = &component.name;
+    let fingerprint = definitions.fingerprint(component);
+    let observations = &definitions.observations;
+    let has_exited =
+        component.overrides.completed > 0 || observations.restarts(name, &fingerprint) > 0;
+    has_exited
+        .then(|| observations.reset_completions(name, &fingerprint))
+        .transpose()
 }
 
 /// Builds the write that makes a job, or a service that has completed, run again.

@@ -36,6 +36,8 @@ pub(super) struct ImageMetadata {
     pub(super) id: String,
     /// The TCP ports of `EXPOSE`.
     pub(super) ports: Vec<u16>,
+    /// Whether `EXPOSE` has a port of any protocol.
+    pub(super) has_ports: bool,
     pub(super) check: Option<ImageCheck>,
     /// The paths declared by the image's `VOLUME` instructions.
     pub(super) volumes: Vec<String>,
@@ -155,6 +157,7 @@ fn read(found: &ImageInspect) -> ImageMetadata {
     ImageMetadata {
         id: found.id.clone().unwrap_or_default(),
         ports: ports.collect(),
+        has_ports: config.exposed_ports.iter().flatten().next().is_some(),
         check: check.filter(|check| !check.command.is_empty()),
         volumes: config.volumes.clone().unwrap_or_default(),
         entrypoint: config.entrypoint.clone().unwrap_or_default(),
@@ -200,6 +203,12 @@ mod tests {
         ] {
             assert_eq!(image_metadata(ports, &[]).port(), port, "{ports:?}");
         }
+    }
+
+    #[test]
+    fn a_udp_port_is_a_port() {
+        assert!(image_metadata(&["53/udp"], &[]).has_ports);
+        assert!(!image_metadata(&[], &[]).has_ports);
     }
 
     #[test]

@@ -78,6 +78,96 @@ services:
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn a_service_that_fails_runs_again_only_if_it_is_a_server_or_asks_to() {
+    let machines = DockerHosts::start("fails", 1);
+    let mut cluster = machines.cluster();
+    let laptop = laptop();
+    laptop.write("out/runs", "");
+    // Unlike the sample, this image exposes no port.
+    let dockerfile = "FROM scratch\nCOPY --from=sample-web:1 /bin /bin\n";
+    laptop.write("project/script/Dockerfile", dockerfile);
+    let file = format!(
+        "name: p
+x-base: &base
+  init: true
+  volumes: ['{}:/out']
+  command: sh -c 'echo $$HOSTNAME >>/out/runs; until test -e /out/$$HOSTNAME; do sleep 0.1; done; exit 3'
+services:
+  import: {{<<: *base, build: script}}
+  unseen: {{<<: *base, build: script, restart: on-failure}}
+  twice: {{<<: *base, build: script, restart: 'on-failure:2'}}
+  server: {{<<: *base, image: 'sample-web:1'}}
+  slow: {{image: 'sample-web:1', init: true, command: sh -c 'sleep 2; exec httpd -f -p 8080 -h /etc'}}
+  early: {{build: script, init: true, command: sh -c 'wget -qO- http://slow:8080/hostname && exec sleep 999'}}
+",
+        laptop.path("out").display()
+    );
+    laptop.write("project/compose.yaml", &file);
+    let runs = || {
+        let text = std::fs::read_to_string(laptop.path("out/runs")).expect("a file");
+        ["import", "unseen", "twice", "server"].map(|name| text.matches(name).count())
+    };
+    let problem = |node: &Daemon, service: &str| {
+        let overview = node.get_json("/v1/overview");
+        let text = overview["problems"][format!("crash/p-{service}")]["text"].as_str();
+        text.unwrap_or_default().to_owned()
+    };
+    let has_failed = |node: &Daemon, service: &str| {
+        problem(node, service).contains(&format!("`maelctl start p-{service}`"))
+    };
+
+    // The release succeeds only if `early` is retried.
+    let apply = "deploy -f project/compose.yaml --allow all";
+    let node = &cluster.nodes[0];
+    laptop.expect(0, node, apply);
+    laptop.edit("project/compose.yaml", ", restart: on-failure}", "}");
+    assert_has(
+        &laptop.expect(0, node, apply),
+        &["restart limit: none -> auto", "p-unseen will stay down"],
+    );
+    assert_eq!(runs(), [1, 1, 1, 1]);
+
+    laptop.write("out/import", "");
+    laptop.write("out/twice", "");
+    node.until("both are problems", || {
+        has_failed(node, "import") && has_failed(node, "twice")
+    });
+    assert_eq!(runs(), [1, 1, 3, 1]);
+    assert_has(
+        &laptop.expect(0, node, "project show p"),
+        &["degraded", "p-import: failed"],
+    );
+
+    let unseen = machines.docker(0, "ps --quiet --filter name=p-unseen");
+    let stopped = cluster.kill_9(0);
+    laptop.write("out/unseen", "");
+    machines.docker(0, &format!("wait {}", unseen.trim()));
+    cluster.start_again(0, stopped);
+    let node = &cluster.nodes[0];
+    node.until("the next daemon knows all failures", || {
+        ["import", "unseen", "twice"]
+            .iter()
+            .all(|it| has_failed(node, it))
+    });
+    assert_eq!(runs(), [1, 1, 3, 1]);
+
+    laptop.expect(0, node, "stop p-twice");
+    node.until("a stop ends the problem", || !has_failed(node, "twice"));
+    std::fs::remove_file(laptop.path("out/import")).expect("removed");
+    laptop.expect(0, node, "start p-import");
+    node.until("a start ends the problem", || !has_failed(node, "import"));
+    assert_has(
+        &laptop.expect(1, node, "start p-unseen"),
+        &["exited with code 3"],
+    );
+
+    laptop.write("out/server", "");
+    node.until("the server is restarted", || runs()[3] > 2);
+    assert_eq!(runs()[..3], [2, 2, 3]);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn only_an_exit_without_a_signal_is_a_completion() {
     let mut machines = DockerHosts::start("signaled", 1);
     let mut cluster = machines.cluster();

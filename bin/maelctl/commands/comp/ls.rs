@@ -124,6 +124,8 @@ pub(super) fn state(component: &ComponentView) -> &'static str {
 
     if component.conflict.is_some() {
         "conflict"
+    } else if component.stopped && component.failed_with.is_some() {
+        "failed"
     } else if component.stopped && component.completed > 0 {
         "completed"
     } else if component.stopped {

@@ -130,6 +130,7 @@ fn make_idle(definition: &mut Value) {
         "publish": null,
         "health": null,
         "restart_policy": null,
+        "restart_limit": null,
     });
     merge(definition, &patch);
 }

@@ -3,7 +3,7 @@
 use maelstrom_model::Component;
 
 /// The fields whose key in the file has another name. The first match wins.
-const KEYS: [(&str, &str); 15] = [
+const KEYS: [(&str, &str); 16] = [
     ("env", "environment"),
     ("cfg", "secrets"),
     ("cwd", "working_dir"),
@@ -16,6 +16,7 @@ const KEYS: [(&str, &str); 15] = [
     ("network_aliases", "networks"),
     ("port", "routed port"),
     ("publish", "published ports"),
+    ("restart_limit", "restart limit"),
     ("restart_policy", "restart"),
     ("sleep_after", "idle"),
     ("stop.grace", "stop_grace_period"),
