@@ -17,6 +17,10 @@ use maelstrom_model::failure::Phase;
 use super::Node;
 use super::status::StatusView;
 
+/// Uptime after which a worker counts as ready. Most broken workers exit within seconds, once they
+/// have loaded their code and tried their dependencies.
+pub const WORKER_READY_UPTIME: Duration = Duration::from_secs(5);
+
 /// The time from a refused connection to the report that the program has exited.
 const EXIT_DELAY: Duration = Duration::from_secs(2);
 
@@ -55,7 +59,7 @@ impl Node {
 
     /// What would explain it if this instance failed to start now.
     pub fn unready_dependency(&self, id: &InstanceId, now: Mono) -> Option<UnreadyDependency> {
-        let suspects = self.suspects(id, now, Duration::MAX);
+        let suspects = self.suspects(id, now, |_, _| Duration::MAX);
         let is_any = !suspects.is_empty();
         match suspects.into_iter().find(|it| !it.is_down) {
             Some(starting) => Some(UnreadyDependency::Starting(starting.name)),
@@ -68,12 +72,23 @@ impl Node {
     pub fn excuses(&self, id: &InstanceId, now: Mono) -> Vec<Suspect> {
         let service = self.instances.get(&id.component());
         let is_worker = service.is_some_and(|it| it.component().kind == Kind::Worker);
-        self.suspects(id, now, if is_worker { EXIT_DELAY } else { Duration::MAX })
+        self.suspects(id, now, |other, uptime| {
+            if is_worker {
+                exit_delay(other, uptime)
+            } else {
+                Duration::MAX
+            }
+        })
     }
 
-    /// The services that have not been ready for all of an instance's start, of which only the last
-    /// `window` counts.
-    fn suspects(&self, id: &InstanceId, now: Mono, window: Duration) -> Vec<Suspect> {
+    /// The services that have not been ready for all of an instance's start. Given such a service and the
+    /// length of that start, `window` says for how long it stays a suspect once it is ready.
+    fn suspects(
+        &self,
+        id: &InstanceId,
+        now: Mono,
+        window: impl Fn(&Component, Duration) -> Duration,
+    ) -> Vec<Suspect> {
         let name = id.component();
         let own = self.instances.get(&name);
         let Some(since) = own.and_then(|it| it.starting_since(id, now)) else {
@@ -83,6 +98,7 @@ impl Node {
         let others = self.definitions.possible_dependencies(&name).into_iter();
         let suspects = others.filter_map(|(name, is_declared)| {
             let service = self.instances.get(&name)?;
+            let window = window(service.component(), now.since(since));
             let is_down = match service.start_state(now) {
                 StartState::Unneeded => return None,
                 StartState::Ready(ready) if ready <= since || now.since(ready) > window => {
@@ -132,5 +148,16 @@ impl Node {
                 self.instances.handle(name, ActivationInput::Retry, now);
             }
         }
+    }
+}
+
+/// For how long after `other` has become ready a worker with this `uptime` may still exit because of it.
+fn exit_delay(other: &Component, uptime: Duration) -> Duration {
+    // Such a service may be called ready long after it has opened its port.
+    let is_ready_by_uptime = other.kind == Kind::Worker && !other.health.has_command();
+    if is_ready_by_uptime && uptime >= WORKER_READY_UPTIME {
+        Duration::ZERO
+    } else {
+        EXIT_DELAY
     }
 }

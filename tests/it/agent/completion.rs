@@ -4,8 +4,12 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::support::daemon::{Daemon, consistently};
+use crate::support::line_count;
 use crate::support::machines::DockerHosts;
 use crate::support::workstation::{assert_has, laptop};
+
+/// Unlike the sample, this image exposes no port.
+const PORTLESS_IMAGE: &str = "FROM scratch\nCOPY --from=sample-web:1 /bin /bin\n";
 
 fn completed(node: &Daemon, service: &str) -> u64 {
     let view = node.get_json(&format!("/v1/components/p-{service}"));
@@ -83,9 +87,7 @@ fn a_service_that_fails_runs_again_only_if_it_is_a_server_or_asks_to() {
     let mut cluster = machines.cluster();
     let laptop = laptop();
     laptop.write("out/runs", "");
-    // Unlike the sample, this image exposes no port.
-    let dockerfile = "FROM scratch\nCOPY --from=sample-web:1 /bin /bin\n";
-    laptop.write("project/script/Dockerfile", dockerfile);
+    laptop.write("project/script/Dockerfile", PORTLESS_IMAGE);
     let file = format!(
         "name: p
 x-base: &base
@@ -164,6 +166,37 @@ services:
     laptop.write("out/server", "");
     node.until("the server is restarted", || runs()[3] > 2);
     assert_eq!(runs()[..3], [2, 2, 3]);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn scripts_that_start_and_fail_together_do_not_excuse_each_other() {
+    let machines = DockerHosts::start("scripts", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    laptop.write("out/runs", "");
+    laptop.write("project/script/Dockerfile", PORTLESS_IMAGE);
+    let file = format!(
+        "name: p
+x-base: &base
+  build: script
+  volumes: ['{}:/out']
+  command: sh -c 'echo run >>/out/runs; until test $$(grep -c run /out/runs) -ge 2; do sleep 0.1; done; exit 3'
+services:
+  seed: {{<<: *base}}
+  import: {{<<: *base}}
+",
+        laptop.path("out").display()
+    );
+    laptop.write("project/compose.yaml", &file);
+
+    let node = &cluster.nodes[0];
+    let text = laptop.expect(1, node, "deploy -f project/compose.yaml --allow all");
+    assert_has(&text, &["exited with code 3"]);
+    node.until("both stay down", || {
+        completed(node, "seed") + completed(node, "import") == 2
+    });
+    assert_eq!(line_count(&laptop.path("out/runs")), 2);
 }
 
 #[test]

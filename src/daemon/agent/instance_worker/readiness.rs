@@ -17,6 +17,7 @@ use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, Workload};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::units::format_duration;
+use maelstrom_node::start_order::WORKER_READY_UPTIME;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::components;
 use maelstrom_registry::rows::releases::ReleaseSide;
@@ -31,10 +32,6 @@ use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, STOP_RETRY, WAKE_POLL
 use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
 use crate::agent::task::Message;
 use crate::agent::{Agent, host_ports};
-
-/// Uptime after which a worker counts as ready. Most broken workers exit within seconds, once they
-/// have loaded their code and tried their dependencies.
-const WORKER_READY_UPTIME: Duration = Duration::from_secs(5);
 
 /// Time without CPU usage after which a start counts as waiting: more than two of the kernel's
 /// accounting ticks.
