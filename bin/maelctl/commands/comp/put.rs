@@ -334,7 +334,7 @@ mod tests {
                     --max-body 1MiB --access-log json --buffer off --idle 5m --freeze-after never --start-timeout 10s --request-timeout 20s \
                     --health-path /h --health-host a.example --health-header x-token=1 --health-interval 5s --health-timeout 1s --health-failures 3 --health-start-period 1s --health-policy report --before m \
                     --update-order stop-first --rollout-order series --rollback false --rollout-deadline 2m --bake-time 1m \
-                    --restart-policy on-failure --stop-signal SIGINT --stop-grace 3s --entrypoint /bin/x --init --pull always \
+                    --restart-policy on-failure --restart-limit 3 --stop-signal SIGINT --stop-grace 3s --entrypoint /bin/x --init --pull always \
                     --volume /a:/b:ro --network n --log-driver local --log-opt max-size=1m --label a=b --constraint zone=a \
                     --uses db,cache=redis --expose 9090 --protocol http --health-command true --cwd /app --port-variable false \
                     --tty --stdin-open --internal=false --domainname a.test --dns 192.0.2.1 --dns-search a.test --dns-opt ndots:1 \
