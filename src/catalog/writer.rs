@@ -14,7 +14,7 @@ use maelstrom_base::time::Mono;
 use maelstrom_base::wire;
 use maelstrom_crdt::replica::{Replica, ReplicationLag, SyncState};
 use maelstrom_crdt::writer::{BATCH_MAX, Commit, Output};
-use maelstrom_crdt::{Key, Kind, PeerChange, Registry, WriteReceipt, Writer};
+use maelstrom_crdt::{Dot, Key, Kind, PeerChange, Registry, WriteReceipt, Writer};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_registry::cascade::CascadeDeletes;
@@ -61,6 +61,8 @@ enum WriterRequest {
     Peer(PeerChange),
     /// Queries the replication lag of peers.
     Lags(Vec<NodeId>, oneshot::Sender<Vec<ReplicationLag>>),
+    /// Asks which of these writes have not arrived.
+    Missing(Vec<(Key, Dot)>, oneshot::Sender<Vec<(Key, Dot)>>),
     /// Stores a metadata entry.
     SetMetadata(&'static str, Vec<u8>, oneshot::Sender<()>),
     /// Requests this node's durable grant of a claim on an at-most-once scheduled run.
@@ -172,6 +174,13 @@ impl RegistryWriter {
         answer.await.ok()
     }
 
+    /// Returns those of `writes` that have not reached this node. Empty during shutdown.
+    pub async fn missing(&self, writes: Vec<(Key, Dot)>) -> Vec<(Key, Dot)> {
+        let (reply, answer) = oneshot::channel();
+        let _ = self.0.send(WriterRequest::Missing(writes, reply)).await;
+        answer.await.unwrap_or_default()
+    }
+
     /// Returns the replication lag of `peers`, in order. Empty during shutdown or a disk stall.
     pub async fn lags(&self, peers: Vec<NodeId>) -> Vec<ReplicationLag> {
         let (reply, answer) = oneshot::channel();
@@ -275,6 +284,16 @@ impl WriterThread {
                 let replica = self.writer.replica();
                 let _ = reply.send(peers.into_iter().map(|peer| replica.lag(peer)).collect());
             }
+            WriterRequest::Missing(mut writes, reply) => {
+                // Flush first, so that the next edit sees all that has arrived.
+                self.drain_outputs();
+                let registry = self.writer.replica().registry();
+                writes.retain(|(key, dot)| {
+                    let latest = registry.register(key).map(|it| it.latest_of(dot.by));
+                    latest < Some(dot.at) && !registry.context().covers(*dot)
+                });
+                let _ = reply.send(writes);
+            }
             WriterRequest::Grant(claim, reply) => {
                 self.drain_outputs();
                 let _ = reply.send(self.grant(&claim));
@@ -302,7 +321,12 @@ impl WriterThread {
         let checked = edit.authorized(&self.catalog.read(), now.wall);
         let written = checked.and_then(|mut edited| {
             let writes = std::mem::take(&mut edited.writes);
-            let receipt = |written: &WriteReceipt, _: &Replica| {
+            let receipt = |written: &WriteReceipt, replica: &Replica| {
+                let dots = written.changed.iter().filter_map(|change| {
+                    let register = replica.registry().register(&change.key)?;
+                    Some((change.key.clone(), register.siblings().first()?.dot))
+                });
+                edited.written = dots.collect();
                 edited.version = written.version;
                 edited.changed = !written.is_unchanged();
                 edited.created &= edited.changed;

@@ -2,6 +2,7 @@
 
 pub(crate) mod binding_resolver;
 pub(crate) mod controller;
+pub(crate) mod edit_lock;
 pub(crate) mod event_archive;
 pub(crate) mod event_log;
 pub(crate) mod http_client;
@@ -24,6 +25,7 @@ use maelstrom_runtime::Runtime;
 
 use crate::cluster::Cluster;
 use binding_resolver::BindingResolver;
+use edit_lock::EditLock;
 use event_log::EventLog;
 use takeovers::Takeovers;
 
@@ -42,6 +44,7 @@ pub(crate) struct Context {
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) takeovers: Takeovers,
+    pub(crate) edit_lock: EditLock,
 }
 
 impl Context {
@@ -64,14 +67,18 @@ impl Context {
     /// # Errors
     /// The edit was rejected.
     pub(crate) async fn audited_edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
-        let mut edited = self.registry_writer.edit(edit).await?;
+        Ok(self.audited(self.registry_writer.edit(edit).await?))
+    }
+
+    /// Records an applied edit in this node's event log.
+    fn audited(&self, mut edited: EditOutcome) -> EditOutcome {
         let entries = std::mem::take(&mut edited.audit);
         if edited.changed {
             for entry in entries {
                 self.audit(entry);
             }
         }
-        Ok(edited)
+        edited
     }
 
     fn audit(&self, entry: AuditEntry) {

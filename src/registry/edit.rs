@@ -6,7 +6,7 @@ use std::fmt;
 use maelstrom_base::id::{ComponentName, SourceName};
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::writer::WriteError;
-use maelstrom_crdt::{PutError, Version, Write};
+use maelstrom_crdt::{Dot, Key, PutError, Version, Write};
 use maelstrom_model::cfg::{CfgKey, CfgName};
 use maelstrom_model::{ValidationErrors, suggest};
 
@@ -35,6 +35,18 @@ impl Edit {
                 principal,
                 ..self.check(definitions, now)?
             })
+        })
+    }
+
+    /// Rejects the edit unless `verify` accepts its writes. Nothing can change in between.
+    pub fn verified(
+        self,
+        verify: impl FnOnce(&Definitions, &[Write]) -> Result<(), EditError> + Send + Sync + 'static,
+    ) -> Self {
+        Self::new(|definitions, now| {
+            let outcome = self.check(definitions, now)?;
+            verify(definitions, &outcome.writes)?;
+            Ok(outcome)
         })
     }
 
@@ -78,8 +90,10 @@ impl fmt::Debug for Edit {
 #[derive(Debug, Default)]
 pub struct EditOutcome {
     /// Rows to write atomically. The registry writer consumes them and sets `version` (of the last
-    /// row) and `changed`.
+    /// row), `changed` and `written`.
     pub writes: Vec<Write>,
+    /// The rows that have changed, each with the ID of its write.
+    pub written: Vec<(Key, Dot)>,
     pub principal: Principal,
     /// Whether an admin has asked for exactly these writes, which may then replace unreadable rows.
     pub is_forced: bool,
@@ -152,6 +166,8 @@ pub enum EditError {
     Stale(PutError),
     #[error("the project was modified after the deployment plan was created")]
     Conflict,
+    #[error("{0} was changed at the same time, so this change was not applied")]
+    Concurrent(String),
     #[error("{0}")]
     Rejected(String),
     #[error(transparent)]

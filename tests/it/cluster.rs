@@ -4,6 +4,7 @@
 mod bootstrap;
 mod cloned_nodes;
 mod drain;
+mod edits;
 mod netns;
 mod restarts;
 mod store;

@@ -63,6 +63,7 @@ impl From<EditError> for ApiError {
             EditError::Conflict => {
                 conflict.hint("nothing was changed; run the command again to generate a new plan")
             }
+            EditError::Concurrent(_) => Self::new(ErrorCode::Busy, text).hint("try again"),
             EditError::Denied(denied) => denied.into(),
             EditError::Rejected(_) => Self::invalid(text),
             EditError::Disk(_) => Self::new(ErrorCode::Unavailable, text)

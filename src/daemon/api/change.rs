@@ -15,6 +15,7 @@ use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rows::Entry;
 
 use super::ApiContext;
+use crate::context::edit_lock;
 
 /// Time for which a change waits for this node to join. Nodes that start together list each other
 /// moments before they have formed their cluster.
@@ -73,7 +74,7 @@ impl ApiContext {
         let joined = tokio::time::timeout(JOIN_WAIT, joined).await;
         joined.map_err(|_| EditError::Joining)?;
 
-        let edited = self.audited_edit(edit).await?;
+        let edited = edit_lock::edit(&self.agent.context, edit).await?;
         if edited.changed && self.is_isolated() {
             // A cleanup task has no response to flag.
             let _ = IS_UNREPLICATED.try_with(|flag| flag.set(true));

@@ -336,11 +336,15 @@ async fn put(
             ..change::dry_run(name.as_str(), &new, old.as_deref(), &precondition)?
         });
     }
-    if let (VersionPrecondition::Any, ComponentUpdate::Patch(_), Some(old)) =
-        (&precondition, &change, &old)
-    {
-        // A patch holds only for the definition that it was merged with.
-        precondition = VersionPrecondition::Version(old.version.to_string());
+
+    // A patch holds only for the definition that it was merged with.
+    let is_patch = matches!(change, ComponentUpdate::Patch(_));
+    let merged_with = old
+        .as_ref()
+        .filter(|_| is_patch && precondition == VersionPrecondition::Any)
+        .map(|old| old.version);
+    if let Some(version) = merged_with {
+        precondition = VersionPrecondition::Version(version.to_string());
     }
 
     let id = planned.begin.release.id;
@@ -355,7 +359,14 @@ async fn put(
             )
         })?;
 
-    let (plan, mut edited) = context.submit(planned, precondition).await?;
+    let submitted = context.submit(planned, precondition).await;
+    let current = context.current(&name).map(|entry| entry.version);
+    if submitted.is_err() && merged_with.is_some() && merged_with != current {
+        // The client has asked for no version, so it can send the same patch again.
+        return Err(lost_race(name.as_str()));
+    }
+
+    let (plan, mut edited) = submitted?;
     if waits {
         let release = context
             .await_release(&owner, id)

@@ -150,8 +150,16 @@ impl ApiContext {
         check_unlocked(&self.catalog.read(), &begin.name, &begin.target)?;
         plan.release = Some(format!("{:016x}", begin.release.id));
 
+        // Another release can begin while this edit waits for its turn.
+        let (owner, target) = (begin.name.clone(), begin.target.clone());
+        let if_unlocked = move |edit: Edit| {
+            edit.verified(move |definitions, _| {
+                check_unlocked(definitions, &owner, &target).map_err(|_| EditError::Conflict)
+            })
+        };
+
         let ReleaseOwner::Component(name) = begin.name.clone() else {
-            return Ok((plan, self.edit(begin.into()).await?));
+            return Ok((plan, self.edit(if_unlocked(begin.into())).await?));
         };
 
         let edit = if is_single_edit {
@@ -167,7 +175,7 @@ impl ApiContext {
             begin.into()
         };
 
-        match self.try_edit(edit).await {
+        match self.try_edit(if_unlocked(edit)).await {
             Err(EditError::Conflict) => Err(lost_race(name.as_str())),
             outcome => Ok((plan, outcome?)),
         }

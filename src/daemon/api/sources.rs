@@ -14,6 +14,7 @@ use maelstrom_catalog::Catalog;
 use maelstrom_model::Source;
 use maelstrom_model::component::Kind;
 use maelstrom_model::source::Trigger;
+use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::releases::{PAUSE_FIELDS, PROTECTION_FIELDS, set_field};
 use maelstrom_registry::rows::{Definitions, Entry, sources};
 
@@ -88,6 +89,7 @@ pub(super) async fn put_source(
     JsonBody(mut doc): JsonBody,
 ) -> Result<PutResponse, ApiError> {
     let mut omitted = Vec::new();
+    let seen = manual_values(&context.catalog.read(), &name);
     if let Some(old) = context.catalog.read().sources.get(&name) {
         let old = old.value.to_doc();
         let is_omitted =
@@ -135,6 +137,13 @@ pub(super) async fn put_source(
         change::dry_run(name.as_str(), &new, old, &precondition)?
     } else {
         let edit = sources::put(new.clone(), change::expected(precondition)?);
+        // The new definition repeats the pauses of the old one, and has all of its protections.
+        let name = name.clone();
+        let edit = edit.verified(move |definitions, _| {
+            let is_same = manual_values(definitions, &name) == seen;
+            let error = || EditError::Concurrent(format!("event source {name}"));
+            is_same.then_some(()).ok_or_else(error)
+        });
         context.put(new.name.as_str(), edit).await?
     };
 
@@ -175,6 +184,15 @@ fn lost_protection(name: &SourceName, fields: &[&str]) -> ApiError {
         "repeat the protection, or remove it with `--unset {}`, which sets it to null",
         fields.join(",")
     ))
+}
+
+/// The values of a source's pauses and protections.
+fn manual_values(definitions: &Definitions, name: &SourceName) -> Vec<Option<serde_json::Value>> {
+    let doc = definitions.sources.get(name).map(|it| it.value.to_doc());
+    let fields = PAUSE_FIELDS.into_iter().chain(PROTECTION_FIELDS);
+    fields
+        .map(|field| doc.as_ref()?.pointer(field).cloned())
+        .collect()
 }
 
 /// The part of a source that a deploy resets. It keeps pauses and protections.

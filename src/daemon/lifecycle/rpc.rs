@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::api::Features;
 use crate::cluster::restarts;
 use crate::cluster::rpc::server::Router;
-use crate::context::event_log;
+use crate::context::{edit_lock, event_log};
 use crate::sources::{cron_store, event_queue, pollers};
 use crate::volumes::{fencing, moves, seeds, snapshots};
 use crate::{agent, blobs, monitor, releases, volumes};
@@ -21,6 +21,8 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
     Router::default()
         .route::<restarts::AnnounceRestart>(&context.cluster.restarts)
         .route::<event_log::GetPastEvents>(&context.event_log)
+        .route::<edit_lock::LockEdits>(context)
+        .route::<edit_lock::UnlockEdits>(context)
         .route::<blobs::FindBlobs>(&agent.blobs)
         .route::<agent::rpc::FindJob>(&agent.jobs)
         .route::<agent::rpc::GetCounters>(&context.view)

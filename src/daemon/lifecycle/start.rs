@@ -109,6 +109,7 @@ impl Daemon {
             event_log: Arc::new(EventLog::new(me, config.name.as_str(), &opened.logs)),
             runtime: Arc::clone(&opened.runtime),
             takeovers: Default::default(),
+            edit_lock: Default::default(),
         });
 
         let (agent, inbox) = Agent::start(&config, &context, opened, &shutdown);
