@@ -55,7 +55,7 @@ pub use project::{
 pub use query::{
     CONTEXT_MAX, ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX,
     InvokeQuery, LogQuery, ModeQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery, PutQuery,
-    PutSettingQuery, RedriveQuery, TAIL_MAX, VolumeQuery, error_line,
+    PutSettingQuery, RedriveQuery, RemoveNodeQuery, TAIL_MAX, VolumeQuery, error_line,
 };
 pub use queue::{
     MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse,

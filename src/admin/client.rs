@@ -17,9 +17,9 @@ use crate::api::{
     self, ApiError, CallView, ComponentQuery, ComponentView, DeleteResponse, DeleteSettingQuery,
     EventQuery, InstanceView, InvokeQuery, InvokeRequest, InvokeTiming, List, LogQuery, ModeQuery,
     MoveQuery, NodeView, PeekQuery, PeekResponse, PlacementPlanView, PurgeQuery, PurgeResponse,
-    PutQuery, PutResponse, PutSettingQuery, QueueView, RedriveQuery, RedriveResponse, RolloutView,
-    RunView, STATUS_HEADER, SettingView, SourceView, TIMING_HEADER, VersionPrecondition,
-    VersionView, VolumeMoveView, VolumeQuery, VolumeView,
+    PutQuery, PutResponse, PutSettingQuery, QueueView, RedriveQuery, RedriveResponse,
+    RemoveNodeQuery, RolloutView, RunView, STATUS_HEADER, SettingView, SourceView, TIMING_HEADER,
+    VersionPrecondition, VersionView, VolumeMoveView, VolumeQuery, VolumeView,
 };
 
 mod cluster;
@@ -407,8 +407,9 @@ impl Client {
     }
 
     /// Removes a node that is down or has left.
-    pub async fn remove_node(&self, name: &str) -> Result<NodeView, ClientError> {
-        self.remove(&["nodes", name], &()).await
+    pub async fn remove_node(&self, name: &str, force: bool) -> Result<NodeView, ClientError> {
+        self.remove(&["nodes", name], &RemoveNodeQuery { force })
+            .await
     }
 
     /// Lets a node use its volumes without having synced with a majority.

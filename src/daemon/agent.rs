@@ -31,6 +31,7 @@ use std::sync::Arc;
 use maelstrom_activation::ActivationInput;
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Wall;
 use maelstrom_catalog::Catalog;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
@@ -82,6 +83,9 @@ pub(crate) struct Agent {
     pub(crate) event_sender: EventSender,
     pub(crate) jobs: Arc<JobSearch>,
     pub(crate) volume_guard: Arc<VolumeGuard>,
+    /// The foreign containers that write to a volume beside an instance, by volume and name, with
+    /// the time at which they were first seen.
+    pub(crate) second_writers: parking_lot::Mutex<BTreeMap<(String, String), Wall>>,
     /// Copies Docker volumes. `None` with the process runtime.
     pub(crate) copier: Option<VolumeCopier>,
     /// Lock that limits this node to one move at a time.
@@ -148,6 +152,7 @@ impl Agent {
             event_sender,
             jobs,
             volume_guard: Arc::new(VolumeGuard(Arc::clone(context))),
+            second_writers: parking_lot::Mutex::default(),
             copier: runtime.copier(),
             move_lock: Arc::default(),
             host_ports: HostPorts::default(),

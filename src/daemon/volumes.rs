@@ -11,6 +11,7 @@ pub(crate) mod offsite;
 pub(crate) mod removal;
 pub(crate) mod restore;
 pub(crate) mod rpc;
+pub(crate) mod second_writers;
 pub(crate) mod seeds;
 pub(crate) mod snapshots;
 pub(crate) mod status;

@@ -55,7 +55,7 @@ pub enum ProblemKind {
     DeadLetter,
     /// A child process was OOM-killed, and its instance kept running.
     OomKill,
-    /// A volume's snapshots fail, are overdue or are damaged.
+    /// A volume's snapshots fail, are overdue or are damaged, or it has a second writer.
     Snapshot,
     /// A project with failover has been unable to fail over for longer than its lease.
     Failover,

@@ -33,6 +33,12 @@ const DAY: Duration = HOUR.saturating_mul(24);
 /// How long the snapshots of a deleted volume are kept.
 pub const RETIRED_RETENTION: Duration = DAY.saturating_mul(7);
 
+/// How long the snapshots from before a [`SecondWriter`] are exempt from rotation.
+const HOLD_TIME: Duration = DAY.saturating_mul(7);
+
+/// Maximum number of second writers in a history. Each keeps further snapshots in its row.
+const SECOND_WRITERS_MAX: usize = 8;
+
 /// Number of recent snapshots that are always kept.
 const KEEP_LAST: usize = 3;
 
@@ -158,6 +164,11 @@ impl Snapshot {
             .filter(move |replica| !replica.is_damaged && replica.location != Location::Node(node))
             .map(|replica| replica.location)
     }
+
+    /// Whether `node` has an undamaged replica, and no other location that `remains` has one.
+    pub fn depends_on(&self, node: NodeId, remains: impl FnMut(Location) -> bool) -> bool {
+        self.replica(Location::Node(node)).is_some() && !self.locations_outside(node).any(remains)
+    }
 }
 
 /// The state of a volume's snapshot schedule, written by the node that has the volume.
@@ -244,6 +255,17 @@ pub struct SnapshotHistory {
     /// The last restore in place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
+    /// Oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub second_writers: Vec<SecondWriter>,
+}
+
+/// A container of someone else that began to write to a volume beside its service. Any later snapshot
+/// may be corrupt, also once the container is gone.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SecondWriter {
+    pub since: Wall,
+    pub container: String,
 }
 
 /// A restore in place runs no job, so its data keeps its release until the next one.
@@ -268,6 +290,9 @@ impl SnapshotHistory {
             merged.status = statuses.max_by_key(|status| (status.epoch, status.attempted));
             let rewinds = merged.rewind.into_iter().chain(newer.rewind);
             merged.rewind = rewinds.max_by_key(|rewind| rewind.epoch);
+            for writer in newer.second_writers {
+                merged.add_second_writer(writer);
+            }
             merged
         })
     }
@@ -288,6 +313,33 @@ impl SnapshotHistory {
             let lifetime = snapshot.retired.unwrap_or(Wall(u64::MAX));
             std::cmp::Reverse((lifetime, snapshot.epoch, snapshot.sequence, snapshot.taken))
         });
+    }
+
+    /// Protects the snapshots from before `writer`. See [`Self::expire`].
+    pub fn add_second_writer(&mut self, writer: SecondWriter) {
+        let writers = &mut self.second_writers;
+        writers.push(writer);
+        writers.sort();
+        writers.dedup();
+
+        // The first one stays, because only the snapshots before it are above suspicion.
+        if writers.len() > SECOND_WRITERS_MAX {
+            writers.remove(1);
+        }
+    }
+
+    /// The latest restore point that was taken before `time`.
+    pub fn last_before(&self, time: Wall) -> Option<&Snapshot> {
+        self.restore_points()
+            .find(|snapshot| snapshot.retired.is_none() && snapshot.taken < time)
+    }
+
+    /// The first second writer for which `snapshot` is the last one before it.
+    pub fn second_writer_after(&self, snapshot: &Snapshot) -> Option<&SecondWriter> {
+        self.second_writers.iter().find(|writer| {
+            self.last_before(writer.since)
+                .is_some_and(|last| last.id == snapshot.id)
+        })
     }
 
     pub fn next_sequence(&self) -> u64 {
@@ -325,16 +377,28 @@ impl SnapshotHistory {
     }
 
     /// The snapshot that `location` deletes first when space is short: the oldest that has a later
-    /// restore point there.
+    /// restore point there. Those from after a second writer go first, and the last one before it stays.
     pub fn oldest_expendable(&self, location: Location) -> Option<&Snapshot> {
         let stored = self
             .snapshots
             .iter()
             .filter(|snapshot| snapshot.replica(location).is_some());
+        let is_needed = |snapshot: &Snapshot| {
+            self.second_writers.iter().any(|writer| {
+                let mut earlier = stored.clone().filter(|it| it.taken < writer.since);
+                earlier.find(|it| it.trigger != Trigger::Restore) == Some(snapshot)
+            })
+        };
+
+        let first = self.second_writers.first();
+        let is_suspect = |snapshot: &Snapshot| first.is_some_and(|it| it.since <= snapshot.taken);
         stored
+            .clone()
             .skip_while(|snapshot| snapshot.trigger == Trigger::Restore)
             .skip(1)
-            .last()
+            .filter(|snapshot| !is_needed(snapshot))
+            // Of equal ones, this returns the last.
+            .max_by_key(|snapshot| is_suspect(snapshot))
     }
 
     /// Finds a snapshot by its ID.
@@ -354,7 +418,14 @@ impl SnapshotHistory {
     /// Applies the retention rule: keeps the last three snapshots, hourly ones for a day, and daily
     /// and unscheduled ones for [`SnapshotPolicy::keep`]. Age is relative to the latest snapshot, so
     /// nothing expires while snapshots fail.
+    ///
+    /// For [`HOLD_TIME`] after a second writer has appeared, no earlier scheduled snapshot expires.
+    /// Each further one within that time keeps only the last three before it, which bounds the history
+    /// if such a container runs every hour.
     pub fn expire(&mut self, policy: &SnapshotPolicy, now: Wall) {
+        self.second_writers
+            .retain(|writer| now.since(writer.since) < HOLD_TIME);
+
         let newest = self.latest().map_or(now, |snapshot| snapshot.taken);
         let days_max = policy.keep.as_secs().div_ceil(DAY.as_secs()) as usize;
         let mut count = 0;
@@ -363,6 +434,7 @@ impl SnapshotHistory {
         let mut days = BTreeSet::new();
         let mut most_copies = 0;
         let mut has_offsite = false;
+        let mut writers = self.second_writers.iter().rev().peekable();
 
         self.snapshots.retain(|snapshot| {
             if snapshot.replicas.is_empty() {
@@ -382,6 +454,14 @@ impl SnapshotHistory {
             if snapshot.trigger == Trigger::Restore {
                 return keep;
             }
+
+            // What was taken after a second writer is no substitute for what was taken before.
+            while writers.next_if(|it| snapshot.taken < it.since).is_some() {
+                (count, most_copies, has_offsite) = (0, 0, false);
+            }
+            let first = self.second_writers.first();
+            keep |= snapshot.trigger == Trigger::Scheduled
+                && first.is_some_and(|writer| snapshot.taken < writer.since);
 
             count += 1;
             keep |= count <= KEEP_LAST;

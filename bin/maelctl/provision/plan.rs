@@ -225,7 +225,8 @@ impl<'a> Plan<'a> {
     async fn join(&self, member: &Host) -> Result<(), Failure> {
         // Removing a node invalidates join tokens, so it comes first.
         if let Some(old) = self.replaces {
-            member.client.remove_node(&old.id).await?;
+            // The host has lost the old node's data directory, and with it the snapshots.
+            member.client.remove_node(&old.id, true).await?;
         }
 
         let token = member

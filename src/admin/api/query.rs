@@ -114,6 +114,16 @@ pub struct ModeQuery {
     pub move_project: Option<String>,
 }
 
+/// Query parameters for removing a node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default, deny_unknown_fields)]
+pub struct RemoveNodeQuery {
+    /// Remove the node even if it has the only copy of a snapshot.
+    #[serde(deserialize_with = "flag", skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
 /// Query parameters for peeking at a queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

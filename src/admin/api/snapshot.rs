@@ -35,6 +35,10 @@ pub struct SnapshotView {
     /// When the snapshot will be deleted. Present if its volume was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
+    /// If this is the last snapshot before a second container wrote to the volume, or to another one
+    /// of its project: the name of that container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before_second_writer: Option<String>,
 }
 
 /// Query parameters for listing snapshots.

@@ -432,6 +432,9 @@ pub struct NodeView {
     /// During a drain, the number of uploaded archives and images that no remaining node has yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uploads: Option<usize>,
+    /// During a drain, the number of its snapshots that no remaining node has yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<usize>,
     /// In the response to a drain request, the moves that would take the volumes off the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub proposed_moves: Vec<ProposedMove>,

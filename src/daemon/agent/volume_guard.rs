@@ -113,9 +113,9 @@ impl VolumeGuard {
     /// Fails if a container not managed by this node writes to a volume that `component` would take
     /// over.
     ///
-    /// Once the node has claimed the volume, other writers are assumed to be deliberate, such as
-    /// backup sidecars, and are allowed so that a restart does not become an outage. The exception
-    /// is Docker Compose running the same service.
+    /// Once the node has claimed the volume, other writers, such as backup sidecars, only raise a
+    /// problem, so that a restart does not become an outage. The exception is Docker Compose running
+    /// the same service.
     pub(crate) async fn check_writers(
         &self,
         component: &ComponentName,

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use maelstrom_admin::api::{
-    ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView, PutResponse,
+    ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView, PutResponse, RemoveNodeQuery,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{NodeId, NodeName};
@@ -18,6 +18,7 @@ use crate::cluster::Members;
 use crate::monitor::nodes::DescribeNode;
 use crate::volumes::drain::{bound_components, project_move, propose_moves};
 use crate::volumes::fencing::Unfence;
+use crate::volumes::snapshots::evacuation;
 
 /// Deletes a row of the cluster state that this node cannot read. The name is `KIND/NAME`, as in the
 /// node's `upgrade` problem.
@@ -52,11 +53,16 @@ pub(super) async fn get_node(
 }
 
 /// Permanently removes a node that is down or has left the cluster.
-#[utoipa::path(delete, path = "/v1/nodes/{name}", responses((status = 200, body = NodeView)))]
+#[utoipa::path(
+    delete,
+    path = "/v1/nodes/{name}",
+    params(RemoveNodeQuery),
+    responses((status = 200, body = NodeView))
+)]
 pub(super) async fn remove_node(
     State(context): ApiState,
     Name(name): Name<NodeName>,
-    _: Query<()>,
+    Query(query): Query<RemoveNodeQuery>,
 ) -> ApiResult<NodeView> {
     let (node, _) = find_node(&context, &name).await?;
     if node.own || node.state.is_live() {
@@ -69,6 +75,17 @@ pub(super) async fn remove_node(
     }
 
     let removed = id(&node)?;
+    let lost = evacuation::volumes_losing_snapshots(&context, removed);
+    if !lost.is_empty() && !query.force {
+        let message = format!(
+            "node {name} has the only copy of some snapshots of volume {}",
+            lost.join(", ")
+        );
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
+            "to keep them, start the node and run `maelctl node drain {name} --wait`; to give them up, run `maelctl node rm {name} --force`"
+        )));
+    }
+
     let name = context.view.status().node_name(removed);
     context.edit(nodes::remove(removed, name)).await?;
     Ok(Json(node))
@@ -301,6 +318,7 @@ async fn set_mode(
         bound,
         leaving: None,
         uploads: None,
+        snapshots: None,
         proposed_moves,
         ..node
     }))

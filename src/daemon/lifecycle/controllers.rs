@@ -12,7 +12,9 @@ use crate::releases::stranded_routes::StrandedRouteController;
 use crate::releases::{previews, project_nodes, rollout};
 use crate::shutdown::Shutdown;
 use crate::sources::event_queue::controller::EventQueueController;
+use crate::volumes::second_writers::SecondWriterController;
 use crate::volumes::snapshots::controller::{SnapshotController, SupportController};
+use crate::volumes::snapshots::evacuation::EvacuationController;
 use crate::volumes::snapshots::maintenance::RepositoryController;
 use crate::volumes::{binding, failover, fencing, moves, offsite, restore, seeds};
 use crate::{blobs, network, releases, volumes};
@@ -55,6 +57,8 @@ pub(super) fn start(
     runner.spawn(SnapshotController::new(manager));
     runner.spawn(RepositoryController(Arc::clone(manager)));
     runner.spawn(SupportController(Arc::clone(manager)));
+    runner.spawn(EvacuationController(Arc::clone(manager)));
+    runner.spawn(SecondWriterController(Arc::clone(agent)));
     if let Some(parking) = parking::ParkingController::new(agent, config) {
         runner.spawn(parking);
     }

@@ -26,6 +26,7 @@ use super::disks::Disks;
 use super::problems::problem;
 use super::rpc::GetTime;
 use crate::agent::task::Message;
+use crate::volumes::second_writers;
 
 /// Maximum number of problems in a node's status.
 const PROBLEMS_MAX: usize = 64;
@@ -191,12 +192,14 @@ impl Monitor {
         let fencing = self.fencing_problems();
         let causes = [self.docker_problem(), self.upgrade_problem()];
         let unparsable = self.unparsable_components();
+        let second_writers = second_writers::problems(&self.agent);
         let mut local = self.local.lock();
         let node = self.context.name.as_str();
         let now = self.context.clock.now();
 
         // A cause comes before its effects, because the list may be cut.
         let mut found: Vec<_> = causes.into_iter().flatten().collect();
+        found.extend(second_writers);
         found.extend(local.find(node, queues, disks, now));
         for (name, detector) in &local.outages {
             if let Some((kind, since, text)) = detector.problem(node) {

@@ -14,6 +14,7 @@ use crate::agent::memory::memory;
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
 use crate::config::Config;
 use crate::context::controller::ControllerErrors;
+use crate::volumes::snapshots::evacuation;
 
 /// Handler state for the RPCs that describe and diagnose this node.
 #[derive(Debug)]
@@ -105,6 +106,7 @@ impl Rpc for DescribeNode {
             bound,
             leaving,
             uploads,
+            snapshots: leaving.map(|_| evacuation::count_leaving(context)),
             disk_pressure: info
                 .as_ref()
                 .is_some_and(|info| info.has_disk_pressure(mode)),

@@ -32,7 +32,7 @@ use super::health::Faults;
 use crate::sources::event_queue::QUEUE_SUFFIX;
 use crate::volumes::restore::takeover;
 use crate::volumes::status::{self, VolumeStatus};
-use crate::volumes::{failover, offsite};
+use crate::volumes::{failover, offsite, second_writers};
 
 mod templates;
 #[cfg(test)]
@@ -450,7 +450,7 @@ impl Monitor {
                 .context
                 .catalog
                 .read()
-                .users(&problem.subject)
+                .users(second_writers::volume_of(&problem.subject))
                 .first()
                 .map(ToString::to_string),
             "source" => problem.subject.parse().ok().and_then(|name| {

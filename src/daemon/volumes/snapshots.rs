@@ -6,6 +6,7 @@
 
 pub(crate) mod capture;
 pub(crate) mod controller;
+pub(crate) mod evacuation;
 mod gateway;
 pub(crate) mod maintenance;
 pub(crate) mod operation;
@@ -234,7 +235,7 @@ pub(crate) fn owners(definitions: &Definitions) -> BTreeMap<String, NodeId> {
 
 /// Adds the other local volumes of the projects of `volumes`, and those that are mounted together with
 /// any of them, unless their snapshots are turned off or suspended.
-fn with_project(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<String> {
+pub(super) fn with_project(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<String> {
     let definitions = context.catalog.read();
     let owners = owners(&definitions);
     let mut included = volumes.clone();

@@ -192,6 +192,9 @@ pub(crate) fn snapshot_view(context: &Context, volume: &str, snapshot: &Snapshot
         names.sort();
     }
 
+    let definitions = context.catalog.read();
+    let history = definitions.snapshots.get(volume);
+    let second_writer = history.and_then(|history| history.second_writer_after(snapshot));
     SnapshotView {
         id: snapshot.id.clone(),
         volume: volume.to_owned(),
@@ -207,6 +210,7 @@ pub(crate) fn snapshot_view(context: &Context, volume: &str, snapshot: &Snapshot
         expires: snapshot
             .retired
             .map(|at| rfc3339(at.after(RETIRED_RETENTION))),
+        before_second_writer: second_writer.map(|writer| writer.container.clone()),
     }
 }
 
@@ -373,6 +377,7 @@ mod tests {
             unavailable_on: Vec::new(),
             damaged_on: Vec::new(),
             expires: None,
+            before_second_writer: None,
         };
         VolumeStatus {
             name: "data".to_owned(),

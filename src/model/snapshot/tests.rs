@@ -137,6 +137,96 @@ fn a_full_disk_gives_up_the_oldest_snapshot_but_never_the_last() {
     assert_eq!(ids(&history), "4 3 2");
 }
 
+fn second_writer(since: Wall) -> SecondWriter {
+    let container = "shop-db-1".to_owned();
+    SecondWriter { since, container }
+}
+
+#[test]
+fn snapshots_after_a_second_writer_displace_no_earlier_one_for_a_week() {
+    let mut history = hourly(0..3, PEERS);
+    extend(&mut history, (10..15).map(|id| within_hour(3, id, PEERS)));
+    history.add_second_writer(second_writer(within_hour(3, 15, PEERS).taken));
+    extend(&mut history, (15..30).map(|id| within_hour(3, id, PEERS)));
+    assert_eq!(ids(&history), "29 28 27 14 13 12 2 1 0");
+
+    let marked = history.snapshots.iter();
+    let marked = marked.filter(|it| history.second_writer_after(it).is_some());
+    assert_eq!(marked.map(|it| &it.id).collect::<Vec<_>>(), ["14"]);
+
+    extend(&mut history, (30..172).map(|hour| snapshot(hour, PEERS)));
+    assert!(ids(&history).ends_with(" 47 29 14 13 12 2 1 0"));
+    extend(&mut history, [snapshot(172, PEERS)]);
+    assert!(ids(&history).ends_with(" 47 29"));
+    assert_eq!(history.second_writers, []);
+}
+
+#[test]
+fn a_further_second_writer_keeps_the_last_snapshots_before_it_at_every_kind_of_location() {
+    let mut history = hourly(0..1, PEERS);
+    history.add_second_writer(second_writer(at(1)));
+    let locations = [&[Location::Offsite], PEERS].into_iter().chain([LOCAL; 5]);
+    extend(
+        &mut history,
+        (1..).zip(locations).map(|(id, at)| within_hour(1, id, at)),
+    );
+    history.add_second_writer(second_writer(within_hour(1, 8, PEERS).taken));
+
+    let everywhere = [PEERS, &[Location::Offsite]].concat();
+    extend(
+        &mut history,
+        (8..20).map(|id| within_hour(1, id, &everywhere)),
+    );
+    assert_eq!(ids(&history), "19 18 17 7 6 5 2 1 0");
+}
+
+#[test]
+fn a_second_writer_that_runs_every_hour_keeps_the_history_bounded() {
+    let mut history = hourly(0..1, PEERS);
+    for hour in 1..400 {
+        history.add_second_writer(second_writer(at(hour)));
+        let ids = (0..5).map(|id| hour * 5 + id);
+        extend(&mut history, ids.map(|id| within_hour(hour, id, PEERS)));
+        assert!(history.snapshots.len() < 120, "{hour}");
+        assert!(hour > 160 || history.find("0").is_some(), "{hour}");
+    }
+}
+
+#[test]
+fn a_second_writer_survives_a_concurrent_write() {
+    let plain = hourly(0..2, PEERS);
+    let mut marked = plain.clone();
+    marked.add_second_writer(second_writer(at(2)));
+    for siblings in [[&plain, &marked], [&marked, &plain], [&marked, &marked]] {
+        let merged = SnapshotHistory::merge(siblings.map(Clone::clone));
+        assert_eq!(merged.as_ref(), Some(&marked));
+    }
+}
+
+#[test]
+fn a_full_disk_gives_up_later_snapshots_first_and_never_the_last_before_a_second_writer() {
+    let mut history = hourly(0..6, PEERS);
+    history.add_second_writer(second_writer(at(3)));
+    let mut deleted = Vec::new();
+    while let Some(next) = history.oldest_expendable(PEERS[0]).cloned() {
+        history.snapshots.retain(|snapshot| *snapshot != next);
+        deleted.push(next.id);
+    }
+    assert_eq!(deleted, ["3", "4", "0", "1"]);
+}
+
+#[test]
+fn a_snapshot_depends_on_the_node_with_its_only_intact_replica_that_remains() {
+    let mut snapshot = snapshot(0, PEERS);
+    assert!(!snapshot.depends_on(NodeId(2), |_| true));
+    assert!(snapshot.depends_on(NodeId(2), |_| false));
+    assert!(!snapshot.depends_on(OWNER, |_| false));
+
+    snapshot.replicas[1].is_damaged = true;
+    assert!(snapshot.depends_on(NodeId(2), |_| true));
+    assert!(!snapshot.depends_on(NodeId(3), |_| false));
+}
+
 #[test]
 fn snapshots_of_a_deleted_volume_last_seven_days() {
     let mut history = hourly(0..2, PEERS);

@@ -18,6 +18,7 @@ mod benchmarks;
 mod capacity;
 mod crashes;
 mod databases;
+mod drain;
 mod drill;
 mod failover;
 mod fencing;
@@ -30,6 +31,7 @@ mod release_crashes;
 mod releases;
 mod replication;
 mod restore;
+mod second_writers;
 mod shop;
 mod status;
 

@@ -104,13 +104,13 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
             // Only the response to the drain request proposes moves.
             let can_move = node.proposed_moves.iter().any(|proposal| proposal.to.is_some());
             if args.wait {
-                let problem = format!("node {} still has running instances, or uploads to copy", node.name);
-                let mut uploads = 0;
-                let hint = "the drain continues in the background; list the remaining instances with `maelctl ps`";
+                let problem = format!("node {} still has running instances, or uploads or snapshots to copy", node.name);
+                let mut copies = 0;
+                let hint = "the drain continues in the background; list the remaining instances with `maelctl ps`, and failed copies with `maelctl node show NODE`";
                 node = args
                     .time
                     .until(&problem, hint, async || {
-                        poll_drained(&node.id, force, &mut uploads, context).await
+                        poll_drained(&node.id, force, &mut copies, context).await
                     })
                     .await?;
             }
@@ -264,34 +264,35 @@ fn is_pinned_by_ports(view: &ComponentView) -> bool {
 }
 
 /// Returns the node once it is drained. A node that is down or has left counts as drained.
-/// Reports when the number of `uploads` left to copy changes.
+/// Reports when the number of `copies` changes: of the uploads and snapshots that only it has.
 async fn poll_drained(
     id: &str,
     force: bool,
-    uploads: &mut usize,
+    copies: &mut usize,
     context: &Context,
 ) -> Result<Option<NodeView>, Failure> {
     let node = context.client.node(id).await?;
     let is_gone = !node.state.is_live();
     let leaving = if force { None } else { node.leaving };
 
-    if is_gone && *uploads > 0 {
+    if is_gone && *copies > 0 {
         let text = format!(
-            "node {} went away before its uploads were copied",
+            "node {} went away before its uploads and snapshots were copied",
             node.name
         );
         return Err(Failure::other(text).hint("start the node, and drain it again"));
     }
 
-    let left = node.uploads.unwrap_or(*uploads);
-    if std::mem::replace(uploads, left) != left && left > 0 {
+    let reported = node.uploads.map(|it| it + node.snapshots.unwrap_or(0));
+    let left = reported.unwrap_or(*copies);
+    if std::mem::replace(copies, left) != left && left > 0 {
         context.print_status(&format!(
-            "copying uploaded code and images to other nodes: {left} left"
+            "copying uploads and snapshots to other nodes: {left} left"
         ));
     }
 
-    // The node counts its uploads only once it has learned of the drain.
-    let is_done = leaving.unwrap_or(node.instances) == 0 && node.uploads == Some(0);
+    // The node counts them only once it has learned of the drain.
+    let is_done = leaving.unwrap_or(node.instances) == 0 && reported == Some(0);
     Ok((is_gone || is_done).then_some(node))
 }
 

@@ -1,7 +1,5 @@
 //! `maelctl node rm`: removes nodes that will not come back.
 
-use std::collections::BTreeMap;
-
 use maelstrom_admin::api::NodeView;
 
 use crate::cli::{self, Confirmation};
@@ -24,19 +22,21 @@ pub(crate) struct Args {
     /// Names or IDs of the nodes
     #[arg(required = true, value_parser = cli::name)]
     names: Vec<String>,
+    /// Remove a node even if it has the only copy of a snapshot
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     confirm: Confirmation,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     warn_about_volumes(&args.names, context).await?;
-    warn_about_snapshots(&args.names, context).await?;
 
     let prompt = format!("Permanently remove node {}?", args.names.join(", "));
     context.require_confirmation(&prompt, args.confirm.yes)?;
     context
         .each(&args.names, async |name| {
-            let node = context.client.remove_node(name).await?;
+            let node = context.client.remove_node(name, args.force).await?;
             context.show(&node, &node.name, format!("node {} removed", node.name))?;
             warn_stranded_components(&node, context).await
         })
@@ -55,31 +55,6 @@ async fn warn_about_volumes(nodes: &[String], context: &Context) -> Result<(), F
             ));
         }
     }
-    Ok(())
-}
-
-/// Counts the snapshots that would be lost with these nodes. A drain does not copy them.
-async fn warn_about_snapshots(nodes: &[String], context: &Context) -> Result<(), Failure> {
-    let known = context.client.nodes().await?.items;
-    let is_removed = |name: &String| {
-        let has_id = |node: &NodeView| node.name == *name && nodes.contains(&node.id);
-        nodes.contains(name) || known.iter().any(has_id)
-    };
-
-    let mut counts = BTreeMap::<_, usize>::new();
-    for snapshot in context.client.snapshots(None).await?.items {
-        let mut replicas = snapshot.stored_on.iter().chain(&snapshot.unavailable_on);
-        if replicas.clone().any(is_removed) && replicas.all(is_removed) {
-            *counts.entry(snapshot.volume).or_default() += 1;
-        }
-    }
-
-    context.warn_all(counts.iter().map(|(volume, count)| {
-        format!(
-            "{count} of the snapshots of volume {volume} will be lost, because no other node has \
-             them; `maelctl volume show {volume}` lists them"
-        )
-    }));
     Ok(())
 }
 

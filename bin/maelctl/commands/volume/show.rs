@@ -64,7 +64,7 @@ pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 }
 
 fn table<'a>(snapshots: &'a [SnapshotView], context: &Context) -> Table<'a, SnapshotView> {
-    let table = context
+    let mut table = context
         .table(snapshots, |snapshot| &snapshot.id)
         .column("SNAPSHOT", |snapshot| &snapshot.id)
         .column("AGE", |snapshot| context.ago(&snapshot.taken))
@@ -77,6 +77,11 @@ fn table<'a>(snapshots: &'a [SnapshotView], context: &Context) -> Table<'a, Snap
         })
         .column("STORED ON", snapshot::locations);
 
+    if snapshots.iter().any(|it| it.before_second_writer.is_some()) {
+        table = table.column("LAST BEFORE SECOND WRITER", |snapshot| {
+            optional(snapshot.before_second_writer.as_ref())
+        });
+    }
     if snapshots.iter().all(|snapshot| snapshot.expires.is_none()) {
         return table;
     }

@@ -4,6 +4,7 @@ use maelstrom_admin::api::ProblemView;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 
 use crate::sources::event_queue::QUEUE_SUFFIX;
+use crate::volumes::second_writers::volume_of;
 
 // The commands that several problems suggest, each with its purpose.
 const LOGS: [&str; 2] = ["maelctl logs {component}", "view logs"];
@@ -27,6 +28,7 @@ pub(super) fn view(found: &LocalProblem, component: Option<String>) -> ProblemVi
     let (what, title, commands) = of(found);
     let fill = |text: &str| {
         text.replace("{component}", component.as_deref().unwrap_or_default())
+            .replace("{volume}", volume_of(subject))
             .replace("{}", subject)
     };
     let commands = commands.iter().map(|command| command.map(fill));
@@ -112,6 +114,14 @@ pub(super) fn of(
                 ],
                 LOGS,
             ],
+        ),
+        ProblemKind::Snapshot if volume_of(&problem.subject) != problem.subject => (
+            "volume",
+            "Volume {volume} has a second writer",
+            &[[
+                "maelctl volume show {volume}",
+                "find the last snapshot before it",
+            ]],
         ),
         ProblemKind::Snapshot => (
             "volume",

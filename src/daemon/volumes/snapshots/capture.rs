@@ -16,7 +16,7 @@ use super::operation::Progress;
 use super::upload::{Replication, replicate};
 use super::{SnapshotError, VolumeLock, replicas};
 use crate::context::Context;
-use crate::volumes::{self, VolumeManager, is_stale};
+use crate::volumes::{self, VolumeManager, is_stale, second_writers};
 
 /// Bytes by which holes and hard links may expand a volume beyond the size of its disk.
 const EXPANSION_MAX: u64 = 1 << 40;
@@ -176,7 +176,13 @@ impl<'a> Attempt<'a> {
         let copied = self
             .progress
             .phase(format!("staging {}", names.join(", ")), None);
+        let began = Clock::wall();
         let results = copier.stage(sets.clone(), copied).await;
+
+        // The controller may not have noticed yet what has made these copies suspect.
+        if let Err(error) = second_writers::detect(&self.manager.agent, &names, began).await {
+            tracing::debug!(%error, "cannot check for second writers");
+        }
 
         let id = format!("{:08x}", fastrand::u32(..));
         let mut captured = Vec::new();

@@ -11,7 +11,7 @@ use maelstrom_runtime::volume::StagingMethod;
 
 use super::capture::Captured;
 use super::operation::Progress;
-use super::{SnapshotError, replicas};
+use super::{SnapshotError, evacuation, replicas};
 use crate::context::Context;
 use crate::volumes::{VolumeManager, offsite};
 
@@ -120,6 +120,9 @@ async fn until_clones_fill_the_disk(manager: &VolumeManager) {
 impl Uploads<'_> {
     async fn run(&mut self, candidates: Vec<NodeId>, trigger: Trigger) {
         let context = &self.manager.context;
+        let all_leave = candidates
+            .iter()
+            .all(|node| evacuation::is_draining(context, *node));
         for node in candidates.into_iter().take(NODES_TRIED_MAX) {
             self.store(Location::Node(node), REPLICAS).await;
         }
@@ -127,8 +130,10 @@ impl Uploads<'_> {
             upload.problems.clear();
         }
 
-        // A local replica still protects against a bad migration or an operator's mistake.
-        self.store(Location::Node(context.me.node), 1).await;
+        // A local replica still protects against a bad migration or an operator's mistake, and
+        // outlasts the removal of peers that are being drained.
+        let wanted = if all_leave { usize::MAX } else { 1 };
+        self.store(Location::Node(context.me.node), wanted).await;
 
         if offsite::repository(context).is_some() {
             // A release or a restore does not wait for the off-site upload; the schedule catches up.

@@ -192,7 +192,7 @@ fn neither_removing_nodes_nor_restoring_by_hand_runs_a_second_copy() {
     fleet.machines.hosts.split(&[home], &peers);
     for peer in peers {
         fleet.until("the home has removed a peer", || {
-            fleet.run(home, &format!("node rm n{peer} --yes")).0 == 0
+            fleet.run(home, &format!("node rm n{peer} --yes --force")).0 == 0
         });
     }
     let mut status = String::new();

@@ -230,13 +230,11 @@ fn a_moved_volume_is_snapshotted_and_a_replica_on_a_down_node_is_marked() {
         fleet.protection(target)["backed_up_at"].is_null()
     });
 
-    // Without --yes, a removal only warns.
-    let warns = |nodes: String| {
-        let text = fleet.run(target, &format!("node rm {nodes}")).1;
-        text.contains("of the snapshots of volume data will be lost")
-    };
-    assert!(!warns(format!("n{source}")));
-    assert!(warns(format!("n{source} n{other}")));
+    // Either node can go, but only --force gives up the last replica.
+    fleet.ok(target, &format!("node rm n{source} --yes"));
+    let remove = format!("node rm n{other} --yes");
+    fleet.fails(target, &remove, &format!("node rm n{other} --force"));
+    fleet.ok(target, &format!("{remove} --force"));
 }
 
 #[test]

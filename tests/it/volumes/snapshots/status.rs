@@ -98,7 +98,7 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
             .any(|alert| alert.to_string().contains(&advice))
     });
 
-    fleet.ok(peer, &format!("node rm n{owner} --yes"));
+    fleet.ok(peer, &format!("node rm n{owner} --yes --force"));
     await_output(&fleet, peer, "volume ls", &format!("n{owner} (removed)"));
     fleet.fails(peer, "comp set db --image next:2", "which is removed");
     fleet.until("status reports the removal", || {
