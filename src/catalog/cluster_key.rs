@@ -26,6 +26,9 @@ use tokio::sync::watch;
 /// Domain separation label for key derivation.
 const KDF_LABEL: &[u8] = b"maelstrom settings";
 
+/// Domain separation label for the nonces that are derived from their values.
+const NONCE_LABEL: &[u8] = b"maelstrom nonce";
+
 /// The keys that encrypt the settings of a cluster: one for each of its secrets.
 pub struct ClusterKey {
     pub cluster: ClusterId,
@@ -77,6 +80,23 @@ impl ClusterKey {
         Ok(BASE64_STANDARD.encode(self.encrypt(key, value)?.bytes))
     }
 
+    /// Like [`Self::seal`], but equal arguments give equal results, so that definitions can be compared.
+    /// As in SIV mode, the nonce is a keyed hash of all arguments, and so repeats only with them.
+    pub(crate) fn seal_repeatably(
+        &self,
+        key: &Key,
+        name: &str,
+        value: &[u8],
+    ) -> Result<String, SecretError> {
+        let secret = Secret::from_bytes(self.keyring.borrow().live()[0].secret);
+        let context = [&key.to_bytes()[..], name.as_bytes(), value].join(&0);
+        let hash = trust::derive(&secret, NONCE_LABEL, &context).ok();
+        let nonce = hash.and_then(|hash| hash.first_chunk().copied());
+
+        let row = self.encrypt_with(key, nonce.ok_or(SecretError::Damaged)?, value)?;
+        Ok(BASE64_STANDARD.encode(row.bytes))
+    }
+
     /// Whether the row is encrypted under an earlier secret, whose holders may know the value.
     pub fn is_exposed(&self, key: &Key, row: &Row) -> bool {
         let keyring = self.keyring.borrow();
@@ -93,7 +113,15 @@ impl ClusterKey {
         SystemRandom::new()
             .fill(&mut nonce)
             .map_err(|_| SecretError::NoRandomness)?;
+        self.encrypt_with(key, nonce, value)
+    }
 
+    fn encrypt_with(
+        &self,
+        key: &Key,
+        nonce: [u8; NONCE_LEN],
+        value: &[u8],
+    ) -> Result<Row, SecretError> {
         let mut bytes = value.to_vec();
         // Use the oldest live key, which all nodes have even during a rotation.
         let oldest = self
@@ -230,6 +258,31 @@ mod tests {
             assert_eq!(plaintext_value(row), None);
         }
         assert_eq!(format!("{seal:?}"), "ClusterKey(hidden)");
+    }
+
+    #[test]
+    fn a_repeatable_nonce_depends_on_the_secret_and_on_every_argument() {
+        let nonce = |secret, row, name, value: &str| {
+            let seal = seal(1, secret);
+            let sealed = seal.seal_repeatably(&key(row), name, value.as_bytes());
+            let stored = maelstrom_registry::secrets::row_of(&sealed.expect("sealed"));
+            assert_eq!(seal.decrypt(&key(row), &stored), Ok(value.into()));
+            match decode(&stored) {
+                Ok(StoredValue::Sealed { nonce, .. }) => nonce,
+                Ok(StoredValue::Plain(_)) | Err(_) => panic!("not sealed"),
+            }
+        };
+        let first = nonce(2, "web", "A", "hush");
+        assert_eq!(nonce(2, "web", "A", "hush"), first);
+        for other in [
+            nonce(3, "web", "A", "hush"),
+            nonce(2, "api", "A", "hush"),
+            nonce(2, "web", "B", "hush"),
+            nonce(2, "web", "A", "hushed"),
+            nonce(2, "web", "Ah", "ush"),
+        ] {
+            assert_ne!(other, first);
+        }
     }
 
     #[test]

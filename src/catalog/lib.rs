@@ -5,6 +5,7 @@
 
 pub mod certificate_keys;
 mod cluster_key;
+mod encrypted_values;
 mod image_credentials;
 pub mod image_digest;
 pub mod rollout_view;
@@ -55,6 +56,8 @@ pub enum SettingError {
     Decrypt(CfgKey, SecretError),
     #[error("{0} {1}")]
     Value(CfgKey, NotTextError),
+    #[error("{0}")]
+    Variable(EditError),
 }
 
 /// The definitions and the routing table, shared by all readers.
@@ -265,7 +268,10 @@ impl Catalog {
                 .decrypt(&row_key, row)
                 .map_err(|error| SettingError::Decrypt(key(), error))?;
             let value = SettingValue::new(resolved.to.to, &plain);
-            values.push(value.map_err(|error| SettingError::Value(key(), error))?);
+            values.push(SettingValue {
+                permissions: resolved.to.permissions,
+                ..value.map_err(|error| SettingError::Value(key(), error))?
+            });
         }
         Ok(values)
     }
@@ -288,6 +294,9 @@ impl Catalog {
         fingerprint: String,
     ) -> Result<InstanceSpec, SettingError> {
         let cfg = self.decrypted_settings(&component)?;
+        let component = self
+            .with_variables(component)
+            .map_err(SettingError::Variable)?;
         Ok(InstanceSpec::new(
             id,
             self.with_login(component),

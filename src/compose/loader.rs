@@ -68,6 +68,9 @@ impl Loader<'_> {
                 &mut Node::canonicalize_scalar,
             );
         }
+        for path in ["services.*.secrets.[].mode", "services.*.configs.[].mode"] {
+            root.visit(path, &mut super::secret_files::spell_in_octal);
+        }
         Some(root)
     }
 

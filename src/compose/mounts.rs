@@ -614,13 +614,9 @@ impl MountTranslator<'_> {
         let file = declared
             .get_text("file")
             .map(|file| self.files.local_path(file));
-        // Docker Compose also ignores these for a file, which it bind-mounts.
-        if file.is_none() {
-            warn_about_ownership(service, item, source);
-        }
 
         let variable = declared.get_text("environment");
-        let value = match (file, variable, declared.get("content").and_then(Node::text)) {
+        let value = match (file.clone(), variable, declared.get_text("content")) {
             (Some(path), ..) if !service.may_read(&path, &self.files.dir) => return,
             (Some(path), ..) if kind == "configs" && path.exists() => {
                 let tree = LocalTree {
@@ -648,7 +644,7 @@ impl MountTranslator<'_> {
                 let name = name
                     .or_else(|| declared.get_text("external.name"))
                     .unwrap_or(source);
-                return service.push("cfg", item, json!({"name": name, "file": target}));
+                return service.mount_setting(item, name, &target, None);
             }
             _ => Err(format!(
                 "the top-level definition of {source} must set `file` or `environment`"
@@ -665,7 +661,7 @@ impl MountTranslator<'_> {
             Ok(value) if !service.diagnostics.charge(value.len()) => {}
             Ok(value) => {
                 let name = format!("{kind}.{}", sanitize(source));
-                service.push("cfg", item, json!({"name": name, "file": target}));
+                service.mount_setting(item, &name, &target, file.as_deref());
                 service.secrets.insert(name, Some(value));
             }
             Err(problem) => service.diagnostics.error(declared, problem),
@@ -692,16 +688,6 @@ impl MountTranslator<'_> {
         value
             .map(Vec::from)
             .ok_or_else(|| format!("variable {name} has no value; set it in {place}"))
-    }
-}
-
-fn warn_about_ownership(service: &Service<'_>, item: &Node, source: &str) {
-    if let Some(at) = ["uid", "gid", "mode"].iter().find_map(|key| item.get(key)) {
-        let text = format!(
-            "`uid`, `gid` and `mode` of {source} are ignored; if the application requires specific \
-             file permissions, copy the file in the entrypoint and set them on the copy"
-        );
-        service.diagnostics.warn(at, text);
     }
 }
 

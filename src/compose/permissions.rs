@@ -29,6 +29,8 @@ pub enum PermissionKind {
     LocalPaths,
     /// Building with a network of the caller's machine, or from a remote context.
     Build,
+    /// Building from a context whose secret files the Dockerfile can copy.
+    SecretsInImage,
     HostPaths,
     HostProcess,
     HostAccess,
@@ -59,7 +61,7 @@ pub enum PermissionKind {
 impl PermissionKind {
     /// Whether this concerns the caller's machine rather than the nodes.
     pub const fn is_local(self) -> bool {
-        matches!(self, Self::LocalPaths | Self::Build)
+        matches!(self, Self::LocalPaths | Self::Build | Self::SecretsInImage)
     }
 }
 

@@ -80,6 +80,10 @@ pub(super) struct Service<'a> {
     pub(super) origins: BTreeMap<String, Node>,
     /// Secret values by name. `None` keeps the value stored in the cluster.
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
+    /// The variables of the definition that the cluster encrypts.
+    pub(super) encrypted_env: BTreeSet<String>,
+    /// The same for the headers of the service's schedules.
+    pub(super) encrypted_headers: BTreeSet<String>,
     /// The routes that `--host` gives the service, as named sources of `x-maelstrom`.
     pub(super) host_routes: Vec<(String, Node)>,
     /// The path or the inline text of the Dockerfile that builds the image, and the target in it.
@@ -164,6 +168,7 @@ impl Service<'_> {
         self.read_lists(&node);
         self.read_health(&node);
         self.read_environment(&node, files);
+        self.select_encrypted(files);
         self.read_options(&node);
     }
 

@@ -12,6 +12,7 @@ use super::*;
 mod hosts;
 mod loader;
 mod preview;
+mod secrets;
 mod sleep;
 mod uploads;
 
@@ -1009,7 +1010,7 @@ fn ignored_restart_limits_and_file_modes_are_reported() {
         ("restart: 'no'", false),
         ("restart: 'on-failure:3'", false),
         ("restart: 'always:3'", true),
-        ("configs: [{source: c, uid: '7'}]", true),
+        ("configs: [{source: c, uid: '7'}]", false),
         ("restart: on-failure", false),
         ("restart: 'no', x-maelstrom: {kind: job}", false),
     ] {

@@ -101,7 +101,7 @@ impl ComposeFiles {
         for service in &mut services {
             let build = service.read_image(self, &top, builds);
             if builds && build.is_some() {
-                build_context::check(service, self, &project.filter);
+                build_context::check(service, self, &top, &project.filter);
             }
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
             project.builds.extend(build.map(|build| (image, build)));
@@ -280,6 +280,8 @@ impl ComposeFiles {
                     doc: json!({}),
                     origins: BTreeMap::new(),
                     secrets: BTreeMap::new(),
+                    encrypted_env: BTreeSet::new(),
+                    encrypted_headers: BTreeSet::new(),
                     host_routes: Vec::new(),
                     dockerfile: None,
                     consent: &self.consent,
@@ -635,6 +637,10 @@ impl Service<'_> {
             if !is_named && node.get("http").is_some() {
                 project.unnamed_routes.insert(name.clone());
             }
+            if node.get("cron.headers").is_some() && !self.encrypted_headers.is_empty() {
+                let headers = self.encrypted_headers.clone();
+                project.spec.encrypted_headers.insert(name.clone(), headers);
+            }
             project.spec.sources.insert(name, doc);
         }
     }
@@ -710,6 +716,7 @@ impl Service<'_> {
             definition: self.doc,
             pull,
             udp,
+            encrypted_env: self.encrypted_env,
             secrets: secrets
                 .map(|(name, value)| (name, value.map(|bytes| BASE64_STANDARD.encode(bytes))))
                 .collect(),

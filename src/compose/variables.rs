@@ -117,6 +117,13 @@ impl Variables {
 
     /// Returns the names and values of the secret variables referenced under `node`.
     pub(super) fn secrets_in<'a>(&'a self, node: &'a Node) -> Vec<(String, &'a str)> {
+        let mut all = self.referenced_in(node);
+        all.retain(|(name, value)| name != "PWD" && is_secret(name, value));
+        all
+    }
+
+    /// Returns the names and values of the variables referenced under `node` that are set.
+    pub(super) fn referenced_in<'a>(&'a self, node: &'a Node) -> Vec<(String, &'a str)> {
         match &node.value {
             Value::Null => Vec::new(),
             Value::Text(text) => {
@@ -127,17 +134,15 @@ impl Variables {
                 });
                 let named =
                     names.filter_map(|name| Some((name.to_owned(), self.get_at(node, name)?)));
-                named
-                    .filter(|(name, value)| name != "PWD" && is_secret(name, value))
-                    .collect()
+                named.collect()
             }
             Value::List(items) => items
                 .iter()
-                .flat_map(|item| self.secrets_in(item))
+                .flat_map(|item| self.referenced_in(item))
                 .collect(),
             Value::Map(entries) => entries
                 .iter()
-                .flat_map(|(_, value)| self.secrets_in(value))
+                .flat_map(|(_, value)| self.referenced_in(value))
                 .collect(),
         }
     }

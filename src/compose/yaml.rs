@@ -31,7 +31,7 @@ pub(super) struct Node {
     /// earlier file.
     pub(super) replaces: bool,
     /// Whether the value is an unquoted, untagged scalar.
-    is_plain: bool,
+    pub(super) is_plain: bool,
     /// Set if the value comes from an included or extended file.
     pub(super) scope: Option<Rc<Scope>>,
 }

@@ -243,6 +243,7 @@ pub(crate) fn new_node(
                 .into_iter()
                 .chain(config.labels.iter().cloned())
                 .collect(),
+            decrypts_values: true,
             acme_ca: config.acme().map(|acme| acme.id),
             ports: config.ports().collect(),
             ..NodeInfo::default()

@@ -43,6 +43,7 @@ mod calls;
 mod certificates;
 mod change;
 mod components;
+mod encryption;
 mod events;
 mod exec;
 mod history;

@@ -262,6 +262,11 @@ impl Revisions {
         number
     }
 
+    /// The stored definitions, for a change that does not alter what they run.
+    pub fn documents_mut(&mut self) -> impl Iterator<Item = &mut Value> {
+        self.revisions.iter_mut().filter_map(|it| it.doc.as_mut())
+    }
+
     /// Stores the definition document of the current revision. Earlier revisions with the same
     /// fingerprint are unchanged.
     pub fn record(&mut self, fingerprint: &str, doc: Value) {

@@ -167,6 +167,34 @@ impl InjectionMode {
     }
 }
 
+/// The owner and mode of a setting's file in a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FilePermissions {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+}
+
+impl FilePermissions {
+    /// Those of a file that asks for none, because an image may run as any user.
+    pub const PUBLIC: Self = Self {
+        uid: 0,
+        gid: 0,
+        mode: 0o444,
+    };
+
+    /// Parses permission bits in octal.
+    ///
+    /// # Errors
+    /// The text is no such number.
+    pub fn parse_mode(text: &str) -> Result<u32, ValueError> {
+        let mode = u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8).ok();
+        mode.filter(|mode| *mode <= 0o777).ok_or_else(|| {
+            ValueError::new("is not a file mode", "an octal number such as \"0440\"")
+        })
+    }
+}
+
 /// A component's reference to a setting, with its delivery method.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SettingRef {
@@ -174,13 +202,19 @@ pub struct SettingRef {
     /// the global setting.
     pub name: CfgName,
     pub to: InjectionMode,
+    /// `None` for [`FilePermissions::PUBLIC`], and for a variable.
+    pub permissions: Option<FilePermissions>,
 }
 
 impl SettingRef {
     /// Creates a reference that exposes the setting as an environment variable of the same name.
     pub fn plain(name: CfgName) -> Self {
         let to = InjectionMode::Variable(name.to_string());
-        Self { name, to }
+        Self {
+            name,
+            to,
+            permissions: None,
+        }
     }
 }
 
@@ -202,6 +236,7 @@ impl FromStr for SettingRef {
         Ok(Self {
             name: name.parse()?,
             to,
+            permissions: None,
         })
     }
 }
@@ -242,6 +277,8 @@ pub(crate) fn check_path(text: &str) -> Result<String, ValueError> {
 #[derive(Clone, PartialEq, Eq)]
 pub struct SettingValue {
     pub to: InjectionMode,
+    /// See [`SettingRef::permissions`].
+    pub permissions: Option<FilePermissions>,
     /// The value. For an environment variable, UTF-8 without NUL bytes.
     pub value: Arc<[u8]>,
 }
@@ -283,6 +320,7 @@ impl SettingValue {
         };
         Ok(Self {
             to,
+            permissions: None,
             value: value.into(),
         })
     }

@@ -127,6 +127,7 @@ macro_rules! fields {
     (@type $member:ident switch()) => { FieldType::Switch };
     (@type $member:ident command_line()) => { FieldType::CommandLine };
     (@type $member:ident pairs $arguments:tt) => { FieldType::Map };
+    (@type $member:ident encryptable_pairs $arguments:tt) => { FieldType::Map };
     (@type $member:ident choice()) => { FieldType::of(|it: &Self| &it.$member) };
     (@type $member:ident with $arguments:tt) => { FieldType::of(|it: &Self| &it.$member) };
     (@type $member:ident $how:ident $arguments:tt) => { FieldType::Scalar };

@@ -14,6 +14,7 @@ pub mod blob;
 pub mod cfg;
 pub mod component;
 pub mod constraint;
+pub mod encrypted;
 pub mod event_kind;
 pub mod failover;
 pub mod failure;

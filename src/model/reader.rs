@@ -12,6 +12,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::aliases::{ALIASES, SHORTHANDS, foreign_name};
+use crate::encrypted;
 use crate::fields::NamedEnum;
 use crate::shell_words;
 use crate::suggest::{did_you_mean, nearest};
@@ -499,6 +500,26 @@ impl<'a> Field<'a> {
         name: impl Fn(&str) -> Result<String, ValueError>,
         value: impl Fn(&str) -> Result<(), ValueError>,
     ) -> Option<BTreeMap<String, String>> {
+        self.read_pairs(e, name, value, |_| false)
+    }
+
+    /// Like [`Self::pairs`], but an object may also have [`encrypted`] values.
+    pub(crate) fn encryptable_pairs(
+        &self,
+        e: &mut Errors,
+        name: impl Fn(&str) -> Result<String, ValueError>,
+        value: impl Fn(&str) -> Result<(), ValueError>,
+    ) -> Option<BTreeMap<String, String>> {
+        self.read_pairs(e, name, value, |text| encrypted::ciphertext(text).is_some())
+    }
+
+    fn read_pairs(
+        &self,
+        e: &mut Errors,
+        name: impl Fn(&str) -> Result<String, ValueError>,
+        value: impl Fn(&str) -> Result<(), ValueError>,
+        is_opaque: fn(&str) -> bool,
+    ) -> Option<BTreeMap<String, String>> {
         let form = "an object, or a list of NAME=VALUE";
         let mut given: Vec<(String, Cow<'a, str>, Self)> = Vec::new();
         if let Some(map) = self.value?.as_object() {
@@ -508,7 +529,9 @@ impl<'a> Field<'a> {
                     value: Some(item),
                     secret: true,
                 };
-                given.extend(field.scalar(e).map(|text| (key.clone(), text, field)));
+                let opaque = item.as_str().filter(|text| is_opaque(text));
+                let text = opaque.map(Cow::Borrowed).or_else(|| field.scalar(e));
+                given.extend(text.map(|text| (key.clone(), text, field)));
             }
         } else {
             for item in self.clone().secret().items(e, form) {
@@ -526,7 +549,9 @@ impl<'a> Field<'a> {
 
         let mut pairs = BTreeMap::new();
         for (key, text, field) in given {
-            if let Err(error) = value(&text) {
+            if !is_opaque(&text)
+                && let Err(error) = value(&text)
+            {
                 field.reject(e, error.problem, error.allowed);
             }
             match name(&key) {

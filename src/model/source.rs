@@ -2,6 +2,8 @@
 //! `triggers!`. Events are produced by a `SourceWorker` of `maelstrom-source`, which the daemon
 //! registers.
 
+use std::collections::BTreeMap;
+
 use maelstrom_base::id::{ComponentName, SourceName};
 use serde_json::{Map, Value, json};
 
@@ -160,6 +162,14 @@ impl Source {
             .collect()
     }
 
+    /// The headers that a schedule sends. Their values may be encrypted.
+    pub fn request_headers(&self) -> Option<&BTreeMap<String, String>> {
+        let Trigger::Cron(cron) = &self.trigger else {
+            return None;
+        };
+        Some(&cron.request.headers)
+    }
+
     /// Returns the settings of an SQS source.
     pub fn sqs(&self) -> Option<&Sqs> {
         let Trigger::Sqs(sqs) = &self.trigger else {
@@ -180,9 +190,11 @@ impl Source {
         self.doc_of(FieldSet::Set)
     }
 
-    /// Returns the document with all defaults, for display.
+    /// Returns the document with all defaults, for display. Encrypted headers are masked.
     pub fn with_defaults(&self) -> Value {
-        self.doc_of(FieldSet::All)
+        let mut doc = self.doc_of(FieldSet::All);
+        crate::encrypted::mask(&mut doc);
+        doc
     }
 
     fn doc_of(&self, set: FieldSet) -> Value {

@@ -100,6 +100,10 @@ pub struct NodeInfo {
     /// The ID of the newest cluster secret that the node has installed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_id: Option<String>,
+    /// Whether the node's version knows encrypted variables and headers, and the permissions of a
+    /// setting's file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub decrypts_values: bool,
     /// The ports of the node's own listeners.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ports: BTreeSet<u16>,

@@ -26,6 +26,7 @@ pub mod certificates;
 pub mod components;
 #[cfg(test)]
 mod convergence;
+pub mod encryption;
 pub mod failovers;
 pub mod image_volumes;
 pub mod keyring;

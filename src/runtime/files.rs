@@ -12,7 +12,7 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use maelstrom_base::id::InstanceId;
-use maelstrom_model::cfg::InjectionMode;
+use maelstrom_model::cfg::{FilePermissions, InjectionMode};
 use maelstrom_model::failure::Phase;
 use maelstrom_sys::atomic_file::{self, Durability};
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ const LEASE_DIR: &str = "leases";
 pub(super) enum FileAccess {
     /// The user of the daemon.
     Daemon,
-    /// Any user, because an image may run as any UID. Other host users are still blocked by the
+    /// Any user, unless a file has permissions of its own. Other host users are still blocked by the
     /// parent directory's permissions, which containers bypass because the files are bind-mounted.
     Anyone,
 }
@@ -181,7 +181,7 @@ impl InstanceFiles {
     ) -> io::Result<SettingsFiles> {
         let (dir_mode, file_mode) = match reader {
             FileAccess::Daemon => (0o700, 0o400),
-            FileAccess::Anyone => (0o755, 0o444),
+            FileAccess::Anyone => (0o755, FilePermissions::PUBLIC.mode),
         };
 
         let instance_dir = root.join(spec.id.as_str());
@@ -222,7 +222,13 @@ impl InstanceFiles {
                 .mode(0o600)
                 .open(&file)?;
             open.write_all(&setting.value)?;
-            open.set_permissions(fs::Permissions::from_mode(file_mode))?;
+            let mode = match setting.permissions {
+                Some(wanted) if reader == FileAccess::Anyone && hand_over(&open, wanted)? => {
+                    wanted.mode
+                }
+                Some(_) | None => file_mode,
+            };
+            open.set_permissions(fs::Permissions::from_mode(mode))?;
 
             all.variables.extend(
                 variable
@@ -360,6 +366,15 @@ impl InstanceFiles {
         for (id, _) in self.instances().filter(|(id, _)| !keep(id)) {
             self.remove(&id);
         }
+    }
+}
+
+/// Changes the owner of a file. Returns false if the daemon may not, because it is not root. The file's
+/// mode would then lock out the very user that it is meant for.
+fn hand_over(file: &fs::File, to: FilePermissions) -> io::Result<bool> {
+    match std::os::unix::fs::fchown(file, Some(to.uid), Some(to.gid)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(false),
+        changed => changed.map(|()| true),
     }
 }
 
@@ -512,6 +527,34 @@ mod tests {
         files.remove(&spec(Vec::new()).id);
         assert_eq!(fs::read_dir(&root).expect("the root stays").count(), 0);
         files.remove(&spec(Vec::new()).id);
+    }
+
+    #[test]
+    fn a_containers_file_has_its_permissions_if_the_daemon_can_give_it_away() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let own = dir.path().metadata().expect("a directory");
+        let written = |uid, reader| {
+            let permissions = Some(FilePermissions {
+                uid,
+                gid: own.gid(),
+                mode: 0o640,
+            });
+            let spec = spec(vec![SettingValue {
+                permissions,
+                ..file("/a", "hush")
+            }]);
+            let placed = files(dir.path()).write_files(&spec, reader, None);
+            let (path, _) = placed.expect("placed").files.remove(0);
+            (path.metadata().expect("a file").uid(), mode(&path))
+        };
+
+        assert_eq!(written(own.uid(), FileAccess::Anyone), (own.uid(), 0o640));
+        assert_eq!(written(4321, FileAccess::Daemon), (own.uid(), 0o400));
+        let expected = match own.uid() {
+            0 => (4321, 0o640),
+            daemon => (daemon, 0o444),
+        };
+        assert_eq!(written(4321, FileAccess::Anyone), expected);
     }
 
     #[test]

@@ -50,6 +50,9 @@ pub trait CronBackend: fmt::Debug + Send + Sync + 'static {
     /// Subscribes to changes of a schedule's run history.
     fn changes(&self, source: &SourceName) -> watch::Receiver<u64>;
 
+    /// Decrypts the headers of a schedule in place. The error is the problem of the run.
+    fn decrypt_headers(&self, source: &SourceName, cron: &mut Cron) -> Result<(), String>;
+
     /// Stores the dead letter of a run in the embedded queue of this component.
     fn store_dead_letter<'a>(
         &'a self,
@@ -286,7 +289,14 @@ impl ScheduleTask {
         };
 
         let key = run.key();
-        let event = event(&self.source, cron, run);
+        let mut cron = cron.clone();
+        if let Err(problem) = self.records.decrypt_headers(&self.source.name, &mut cron) {
+            let ended = Input::Ended(key, Outcome::with_problem(Status::Failed, &problem));
+            self.requests.insert(key, self.tasks.spawn(async { ended }));
+            return;
+        }
+
+        let event = event(&self.source, &cron, run);
         let event_sender = self.event_sender.clone();
         let is_last = !self.worker.will_retry(run, kind);
         let records = Arc::clone(&self.records);

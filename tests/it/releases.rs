@@ -4,6 +4,7 @@ mod compose;
 mod compose_loader;
 mod compose_parity;
 mod deploys;
+mod encryption;
 mod examples;
 mod operators;
 mod previews;

@@ -96,7 +96,7 @@ services:
   web:
     image: {IMAGE}-volume
     init: true
-    environment: {{RELEASE: "%d"}}
+    environment: {{RELEASE: "%d", HOOK: "${{HOOK}}"}}
     volumes: ["./conf:/conf:ro", "./uploads:/uploads"]
     depends_on: {{db: {{condition: service_healthy}}, migrate: {{condition: service_completed_successfully}}}}
   db:
@@ -108,7 +108,7 @@ volumes:
 '''
 
     def store(self) -> None:
-        write('shop/.env', 'DB_PASSWORD=fake-db-password\n')
+        write('shop/.env', 'DB_PASSWORD=fake-db-password\nHOOK=fake-hook\n')
         write('shop/conf/shop.conf', 'uploaded configuration\n')
         write('shop/uploads/seed', 'uploaded seed\n')
         create('shop', 'n1', self.COMPOSE % 1)
@@ -126,6 +126,10 @@ volumes:
         ctl('restart shop --yes')
         expect('DB_PASSWORD=fake-db-password', ctl('exec shop-db -- busybox env'))
         expect('uploaded configuration\nuploaded seed', ctl('exec shop-web -- cat /conf/shop.conf /uploads/seed'))
+
+    def check_a_value_from_the_env_file_is_encrypted_and_delivered(self) -> None:
+        expect('(encrypted)', json.loads(ctl('comp show shop-web -o json'))['definition']['env']['HOOK'])
+        expect('HOOK=fake-hook', ctl('exec shop-web -- busybox env'))
 
     def check_the_logs_are_readable(self) -> None:
         expect('started release 1', ctl('logs shop-web --since 1d'))

@@ -128,8 +128,8 @@ pub(crate) struct DeployArgs {
     /// Skip the volume snapshots that are taken before a migration or an image change
     #[arg(long)]
     no_snapshot: bool,
-    /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
-    /// host-process), host-process, host-access, privileged, network, capabilities, devices,
+    /// Grant permissions that the Compose file requests: local-paths, build, secrets-in-image,
+    /// host-paths (includes host-process), host-process, host-access, privileged, network, capabilities, devices,
     /// security-options, ulimits, sysctls, logging, host-namespaces, priority, runtime,
     /// volume-drivers, database-ports, open-routes, tcp-ports, other-projects, or all. Adds to those in `MAEL_ALLOW`. `--yes`
     /// grants none
@@ -211,8 +211,8 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     let is_changed = release::confirm_plan(&plan, yes, context)?;
     // Upload even if nothing changed: the nodes that stored an image may be gone.
     artifacts.send(context).await?;
-    // Deploying an unchanged preview renews it.
-    if !is_changed && files.preview.is_none() {
+    // Even without a change, the request renews a preview and encrypts what is stored in plain text.
+    if !is_changed && files.preview.is_none() && !plan.encrypts {
         release::unchanged(&plan, context).await?;
         return routes::check_redirects(&tls_servers, &artifacts.spec, context).await;
     }

@@ -25,6 +25,9 @@ pub struct ProjectSpec {
     /// out with a warning, unless it is deployed.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub optional_sources: BTreeSet<String>,
+    /// The headers of schedules to store encrypted, by source. See `encrypted_env` of a component.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub encrypted_headers: BTreeMap<String, BTreeSet<String>>,
     /// The volumes that must already exist. The release is rejected if one is missing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub external_volumes: BTreeSet<String>,
@@ -105,6 +108,10 @@ pub struct ComponentSpec {
     /// Component-scoped secrets, in base64. `null` keeps the stored value. Always `null` in
     /// responses.
     pub secrets: BTreeMap<String, Option<String>>,
+    /// The variables of the definition's `env` to store encrypted. Unlike `secrets`, a rollback reverts
+    /// them. Responses show such a value as `(encrypted)`, which in a request keeps it.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub encrypted_env: BTreeSet<String>,
 }
 
 impl std::fmt::Debug for ComponentSpec {
@@ -174,6 +181,10 @@ pub struct ProjectPlan {
     /// read with those of the nodes, and `queue` for one on another server outside AWS.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outside: Vec<String>,
+    /// Whether the request encrypts values that the project has stored in plain text. That is not one of
+    /// the `changes`, and restarts nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypts: bool,
     /// Images not found in any image registry.
     pub unresolved: Vec<String>,
     /// A token that identifies this plan and the cluster state it was computed from.

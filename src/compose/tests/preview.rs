@@ -130,7 +130,7 @@ fn preview_is_a_subdomain_of_the_default_host_and_does_not_upload_its_env_file()
 }
 
 #[test]
-fn a_secret_in_a_build_context_fails_a_preview_and_warns_otherwise() {
+fn a_secret_in_a_build_context_fails_the_build_unless_it_is_ignored() {
     for (name, content, ignored, is_reported) in [
         ("prod.env", "", "", true),
         ("example.com.env", "", "", true),
@@ -164,10 +164,17 @@ fn a_secret_in_a_build_context_fails_a_preview_and_warns_otherwise() {
         ] {
             let files = [
                 ("compose.yaml", "services: {web: {build: .}}"),
-                ("Dockerfile", "FROM scratch"),
+                ("Dockerfile", "FROM scratch\nCOPY . ."),
                 (ignore_file, ignored),
                 (other, "*"),
-                (name, content),
+                (
+                    name,
+                    if content.is_empty() {
+                        "TOKEN=a"
+                    } else {
+                        content
+                    },
+                ),
             ];
             let options = Options {
                 preview: preview.map(str::to_owned),
@@ -180,7 +187,7 @@ fn a_secret_in_a_build_context_fails_a_preview_and_warns_otherwise() {
                 is_reported,
                 "{files:?}: {text}"
             );
-            assert_eq!(project.is_none(), is_reported && preview.is_some());
+            assert_eq!(project.is_none(), is_reported);
         }
     }
 }

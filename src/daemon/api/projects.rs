@@ -16,13 +16,14 @@ use maelstrom_deploy::plan::Plan;
 use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, RestartPolicy};
+use maelstrom_model::encrypted;
 use maelstrom_model::reason::Reason;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::{ReleaseSide, set_field};
 use maelstrom_registry::rows::{Definitions, previews};
 
-use super::{ApiContext, ApiResult, ApiState};
+use super::{ApiContext, ApiResult, ApiState, encryption};
 use crate::agent::rpc::GetLastUse;
 use crate::monitor::project_status::project_status;
 use crate::releases::planner::{ReleasePlanner, is_affected, listens_to, past_changes};
@@ -133,6 +134,9 @@ pub(super) async fn get_spec(
                 set_field(doc, field, in_file);
             }
         }
+        for (_, doc) in now.documents_mut() {
+            encrypted::mask(doc);
+        }
         now
     };
 
@@ -158,6 +162,7 @@ pub(super) async fn get_spec(
                 .into_keys()
                 .map(|name| (name, None))
                 .collect(),
+            encrypted_env: [].into(),
         };
         (name.to_string(), spec)
     });
@@ -196,11 +201,15 @@ pub(super) async fn put_project(
     let spec: ProjectSpec = document.read()?;
     let ttl = spec.preview_ttl_seconds;
     let pulls = held_tags::requested_pulls(&spec);
+    let selection = encryption::selection(&spec);
     let mut warnings = Vec::new();
     let may_run = |name: &ComponentName| context.may_run(name);
     let complete = |new: &mut Component| context.complete(new);
     let (mut target, unresolved) =
         check_spec(&context, &name, spec, &mut warnings, &may_run, &complete).await?;
+    let encrypts = context
+        .encrypt_values(&name, &selection, &mut target, query.dry_run)
+        .await?;
 
     let held = held_tags::hold(&context.catalog.read(), &name, &mut target, &pulls);
     let mut limits = plan_preview(&context, &name, &mut target, ttl).await?;
@@ -220,7 +229,15 @@ pub(super) async fn put_project(
     } else {
         plan.notes.extend(held);
     }
-    Ok(Json(ProjectPlan { unresolved, ..plan }))
+    if encrypts {
+        let note = "values from env files and the shell that are stored in plain text get encrypted, which restarts nothing";
+        plan.notes.push(note.to_owned());
+    }
+    Ok(Json(ProjectPlan {
+        encrypts,
+        unresolved,
+        ..plan
+    }))
 }
 
 /// Rolls back a project to the release given in `to`, without running jobs. If `to` is omitted, the

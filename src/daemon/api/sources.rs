@@ -13,6 +13,7 @@ use maelstrom_base::id::{NodeId, SourceName};
 use maelstrom_catalog::Catalog;
 use maelstrom_model::Source;
 use maelstrom_model::component::Kind;
+use maelstrom_model::encrypted::Holder;
 use maelstrom_model::source::Trigger;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::releases::{PAUSE_FIELDS, PROTECTION_FIELDS, set_field};
@@ -102,8 +103,12 @@ pub(super) async fn put_source(
         }
     }
 
-    let new = Source::parse(&name, &doc)
+    let mut new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
+    if let Trigger::Cron(cron) = &mut new.trigger {
+        let (holder, headers) = (Holder::Source(name.clone()), &mut cron.request.headers);
+        context.catalog.store_values(&holder, headers, &[].into())?;
+    }
     context.preflight(|change| _ = change.sources.insert(name.clone(), Some(new.clone())))?;
     login_files::check_route(&context.catalog, &new)?;
 

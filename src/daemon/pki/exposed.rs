@@ -2,6 +2,7 @@
 
 use maelstrom_catalog::Catalog;
 use maelstrom_catalog::certificate_keys;
+use maelstrom_model::encrypted::Holder;
 use maelstrom_registry::rows::Rows as _;
 use maelstrom_registry::rows::alerts::AlertRows;
 use maelstrom_registry::rows::offsite::{OffsiteRows, RowName};
@@ -10,6 +11,7 @@ use maelstrom_registry::secrets::row_of;
 
 /// Describes each secret that the holder of an earlier key may know.
 pub(crate) fn secrets(catalog: &Catalog) -> Vec<String> {
+    let values = values(catalog);
     let key = &catalog.cluster_key;
     let definitions = catalog.read();
     let settings = definitions.settings.iter().filter(|(name, setting)| {
@@ -42,5 +44,20 @@ pub(crate) fn secrets(catalog: &Catalog) -> Vec<String> {
         .chain(
             logins.map(|entry| format!("the registry password of component {}", entry.value.name)),
         );
-    exposed.collect()
+    exposed.chain(values).collect()
+}
+
+/// The variables and headers that are encrypted inside definitions.
+fn values(catalog: &Catalog) -> Vec<String> {
+    let holders: Vec<_> = {
+        let definitions = catalog.read();
+        let components = definitions.names().cloned().map(Holder::Component);
+        let sources = definitions.sources.keys().cloned().map(Holder::Source);
+        components.chain(sources).collect()
+    };
+    let described = holders.iter().filter_map(|holder| {
+        let names = catalog.exposed_values(holder).join(", ");
+        (!names.is_empty()).then(|| format!("{names} of {holder}"))
+    });
+    described.collect()
 }

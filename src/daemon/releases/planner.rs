@@ -189,7 +189,9 @@ impl<'a> ReleasePlanner<'a> {
         }
 
         // Hash only definitions and changes, because a new secret's ciphertext differs between plans.
-        let docs: Vec<_> = target
+        // Values are hashed as text, because stored ones may be encrypted after the confirmation.
+        let [was, wanted] = [&before, &*target].map(|it| self.catalog.decrypted_state(it));
+        let docs: Vec<_> = wanted
             .components
             .values()
             .map(|wanted| &wanted.doc)
@@ -199,7 +201,7 @@ impl<'a> ReleasePlanner<'a> {
             .iter()
             .map(|change| (&change.action, &change.name, &change.fields));
         let release = history.as_ref().map(|project| project.release.id);
-        let base = json_hash(&(release, &before, docs, changes.collect::<Vec<_>>()));
+        let base = json_hash(&(release, &was, docs, changes.collect::<Vec<_>>()));
         plan.base = format!("{base:016x}");
 
         label_restarts(&before, target);

@@ -13,6 +13,8 @@ use maelstrom_cron::worker::{AsyncOperation, Input, WorkerContext};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Source;
 use maelstrom_model::component::Kind;
+use maelstrom_model::encrypted::Holder;
+use maelstrom_model::source::Cron;
 use maelstrom_proxy::deferred::DeferredRequest;
 use maelstrom_registry::rows::runs::{self, RunClaim};
 use maelstrom_source::cron::{BoxFuture, CronBackend};
@@ -74,6 +76,13 @@ impl CronBackend for Sources {
             kind: component.map_or(Kind::Service, |component| component.kind),
             is_stopping: self.stop.is_cancelled(),
         }
+    }
+
+    fn decrypt_headers(&self, source: &SourceName, cron: &mut Cron) -> Result<(), String> {
+        let holder = Holder::Source(source.clone());
+        let catalog = &self.context.catalog;
+        let decrypted = catalog.decrypt_values(&holder, &mut cron.request.headers);
+        decrypted.map_err(|error| error.to_string())
     }
 
     fn changes(&self, source: &SourceName) -> watch::Receiver<u64> {

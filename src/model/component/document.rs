@@ -157,7 +157,7 @@ impl Component {
     }
 
     /// Returns the document with all defaults, for display. The password is masked as `***`, which
-    /// parsing rejects.
+    /// parsing rejects. Encrypted variables are masked too.
     pub fn redacted(&self) -> Value {
         let mut doc = self.doc_of(FieldSet::All);
 
@@ -196,6 +196,7 @@ impl Component {
         if let Some(password) = doc.pointer_mut("/credentials/password") {
             *password = json!(MASK);
         }
+        crate::encrypted::mask(&mut doc);
         doc
     }
 

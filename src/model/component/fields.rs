@@ -152,7 +152,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     sleep_after: live "sleep_after" duration(SLEEP_AFTER_RANGE),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
-    env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
+    env: "env" encryptable_pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
     /// Inject a configuration value (`maelctl cfg put`) or secret (`maelctl secret put`) into the
     /// component, like a ConfigMap or Secret reference in Kubernetes (repeatable). Write NAME or
     /// NAME=VARIABLE to inject the stored value as an environment variable, and NAME=/PATH or

@@ -318,7 +318,7 @@ impl Component {
         let is_process = matches!(self.workload, Workload::Command(_));
         for (name, value) in &self.env {
             let size = name.len() + value.len() + 1;
-            if size > ENV_ENTRY_MAX {
+            if size > ENV_ENTRY_MAX && crate::encrypted::ciphertext(value).is_none() {
                 let error = ValueError::new(
                     format!("is too large ({size} bytes, including the variable name)"),
                     format!("at most {ENV_ENTRY_MAX} bytes, the kernel's limit"),

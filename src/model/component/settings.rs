@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cfg::{CfgName, InjectionMode, SettingRef, check_path, check_target};
+use crate::cfg::{CfgName, FilePermissions, InjectionMode, SettingRef, check_path, check_target};
 use crate::fields::ToDocValue;
 use crate::reader::{Errors, Field, Object};
 use crate::schema::{FieldSpec, FieldType};
@@ -31,13 +31,36 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<SettingRef> {
     let name = name.required(e, "the name of a setting", str::parse::<CfgName>);
     let variable = env.parsed(e, check_target);
     let path = file.parsed(e, check_path);
+    let permissions = permissions(object, e);
+    if permissions.is_some() && !file.is_given() {
+        let problem = "is required if `uid`, `gid` or `mode` is set";
+        file.reject(e, problem, "a path or a file name");
+    }
 
     let name = name?;
     let to = match path {
         Some(path) => InjectionMode::File { path, variable },
         None => InjectionMode::Variable(variable.unwrap_or_else(|| name.to_string())),
     };
-    Some(SettingRef { name, to })
+    Some(SettingRef {
+        name,
+        to,
+        permissions,
+    })
+}
+
+fn permissions(object: &Object<'_>, e: &mut Errors) -> Option<FilePermissions> {
+    let public = FilePermissions::PUBLIC;
+    // To `chown`, the largest ID means no change.
+    let [uid, gid] = ["uid", "gid"].map(|key| object.get(key).whole::<u32>(e, 0..=u32::MAX - 1));
+    let mode = object.get("mode").parsed(e, FilePermissions::parse_mode);
+
+    let given = FilePermissions {
+        uid: uid.unwrap_or(public.uid),
+        gid: gid.unwrap_or(public.gid),
+        mode: mode.unwrap_or(public.mode),
+    };
+    (given != public).then_some(given)
 }
 
 impl ToDocValue for SettingRef {
@@ -46,7 +69,13 @@ impl ToDocValue for SettingRef {
             InjectionMode::Variable(_) => None,
             InjectionMode::File { path, .. } => Some(path),
         };
-        json!({"name": self.name.as_str(), "env": self.to.variable(), "file": file})
+        let mut doc = json!({"name": self.name.as_str(), "env": self.to.variable(), "file": file});
+        if let Some(FilePermissions { uid, gid, mode }) = self.permissions {
+            doc["uid"] = uid.into();
+            doc["gid"] = gid.into();
+            doc["mode"] = format!("{mode:04o}").into();
+        }
+        doc
     }
 
     fn field_type() -> FieldType {
@@ -58,6 +87,9 @@ impl ToDocValue for SettingRef {
             FieldSpec::scalar("file").with_help(
                 "File to which the configuration value or secret is written: either an absolute path in the container, or a file name inside the directory given by `$MAELSTROM_CFG`",
             ),
+            FieldSpec::scalar("uid").with_help("User ID that owns the file in a container [default: 0]"),
+            FieldSpec::scalar("gid").with_help("Group ID that owns the file in a container [default: 0]"),
+            FieldSpec::scalar("mode").with_help("Permissions of the file in a container, as a string in octal [default: 0444]"),
         ])
     }
 }

@@ -47,7 +47,7 @@ pub struct RequestTemplate {
 fields! { RequestTemplate {
     // Defaults to `/`: jobs ignore the path, and many handlers serve only one.
     path: "path" parsed(address::target) = "/".to_owned(),
-    headers: "headers" pairs(header_name, header_value) = BTreeMap::new(),
+    headers: "headers" encryptable_pairs(header_name, header_value) = BTreeMap::new(),
     body: "body" secret_text(),
     // The default method depends on the body, because many servers drop the body of a `GET`.
     method: "method" parsed(parse_method)

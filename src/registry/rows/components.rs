@@ -399,8 +399,15 @@ impl Definitions {
     }
 
     /// A hash of what a running instance depends on: the definition of its component and the
-    /// settings.
+    /// settings. Encrypting stored values does not change it.
     pub fn fingerprint(&self, component: &Component) -> String {
+        let hash = self.hash(component);
+        let former = self.observations.former_fingerprint(&component.name, &hash);
+        former.cloned().unwrap_or(hash)
+    }
+
+    /// The fingerprint of a definition that has always been stored as it is now.
+    pub(super) fn hash(&self, component: &Component) -> String {
         component.fingerprint(self.settings.mark(component).as_deref())
     }
 }

@@ -31,6 +31,10 @@ pub struct Observations {
     /// What the runtime has warned of at the last start.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     warnings: BTreeSet<String>,
+    /// The fingerprints that instances had before values of their definitions were encrypted, by the
+    /// hash that each definition has since.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    former_fingerprints: BTreeMap<String, String>,
 }
 
 /// The exit of an instance that has failed and is not replaced.
@@ -61,6 +65,7 @@ impl Rows for ObservationRows {
                 }
                 all.listening.extend(sibling.listening);
                 all.warnings.extend(sibling.warnings);
+                all.former_fingerprints.extend(sibling.former_fingerprints);
                 all
             })
     }
@@ -96,6 +101,19 @@ impl ObservationRows {
             .and_then(|row| row.restarts.get(fingerprint));
         let counts = counts.into_iter().flat_map(BTreeMap::values);
         counts.fold(0, |sum, count| sum.saturating_add(*count))
+    }
+
+    pub(super) fn former_fingerprint(&self, name: &ComponentName, hash: &str) -> Option<&String> {
+        self.0.get(name)?.former_fingerprints.get(hash)
+    }
+
+    /// The write that lets the definitions with these hashes keep their former fingerprints.
+    pub(super) fn keep_fingerprints(
+        &self,
+        name: &ComponentName,
+        former: BTreeMap<String, String>,
+    ) -> Result<Write, EditError> {
+        self.update(name, |row| row.former_fingerprints.extend(former))
     }
 
     pub(super) fn contains(&self, name: &ComponentName) -> bool {

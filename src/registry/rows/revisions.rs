@@ -98,7 +98,7 @@ pub(super) fn recorded(
         .transpose()
 }
 
-fn write(name: &ComponentName, revisions: &Revisions) -> Result<Write, EditError> {
+pub(super) fn write(name: &ComponentName, revisions: &Revisions) -> Result<Write, EditError> {
     RevisionRows::write(name, Some(row(revisions.encode(ROW_MAX))))
 }
 

@@ -351,7 +351,16 @@ impl SettingRows {
                 || "missing".to_owned(),
                 |dot| format!("{:x}@{}", dot.at.0, dot.by),
             );
-            format!("{:?}={dot}", resolved.to)
+
+            // Running instances are recognized by this text, so it must stay as it is.
+            let SettingRef {
+                name,
+                to,
+                permissions,
+            } = &resolved.to;
+            let owner = permissions.map(|it| format!(" {}:{} {:o}", it.uid, it.gid, it.mode));
+            let owner = owner.unwrap_or_default();
+            format!("SettingRef {{ name: {name}, to: {to:?} }}{owner}={dot}")
         });
         (!resolved.is_empty()).then(|| marks.collect::<Vec<_>>().join("\n"))
     }
@@ -451,6 +460,17 @@ mod tests {
         assert_eq!(settings.mark(&component("other", json!([]))), None);
         let renamed = component("api", json!(["A=B"]));
         assert_ne!(settings.mark(&renamed), settings.mark(&api));
+    }
+
+    #[test]
+    fn a_file_keeps_its_released_fingerprint_unless_it_has_permissions() {
+        let mark = |entry| settings(&[]).mark(&component("api", json!([entry])));
+        let released = r#"SettingRef { name: A, to: File { path: "/a", variable: None } }=missing"#;
+        let public = mark(json!({"name": "A", "file": "/a", "uid": 0, "mode": "0444"}));
+        assert_eq!(public.as_deref(), Some(released));
+        for key in ["uid", "gid", "mode"] {
+            assert_ne!(mark(json!({"name": "A", "file": "/a", key: "400"})), public);
+        }
     }
 
     #[test]

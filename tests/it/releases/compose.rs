@@ -215,6 +215,21 @@ fn secrets_and_users(sample: &SampleProject<'_>) {
         &sample.run(1, "exec safe-web -- touch /new"),
         &["Read-only"],
     );
+
+    // The source of a secret decides who reads it, unless the service's entry does.
+    let source = sample.laptop.path("private.txt");
+    sample.laptop.write("private.txt", "hush");
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+    std::fs::set_permissions(source, private).expect("a file");
+    let file = "secrets: {private: {file: private.txt}}
+services: {web: {secrets: [private, {source: private, target: own, uid: '1000', mode: 0400}]}}";
+    sample.laptop.write("private.yaml", file);
+    sample.apply(0, "-f private.yaml");
+    assert_has(&sample.exec("web", "cat /run/secrets/own"), &["hush"]);
+    assert_has(
+        &sample.run(1, "exec safe-web -- cat /run/secrets/private"),
+        &["Permission denied"],
+    );
 }
 
 fn limits_and_profiles(sample: &SampleProject<'_>) {

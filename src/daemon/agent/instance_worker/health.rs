@@ -10,7 +10,7 @@ use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::reason::Reason;
 use maelstrom_runtime::probe::ProbeTarget;
-use maelstrom_runtime::{CheckError, InstanceSpec, probe};
+use maelstrom_runtime::{CheckError, probe};
 
 use crate::agent::Agent;
 
@@ -130,9 +130,9 @@ impl Agent {
             return Ok(());
         }
 
-        let cfg = self.context.catalog.decrypted_settings(component)?;
-        let version = self.context.catalog.read().fingerprint(component);
-        let spec = InstanceSpec::new(id.clone(), Arc::clone(component), version, cfg);
+        let catalog = &self.context.catalog;
+        let version = catalog.read().fingerprint(component);
+        let spec = catalog.instance_spec(id.clone(), Arc::clone(component), version)?;
 
         let command = &spec.component.health.command;
         let check =

@@ -9,6 +9,7 @@ use maelstrom_base::id::{ComponentName, InstanceId};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::component::{ENGINE_SOCKET_PATHS, Workload};
+use maelstrom_model::encrypted::Holder;
 use maelstrom_registry::access::{Change, Principal, Token};
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectState;
@@ -23,6 +24,10 @@ impl ApiContext {
         let old_entry = self.catalog.read().component(&new.name).cloned();
         let old = old_entry.as_ref().map(|old| &*old.value);
         self.check_host_access(new, old)?;
+
+        let holder = Holder::Component(new.name.clone());
+        self.catalog
+            .store_values(&holder, &mut new.env, &[].into())?;
         Ok(self.catalog.seal_login(new)?)
     }
 

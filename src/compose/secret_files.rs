@@ -1,0 +1,75 @@
+//! The owner and mode of a secret or config that is mounted from a setting.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use maelstrom_model::cfg::FilePermissions;
+use serde_json::{Value as Json, json};
+
+use super::service::Service;
+use super::yaml::{Node, Value};
+
+const OTHERS_READ: u32 = 0o004;
+
+/// Rewrites a `mode` that YAML reads as a decimal number, while it is known to be unquoted. All others
+/// are octal.
+pub(super) fn spell_in_octal(mode: &mut Node) {
+    let decimal = mode.text().filter(|text| !text.starts_with('0'));
+    let number = decimal.and_then(|text| text.parse::<u32>().ok());
+    if let Some(number) = number.filter(|number| mode.is_plain && *number <= 0o777) {
+        mode.value = Value::Text(format!("0{number:o}"));
+    }
+}
+
+impl Service<'_> {
+    /// Mounts the setting `name` as `item` of `secrets` or `configs` asks. `source` is the local file that
+    /// has its value.
+    pub(super) fn mount_setting(
+        &mut self,
+        item: &Node,
+        name: &str,
+        target: &str,
+        source: Option<&Path>,
+    ) {
+        let mut entry = json!({"name": name, "file": target});
+        // A host process runs as the daemon's user, who alone can read its files.
+        if self.doc.get("image").is_some() {
+            for (key, value) in self.file_permissions(item, source) {
+                entry[key] = value;
+            }
+        }
+        self.push("cfg", item, entry);
+    }
+
+    /// What differs from a file of root's that every user can read.
+    fn file_permissions(&self, item: &Node, source: Option<&Path>) -> Vec<(&'static str, Json)> {
+        let given = |key: &str| item.get_text(key).filter(|text| !text.is_empty());
+        // Docker Desktop lets every user of a container read a mounted file, whatever its mode.
+        let source = source.filter(|_| cfg!(target_os = "linux"));
+        let source = source.and_then(|path| path.metadata().ok());
+        let private = source.as_ref().filter(|it| it.mode() & OTHERS_READ == 0);
+
+        let mut fields = Vec::new();
+        let inherited = private.map(|it| format!("0{:o}", it.mode() & 0o777));
+        let mode = given("mode").or(inherited.as_deref());
+        fields.extend(mode.map(|mode| ("mode", Json::from(mode))));
+        let is_public = mode
+            .and_then(|mode| FilePermissions::parse_mode(mode).ok())
+            .is_none_or(|mode| mode & OTHERS_READ != 0);
+
+        // Compose mounts the source as it is, so whoever reads it there must get it here: the owner of a
+        // private file, and otherwise the service's user.
+        let user = self.node.get_text("user").unwrap_or_default();
+        let (uid, gid) = user.split_once(':').unwrap_or((user, ""));
+        let owner = source.as_ref().map(|it| (it.uid(), it.gid())).unzip();
+        for (key, of_service, of_source) in [("uid", uid, owner.0), ("gid", gid, owner.1)] {
+            let of_service = of_service.parse::<u32>().ok().filter(|_| private.is_none());
+            let default = of_service.or(of_source).filter(|_| !is_public);
+            let id = given(key)
+                .map(Json::from)
+                .or_else(|| default.map(Json::from));
+            fields.extend(id.map(|id| (key, id)));
+        }
+        fields
+    }
+}
