@@ -103,6 +103,11 @@ fn covers(read: &Read, dir: &Path, path: &Path) -> bool {
 
 /// False for an env file that has only short values under harmless names, such as `PORT=3000`.
 fn has_secrets(file: &Path, files: &ComposeFiles, top: &Node) -> bool {
+    // Docker sends a link without its target, and a directory `.env` is a Python environment.
+    if !file.symlink_metadata().is_ok_and(|found| found.is_file()) {
+        return false;
+    }
+
     let declared = top.entries_at("secrets").iter();
     let mut declared = declared.filter_map(|(_, secret)| secret.get_text("file"));
     let is_file =
@@ -123,8 +128,7 @@ fn has_secrets(file: &Path, files: &ComposeFiles, top: &Node) -> bool {
         let mut lines = text.lines().map(str::trim);
         lines.all(|line| line.is_empty() || line.starts_with('#') || is_setting(line))
     };
-    // A directory of this name is a Python environment.
-    file.is_file() && !read_text(file).is_ok_and(is_harmless)
+    !read_text(file).is_ok_and(is_harmless)
 }
 
 /// The line of a `.dockerignore` that matches only `path`.

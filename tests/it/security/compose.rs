@@ -49,7 +49,7 @@ fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
     run(0, laptop, node, "deploy --allow host-process,local-paths");
     assert_eq!(
         node.get_json("/v1/components/p-a")["definition"]["env"]["FROM_OUTSIDE"],
-        "1"
+        "(encrypted)"
     );
     run(0, laptop, node, "deploy");
     run(0, laptop, node, "deploy --dry-run");
