@@ -137,7 +137,8 @@ pub struct Step {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sequence {
     pub updates: Vec<Step>,
-    /// These follow all updates, because a removal also deletes queued events and settings.
+    /// These follow all updates, because a removal also deletes settings and ends the delivery of
+    /// queued events.
     pub removals: Vec<Step>,
 }
 

@@ -106,7 +106,7 @@ pub struct EditOutcome {
     pub sources: Vec<SourceName>,
     /// Settings of the component itself that were removed with it.
     pub settings: Vec<CfgName>,
-    /// The number of queued events and dead letters that were removed with their component.
+    /// The number of queued events and dead letters that were removed with a preview's component.
     pub queued_events: usize,
 }
 

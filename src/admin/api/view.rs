@@ -82,7 +82,7 @@ pub struct DeleteResponse {
     /// The names of the deleted settings. Deleting a component also deletes its settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settings: Vec<String>,
-    /// The number of queued events and dead letters that were deleted with a component.
+    /// The number of queued events and dead letters that were deleted with a component of a preview.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queued_events: Option<usize>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -208,7 +208,8 @@ pub(super) async fn restart_component(
 }
 
 /// Removes a component, its event sources and its configuration values. If it has volumes or
-/// published ports, responds once its instances have exited.
+/// published ports, responds once its instances have exited. Fails with 409 while its queue has events
+/// or dead letters.
 #[utoipa::path(
     delete,
     path = "/v1/components/{name}",

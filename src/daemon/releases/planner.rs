@@ -46,6 +46,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use self::change::{Change, Effect};
+use super::removal::check_queues_empty;
 use crate::context::Context;
 use crate::context::binding_resolver::BindingResolver;
 use crate::releases::login_files;
@@ -149,6 +150,11 @@ impl<'a> ReleasePlanner<'a> {
             if let Some(new) = request.services.get(name) {
                 self.check_engine_support(&new.component)?;
             }
+        }
+
+        // A rollback must not wait for a service that may be broken, so its events become dead letters.
+        if !options.is_undo {
+            check_queues_empty(&self.catalog.read(), &request.removed)?;
         }
 
         target.plan = plan::plan(&facts, &request).map_err(refused)?;

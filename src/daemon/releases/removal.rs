@@ -1,16 +1,22 @@
-//! Removes a project by a release without components, so that its services stop in order.
+//! Removes a project by a release without components, so that its services stop in order, and checks
+//! that what is removed has no work left.
 
-use maelstrom_admin::api::ApiError;
-use maelstrom_base::id::ProjectName;
+use std::collections::BTreeSet;
+
+use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_deploy::release::{Release, ReleaseFailure, Stage};
 use maelstrom_io::clock::Clock;
 use maelstrom_registry::edit::Edit;
+use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
+use maelstrom_registry::rows::queued_events::EventState;
 use maelstrom_registry::rows::releases::{ProjectState, ReleaseSide};
 
 use super::locks::check_unlocked;
 use super::planner::{PlanOptions, ReleasePlanner};
 use crate::context::Context;
+use crate::sources::event_queue::QUEUE_SUFFIX;
 
 /// What the removal of a project needs next.
 pub(crate) enum Removal {
@@ -39,6 +45,7 @@ pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, Api
         for member in members {
             definitions.require_unused_job(member, |user| members.contains(user))?;
         }
+        check_queues_empty(&definitions, members)?;
 
         // Its rollback would only start what is about to be removed.
         let failure = ReleaseFailure::new(None, "the project was removed");
@@ -68,4 +75,40 @@ pub(crate) fn next(context: &Context, name: &ProjectName) -> Result<Removal, Api
         base,
     };
     Ok(Removal::Apply(begin.into()))
+}
+
+/// Refuses to remove components that have queued events or dead letters, except those of a preview.
+/// Events that arrive after this check become dead letters.
+pub(super) fn check_queues_empty(
+    definitions: &Definitions,
+    removed: &BTreeSet<ComponentName>,
+) -> Result<(), ApiError> {
+    let rows = &definitions.queued_events;
+    let mut problems = Vec::new();
+    let mut purges = Vec::new();
+    for name in removed {
+        if definitions.previews.of(name).is_some() {
+            continue;
+        }
+
+        let dead = rows.list(name, EventState::Dead).count();
+        for (count, what, flag) in [
+            (rows.usage(name).0, "queued events", ""),
+            (dead, "dead letters", " --dlq"),
+        ] {
+            if count > 0 {
+                problems.push(format!("{name} still has {what}: {count}"));
+                purges.push(format!("`maelctl queue purge {name}{QUEUE_SUFFIX}{flag}`"));
+            }
+        }
+    }
+
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let message = format!("nothing was changed: {}", problems.join("; "));
+    Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
+        "try again once they are delivered, which `maelctl queue ls` shows, or delete them with {}",
+        purges.join(" and ")
+    )))
 }

@@ -22,6 +22,8 @@ use serde::{Deserialize, Serialize};
 use super::{Definitions, Rows};
 use crate::edit::{Edit, EditError, EditOutcome};
 
+const COMPONENT_REMOVED: &str = "the component was removed before the event was delivered";
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Slot {
     /// Random per process, so that a node with a restored disk cannot overwrite events it has lost.
@@ -83,6 +85,17 @@ pub struct QueuedEvent {
 impl QueuedEvent {
     pub fn size(&self) -> usize {
         self.request.bytes.len()
+    }
+
+    /// The dead letter that this event becomes without its component. As such it raises a problem, and
+    /// reaches the next component of that name, which may have another owner, only by a redrive.
+    fn orphaned(&self, now: Wall) -> Self {
+        Self {
+            state: EventState::Dead,
+            at: now,
+            last_error: COMPONENT_REMOVED.to_owned(),
+            ..self.clone()
+        }
     }
 
     fn position(&self) -> (EventState, Wall, EventKey) {
@@ -260,16 +273,34 @@ impl QueuedEventRows {
             .flat_map(|backlog| backlog.events.values());
         events.map(|event| write(event.key, None)).collect()
     }
+
+    /// The writes that turn the waiting events of a removed component into dead letters.
+    pub(super) fn orphaned(
+        &self,
+        component: &ComponentName,
+        now: Wall,
+    ) -> Result<Vec<Write>, EditError> {
+        let ready = self.list(component, EventState::Ready);
+        ready
+            .chain(self.list(component, EventState::Delayed))
+            .map(|event| write(event.key, Some(&event.orphaned(now))))
+            .collect()
+    }
 }
 
-/// Stores new events in free slots, unless their component was removed meanwhile.
+/// Stores new events in free slots. Their senders get an acknowledgment, so an event whose component
+/// was removed meanwhile is stored too, except that of a preview.
 pub fn insert(events: Vec<QueuedEvent>) -> Edit {
-    Edit::new(move |definitions, _| {
-        let events = events
-            .iter()
-            .filter(|event| definitions.versions(&event.component).is_some());
-        let writes = events.map(|event| write(event.key, Some(event)));
-        Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
+    Edit::new(move |definitions, now| {
+        let mut writes = Vec::new();
+        for event in &events {
+            if definitions.versions(&event.component).is_some() {
+                writes.push(write(event.key, Some(event))?);
+            } else if definitions.previews.of(&event.component).is_none() {
+                writes.push(write(event.key, Some(&event.orphaned(now)))?);
+            }
+        }
+        Ok(EditOutcome::of(writes))
     })
 }
 
@@ -295,9 +326,12 @@ fn write(key: EventKey, event: Option<&QueuedEvent>) -> Result<Write, EditError>
 #[cfg(test)]
 mod tests {
     use maelstrom_base::id::NodeId;
-    use maelstrom_crdt::{Hlc, Registry};
+    use maelstrom_crdt::{Hlc, Registry, WritePrecondition};
 
     use super::*;
+    use crate::rows::components::{self, ComponentRows};
+    use crate::rows::json_row;
+    use crate::rows::previews::{Preview, PreviewRows};
 
     fn enqueue(registry: &mut Registry, sequence: u64) -> QueuedEvent {
         let slot = Definitions::of(registry).queued_events.free_slots(7, 1)[0];
@@ -351,6 +385,47 @@ mod tests {
         assert_eq!(excess((5, usize::MAX), any), [0; 0]);
         assert_eq!(excess((3, usize::MAX), any), [4, 3]);
         assert_eq!(excess(any, (usize::MAX, 4 * waiting.size())), [4]);
+    }
+
+    #[test]
+    fn events_outlast_their_component_as_dead_letters_except_in_a_preview() {
+        for (is_preview, kept) in [(false, 4), (true, 0)] {
+            let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+            let mut late = enqueue(&mut registry, 0);
+            let name = late.component.clone();
+            for (sequence, state) in [(1, EventState::Delayed), (2, EventState::Dead)] {
+                let mut event = enqueue(&mut registry, sequence);
+                event.state = state;
+                settle(&mut registry, event.key, Some(event), Wall(2));
+            }
+
+            let doc = serde_json::json!({"image": "mail"});
+            let preview = Preview {
+                name: "shop--pr".parse().unwrap(),
+                expires: Wall(1),
+                is_terminating: true,
+                components: [name.clone()].into(),
+                volumes: [].into(),
+            };
+            let rows = vec![
+                ComponentRows::write(&name, Some(json_row(&doc))).unwrap(),
+                PreviewRows::write(&preview.name, is_preview.then(|| json_row(&preview))).unwrap(),
+            ];
+            registry.write(rows, Wall(3)).unwrap();
+
+            // This one was admitted before the removal, and is written after it.
+            late.key.sequence = 3;
+            late.key.slot.index = 3;
+            let removal = components::remove(name.clone(), WritePrecondition::Any);
+            for edit in [removal, insert(vec![late])] {
+                let outcome = edit.check(&Definitions::of(&registry), Wall(4));
+                registry.write(outcome.unwrap().writes, Wall(4)).unwrap();
+            }
+
+            let rows = Definitions::of(&registry).queued_events;
+            assert_eq!(rows.usage(&name), (0, 0));
+            assert_eq!(rows.list(&name, EventState::Dead).count(), kept);
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The embedded queue: asynchronous routes and invocations, dead letters, limits and node loss.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use crate::support::daemon::{Daemon, http_post, try_send};
 use crate::support::maelctl::expect;
 use crate::support::sample::{testapp, testfunction};
 use crate::support::tokens::{call, token};
-use crate::support::workstation::assert_has;
+use crate::support::workstation::{Workstation, assert_has};
 
 /// Creates the component `app` with an asynchronous route.
 fn deploy(node: &Daemon, component: &Value, flags: &str) {
@@ -196,24 +197,69 @@ fn a_full_queue_rejects_only_its_own_events() {
     assert_has(&expect(0, &node, "queue ls"), &["app.async is full"]);
     node.put("components", "other", &component);
     expect(0, &node, "invoke other --async");
+}
 
-    // A new component of the same name may have another owner, so it inherits no events.
-    expect(0, &node, "comp rm app --yes");
-    assert_ne!(queue(&node)["name"], "app.async");
+/// Runs the `maelctl` commands that a refusal prints.
+fn follow_hint(node: &Daemon, refusal: &str) {
+    let quoted = refusal.split('`');
+    for line in quoted.filter_map(|part| part.strip_prefix("maelctl ")) {
+        let yes = if line.contains("purge") { " --yes" } else { "" };
+        expect(0, node, &format!("{line}{yes}"));
+    }
 }
 
 #[test]
-fn removing_a_component_reports_its_dead_letters() {
+fn a_component_is_removed_only_after_its_events_and_dead_letters() {
     let node = Daemon::start("process");
-    let failing = json!({"kind": "job", "command": ["false"]});
-    node.put("components", "app", &failing);
-    id(node.api("POST", "/v1/invoke/app?async=true&retries=0", ""));
-
-    node.until("it is a dead letter", || queue(&node)["dlq_messages"] == 1);
-    assert_has(
-        &expect(0, &node, "comp rm app --yes"),
-        &["dead letters of component app removed: 1"],
+    deploy(
+        &node,
+        &json!({"kind": "job", "command": ["false"]}),
+        "--async-retries 0",
     );
+    id(post(node.http, "/", "", ""));
+    node.until("it is a dead letter", || queue(&node)["dlq_messages"] == 1);
+    expect(0, &node, "invoke app --at 2090-01-01T00:00:00Z");
+
+    expect(0, &node, "es rm app --yes");
+    let refusal = expect(6, &node, "comp rm app --yes");
+    assert_has(&refusal, &["queued events: 1", "dead letters: 1"]);
+
+    follow_hint(&node, &refusal);
+    expect(0, &node, "comp rm app --yes");
+}
+
+#[test]
+fn no_release_deletes_an_event() {
+    let node = Daemon::start("process");
+    let laptop = Workstation::new();
+    let write = |names: &[&str]| {
+        let job = json!({"command": ["true"], "x-maelstrom": {"kind": "job"}});
+        let services: BTreeMap<_, _> = names.iter().map(|name| (name, &job)).collect();
+        let file = json!({"name": "shop", "services": services});
+        laptop.write("compose.yaml", &file.to_string());
+    };
+    let run = |code, line: &str| laptop.expect(code, &node, line);
+    write(&["base"]);
+    run(0, "deploy");
+    write(&["base", "mailer"]);
+    run(0, "deploy");
+    run(0, "invoke shop-mailer --at 2090-01-01T00:00:00Z");
+
+    write(&["base", "renamed"]);
+    for line in ["deploy --prune --yes", "project rm shop --yes"] {
+        assert_has(&run(6, line), &["`maelctl queue purge shop-mailer.async`"]);
+    }
+    assert_eq!(queue(&node)["delayed"], 1);
+
+    // A rollback goes ahead. The next service of that name gets the event only on request.
+    run(0, "rollback shop --yes");
+    assert_eq!(node.api("GET", "/v1/components/shop-mailer", "").0, 404);
+    write(&["base", "mailer"]);
+    run(0, "deploy");
+    assert_eq!(queue(&node)["dlq_messages"], 1);
+    run(0, "queue redrive shop-mailer.async --yes");
+    node.until("it is delivered", || queue(&node).is_null());
+    run(0, "project rm shop --yes");
 }
 
 #[test]

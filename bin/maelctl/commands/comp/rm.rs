@@ -23,7 +23,6 @@ pub(crate) struct Args {
 /// Lists what will be removed.
 async fn print_plan(args: &Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client.settings().await?;
-    let queues = context.client.queues().await?;
 
     for name in &args.names {
         let component = context.client.component(name).await?;
@@ -38,13 +37,6 @@ async fn print_plan(args: &Args, context: &Context) -> Result<(), Failure> {
             .filter(|setting| setting.component.as_deref() == Some(name))
         {
             context.print_status(&format!("  setting {}", setting.name));
-        }
-        for queue in queues.items.iter().filter(|queue| queue.component == *name) {
-            let events = queue.messages + queue.in_flight + queue.delayed;
-            context.print_status(&format!(
-                "  queue {} (events: {events}, dead letters: {})",
-                queue.name, queue.dlq_messages
-            ));
         }
     }
     Ok(())

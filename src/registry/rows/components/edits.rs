@@ -186,9 +186,10 @@ pub fn reclassify_as_worker(name: ComponentName) -> Edit {
     })
 }
 
-/// Removes a component with its sources, revisions and own settings.
+/// Removes a component with its sources, revisions and own settings. Its events stay as dead letters,
+/// unless it belongs to a preview.
 pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
-    Edit::new(move |definitions, _| {
+    Edit::new(move |definitions, now| {
         definitions.require_component(&name)?;
         definitions.require_unused_job(&name, |_| false)?;
 
@@ -205,12 +206,16 @@ pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
             also_removed.push(format!("event source {source}"));
         }
 
-        let events = definitions.queued_events.removed(&name)?;
-        if !events.is_empty() {
-            also_removed.push(format!("{} queued events", events.len()));
+        if definitions.previews.of(&name).is_some() {
+            let events = definitions.queued_events.removed(&name)?;
+            if !events.is_empty() {
+                also_removed.push(format!("{} queued events", events.len()));
+            }
+            edit_outcome.queued_events = events.len();
+            writes.extend(events);
+        } else {
+            writes.extend(definitions.queued_events.orphaned(&name, now)?);
         }
-        edit_outcome.queued_events = events.len();
-        writes.extend(events);
 
         writes.push(RevisionRows::write(&name, None)?);
         writes.push(OverrideRows::write(&name, None)?);
