@@ -29,6 +29,7 @@ mod notes;
 pub(super) mod one_off;
 mod routes;
 mod seeds;
+mod sharing;
 mod source;
 mod upload;
 
@@ -200,6 +201,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
         return show_dry_run(&plan, &artifacts, context);
     }
 
+    sharing::check(&outside, &artifacts.spec, &files.consent)?;
     let obtained = consent::obtain(&outside, &mut files.consent, context).await;
     // A warning may show that what needs consent is a typo.
     obtained.inspect_err(|_| context.warn_all(&plan.warnings))?;

@@ -178,7 +178,8 @@ pub struct ProjectPlan {
     /// What the project newly gets from outside, as `KIND:NAME`, followed by `@PROJECT` if it has an
     /// owner. The kinds are `volume`, `network`, `secret`, `hostname`, `component` for calls, `name`
     /// for the logs and image volumes of a removed component, `aws-credentials` for a queue that is
-    /// read with those of the nodes, and `queue` for one on another server outside AWS.
+    /// read with those of the nodes, and `queue` for one that another project reads, or on another
+    /// server outside AWS.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outside: Vec<String>,
     /// Whether the request encrypts values that the project has stored in plain text. That is not one of

@@ -73,6 +73,26 @@ impl Sqs {
         })
     }
 
+    /// The queue's name or prefix, without the rest of a URL.
+    pub fn name(&self) -> &str {
+        self.queue.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// Whether both sources may receive from one queue. An account or a region that is left to the
+    /// credentials or the node could be any.
+    pub fn may_share_queue(&self, other: &Self) -> bool {
+        let covers = |one: &Self, other: &Self| {
+            one.name() == other.name() || (one.prefix && other.name().starts_with(one.name()))
+        };
+        let are_urls = self.queue.contains('/') && other.queue.contains('/');
+        let regions = self.region.as_ref().zip(other.region.as_ref());
+
+        self.endpoint == other.endpoint
+            && (covers(self, other) || covers(other, self))
+            && (!are_urls || self.queue == other.queue)
+            && regions.is_none_or(|(one, other)| one == other)
+    }
+
     /// Whether calls use the AWS credentials and configuration of the node.
     pub fn uses_node_credentials(&self) -> bool {
         self.credentials.is_none() && self.server().is_none()

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::Write;
+use maelstrom_model::Source;
+use maelstrom_model::source::Sqs;
 
 use super::references::{Holder, NODE_VOLUME_PREFIX, Reference};
 use super::{Change, Principal};
@@ -190,6 +192,8 @@ impl Change<'_> {
             }
         }
 
+        found.extend(self.shared_queues(project));
+
         for name in self.components.keys() {
             // Admins can read the old logs anyway.
             let reveals = !self.before.image_volumes.of(name).is_empty()
@@ -199,6 +203,27 @@ impl Change<'_> {
             }
         }
         found
+    }
+
+    /// The SQS queues from which `project` would begin to take the messages of another project.
+    fn shared_queues(&self, project: &str) -> BTreeSet<String> {
+        let readers = |sqs: &Sqs| -> BTreeSet<&str> {
+            let reads = |old: &&Source| old.sqs().is_some_and(|old| old.may_share_queue(sqs));
+            self.old_sources()
+                .filter(reads)
+                .map(|old| self.project_of(&old.component))
+                .collect()
+        };
+
+        let mut shared = BTreeSet::new();
+        for sqs in self.sources.values().flatten().filter_map(Source::sqs) {
+            let readers = readers(sqs);
+            if !readers.contains(project) {
+                let name = sqs.name();
+                shared.extend(readers.iter().map(|other| format!("queue:{name}@{other}")));
+            }
+        }
+        shared
     }
 
     /// The rows that record what an authorized change takes into use.

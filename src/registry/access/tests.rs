@@ -629,6 +629,50 @@ fn release_lists_what_it_newly_gets_from_outside_its_project() {
 }
 
 #[test]
+fn release_lists_the_sqs_queues_that_another_project_reads() {
+    let mut model = Model::new();
+    for project in ["shop", "staging"] {
+        let services = json!({format!("{project}-web"): {}});
+        model.release("admin", project, &services).unwrap();
+    }
+    let url = |account| format!("https://sqs.eu-west-1.amazonaws.com/{account}/orders");
+    let production = json!({"component": "shop-web", "sqs": {"queue": url(1)}});
+    model.allows("admin", put_source("shop-sqs", &production));
+
+    let source = |sqs: &Value| json!({"component": "staging-web", "sqs": sqs});
+    let shares = |model: &Model, sqs: &Value| {
+        let target = ProjectState {
+            sources: [("staging-sqs".parse().unwrap(), source(sqs))].into(),
+            ..ProjectState::default()
+        };
+        let mut change = Change::new(&model.definitions);
+        change
+            .release(&"staging".parse().unwrap(), &target)
+            .unwrap();
+        let mut outside = change.outside_references(model.now).into_iter();
+        outside.any(|it| it.starts_with("queue:") && it.ends_with("@shop"))
+    };
+    let by_name = json!({"queue": "orders"});
+    for (sqs, is_shared) in [
+        (by_name.clone(), true),
+        (json!({"queue": url(1)}), true),
+        (json!({"queue": "ord", "prefix": true}), true),
+        (json!({"queue": url(2)}), false),
+        (json!({"queue": "orders-staging"}), false),
+        (json!({"queue": "orders", "region": "us-east-1"}), false),
+        (
+            json!({"queue": "orders", "endpoint": "http://staging-web:4566"}),
+            false,
+        ),
+    ] {
+        assert_eq!(shares(&model, &sqs), is_shared, "{sqs}");
+    }
+
+    model.allows("admin", put_source("staging-sqs", &source(&by_name)));
+    assert!(!shares(&model, &by_name));
+}
+
+#[test]
 fn data_of_a_removed_project_goes_only_to_its_namesake_or_where_an_admin_mounts_it() {
     let mut model = Model::new();
     let db = json!({"volumes": ["shop_eu_data:/d"]});

@@ -104,7 +104,9 @@ pub(crate) async fn define(
     }
 
     context.warn_all(&plan.warnings);
-    consent::obtain(&consent::outside(&plan), &mut files.consent, context).await?;
+    let outside = consent::outside(&plan);
+    super::sharing::check(&outside, &artifacts.spec, &files.consent)?;
+    consent::obtain(&outside, &mut files.consent, context).await?;
     artifacts.send(context).await?;
 
     query.dry_run = false;
