@@ -2,6 +2,7 @@
 
 pub(crate) mod controller;
 pub(crate) mod held_tags;
+pub(crate) mod image_volumes;
 pub(crate) mod locks;
 pub(crate) mod login_files;
 pub(crate) mod planner;

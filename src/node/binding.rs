@@ -7,6 +7,7 @@ use std::path::Path;
 use maelstrom_base::id::NodeId;
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
+use maelstrom_model::volume_move::VolumeAccess;
 
 use super::status::{NodeInfo, StatusView};
 
@@ -137,6 +138,9 @@ impl NodeDirectory<'_> {
 
     /// Resolves a `node=NAME` constraint. If the name is ambiguous, picks the node where the
     /// component serves or has its volumes.
+    ///
+    /// A node that a move or a restore has taken the volumes from stands for their new node, so that a
+    /// rollback to an earlier constraint keeps the component with its data.
     fn named_by(&self, component: &Component, name: &str) -> Option<NodeId> {
         let named = self.named(name);
         let volumes = component.kept_volumes();
@@ -145,9 +149,17 @@ impl NodeDirectory<'_> {
             self.node_with_volumes(&volumes)
                 .filter(|node| named.contains(node))
         };
-        only(named.iter().copied())
+        let node = only(named.iter().copied())
             .or_else(serving)
-            .or_else(holders)
+            .or_else(holders)?;
+
+        let moved_to = component
+            .moves
+            .iter()
+            .filter(|last| last.access(node) == VolumeAccess::Stale)
+            .map(|last| last.holder())
+            .find(|holder| !self.removed.contains(holder));
+        Some(moved_to.unwrap_or(node))
     }
 
     fn serving(&self, component: &Component) -> impl Iterator<Item = NodeId> {
@@ -217,6 +229,7 @@ fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_model::volume_move::VolumeMove;
     use maelstrom_placement::{PlacementSummary, Planner, PlannerInput};
     use serde_json::{Value, json};
 
@@ -428,6 +441,19 @@ mod tests {
         let folder = json!({"volumes": ["/srv/db:/data"], "constraints": ["node=n2"]});
         let database = with_binding(component(&folder), &cluster);
         assert_eq!(rebooting().without(2).binding_for(&database), None);
+    }
+
+    #[test]
+    fn a_constraint_follows_a_volume_that_has_left_its_node() {
+        let cluster = || TestCluster::new(&[("n1", "data", true), ("n2", "data", true)]);
+        let mut database = component(&json!({
+            "volumes": ["data:/data"], "constraints": ["node=n1"],
+        }));
+        let begun = VolumeMove::begin(None, NodeId(1), NodeId(2)).expect("a move");
+        database.moves = vec![begun.advanced().advanced().into()];
+
+        assert_eq!(cluster().binding_for(&database), Some(2));
+        assert_eq!(cluster().without(2).binding_for(&database), Some(1));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use bollard::query_parameters::RemoveImageOptions;
 use maelstrom_base::id::{InstanceId, NodeId};
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::Component;
-use maelstrom_model::component::{GPU_LABEL, Image, runtime_label};
+use maelstrom_model::component::{GPU_LABEL, Image, PullPolicy, runtime_label};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::ResourceUsage;
 use maelstrom_model::volume_state::VolumeState;
@@ -581,6 +581,21 @@ impl Runtime for DockerRuntime {
         Box::pin(async {
             let progress: ProgressCallback = Arc::new(|_| {});
             start::provide(&self.0, image, &progress).await.map(drop)
+        })
+    }
+
+    fn declared_volumes<'a>(
+        &'a self,
+        image: &'a Image,
+    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
+        Box::pin(async {
+            let mut image = image.clone();
+            if image.pull == PullPolicy::Always {
+                image.pull = PullPolicy::Missing;
+            }
+            let progress: ProgressCallback = Arc::new(|_| {});
+            let (_, metadata, _) = start::provide(&self.0, &image, &progress).await?;
+            Ok(metadata.volumes)
         })
     }
 

@@ -520,6 +520,15 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
+    /// The paths of the `VOLUME` instructions of an image that was pulled.
+    fn declared_volumes<'a>(
+        &'a self,
+        image: &'a Image,
+    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
+        let _ = image;
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     /// Fetches the image if it is missing, creates the instance and starts it. Returns once it
     /// runs; the caller checks its readiness. If the instance has a [`RetainedContainer`] that still
     /// fits its networks and mounts, starts that instead.

@@ -129,11 +129,14 @@ pub(crate) struct DeployArgs {
     /// Skip the volume snapshots that are taken before a migration or an image change
     #[arg(long)]
     no_snapshot: bool,
+    /// Let a service start on an empty or outdated volume, although its data is elsewhere
+    #[arg(long)]
+    allow_empty: bool,
     /// Grant permissions that the Compose file requests: local-paths, build, secrets-in-image,
-    /// host-paths (includes host-process), host-process, host-access, privileged, network, capabilities, devices,
-    /// security-options, ulimits, sysctls, logging, host-namespaces, priority, runtime,
-    /// volume-drivers, database-ports, open-routes, tcp-ports, other-projects, or all. Adds to those in `MAEL_ALLOW`. `--yes`
-    /// grants none
+    /// host-paths (includes host-process), host-process, host-access, privileged, network,
+    /// capabilities, devices, security-options, ulimits, sysctls, logging, host-namespaces, priority,
+    /// runtime, volume-drivers, database-ports, open-routes, tcp-ports, other-projects, or all. Adds
+    /// to those in `MAEL_ALLOW`. `--yes` grants none
     #[arg(long, value_name = "KIND[=VALUE]", value_delimiter = ',')]
     allow: Vec<AllowRule>,
     #[command(flatten)]
@@ -181,6 +184,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
             .ok()
             .map(|dir| dir.display().to_string()),
         no_snapshot: args.no_snapshot,
+        allow_empty: args.allow_empty,
         ..ReleaseQuery::default()
     };
     // A deployment from a script needs no --yes, because it can be rolled back.

@@ -77,6 +77,9 @@ pub(crate) struct RollbackArgs {
     /// Skip the volume snapshots that are taken before a migration or an image change
     #[arg(long)]
     no_snapshot: bool,
+    /// Let a service start on an empty or outdated volume, although its data is elsewhere
+    #[arg(long)]
+    allow_empty: bool,
     /// What the dashboard has shown: the ID of the release in progress, or else the base of the plan.
     #[arg(skip)]
     pub(super) shown: Option<String>,
@@ -319,6 +322,7 @@ pub(crate) async fn rollback(args: RollbackArgs, context: &Context) -> Result<()
         dry_run: true,
         to: args.to,
         no_snapshot: args.no_snapshot,
+        allow_empty: args.allow_empty,
         ..ReleaseQuery::default()
     };
     let mut plan = context.client.release(name, None, &query).await?;

@@ -24,6 +24,9 @@ pub(crate) struct Args {
     /// What happens anyway
     #[arg(long = "no-deps", hide = true)]
     _no_deps: bool,
+    /// Let a service start on an empty or outdated volume, although its data is elsewhere
+    #[arg(long)]
+    allow_empty: bool,
     #[command(flatten)]
     waiting: Waiting,
 }
@@ -74,7 +77,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         name.clone_from(&named[0].name);
         targets::load(&scope, std::slice::from_ref(name), false, context).await?;
         lifecycle::check_not_job(&context.client.component(name).await?, &named)?;
-        patch(name, changes, true, context).await?;
+        patch(name, changes, true, &args, context).await?;
     }
 
     let mut waits = Vec::new();
@@ -86,7 +89,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             ending.extend(instances.items);
         }
 
-        let response = patch(name, changes, false, context).await?;
+        let response = patch(name, changes, false, &args, context).await?;
         if !is_to_zero && context.client.component(name).await?.stopped {
             context.client.set_stopped(name, false).await?;
         }
@@ -105,12 +108,14 @@ async fn patch(
     name: &str,
     changes: &Value,
     dry_run: bool,
+    args: &Args,
     context: &Context,
 ) -> Result<PutResponse, Failure> {
     let query = PutQuery {
         dry_run,
         end_instances: *changes == scale_to_zero_patch(),
         single_writer: true,
+        allow_empty: args.allow_empty,
         ..PutQuery::default()
     };
     comp::patch(name, changes, &VersionPrecondition::Any, &query, context).await

@@ -146,6 +146,9 @@ pub struct ReleaseQuery {
     /// Skip the volume snapshots that precede a migration or an image change.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub no_snapshot: bool,
+    /// Let services start on empty or outdated volumes. By default, such a release is refused.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
+    pub allow_empty: bool,
     /// What happens to mounted files that have changed both locally and in their volume. By default,
     /// a release fails with 409, and an undo keeps the volume's version.
     #[param(inline)]

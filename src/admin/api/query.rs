@@ -41,6 +41,9 @@ pub struct PutQuery {
     /// Skip the volume snapshots that precede a migration or an image change.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub no_snapshot: bool,
+    /// Let the component start on empty or outdated volumes. By default, such a change is refused.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
+    pub allow_empty: bool,
 }
 
 /// Query parameters for opening a tunnel to a component.

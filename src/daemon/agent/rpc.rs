@@ -164,3 +164,23 @@ impl Rpc for PullImage {
         pulled.map_err(|error| RpcError::Remote(error.reason))
     }
 }
+
+/// Returns the `VOLUME` paths of the image that a [`PullImage`] has made available.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListImageVolumes(pub(crate) ComponentName, pub(crate) Value);
+
+impl Rpc for ListImageVolumes {
+    const METHOD: &'static str = "list_image_volumes";
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    type Response = Vec<String>;
+    type State = Agent;
+
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+        let component = Component::parse_stored(&self.0, &self.1, &[]).map_err(RpcError::remote)?;
+        let Workload::Image(image) = &component.workload else {
+            return Ok(Vec::new());
+        };
+        let paths = agent.context.runtime.declared_volumes(image).await;
+        paths.map_err(|error| RpcError::Remote(error.reason))
+    }
+}

@@ -311,6 +311,7 @@ async fn put(
     };
     let options = ReleaseQuery {
         no_snapshot: query.no_snapshot,
+        allow_empty: query.allow_empty,
         dry_run: query.dry_run,
         ..ReleaseQuery::default()
     };
@@ -490,7 +491,7 @@ impl ApiContext {
         let planner = ReleasePlanner::of(self);
         let unresolved = note.as_ref().is_some_and(|note| !note.is_kept);
         let mut notes: Vec<_> = note.map(|reason| reason.note).into_iter().collect();
-        notes.extend(planner.notes(&new, &doc, dry_run));
+        notes.extend(planner.notes(&new, dry_run));
         notes.extend(describe_ports(&new).map(|text| format!("{name} {text}")));
 
         let mut doc = new.to_doc();

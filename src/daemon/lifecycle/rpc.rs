@@ -58,6 +58,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<agent::route_probe::RouteProbe>(context)
         .route::<releases::rpc::HasStopped>(agent)
         .route::<agent::rpc::PullImage>(agent)
+        .route::<agent::rpc::ListImageVolumes>(agent)
         .route::<monitor::doctor::Diagnose>(&node)
         .route::<monitor::nodes::DescribeNode>(&node)
         .route::<monitor::rpc::GetHistory>(monitor)

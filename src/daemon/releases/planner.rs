@@ -13,6 +13,7 @@ mod facts;
 mod failover;
 mod file_keys;
 mod history;
+mod left_behind;
 mod networking;
 mod notes;
 mod placement;
@@ -447,7 +448,10 @@ impl<'a> ReleasePlanner<'a> {
             0 => Effect::of_start(new, runs),
             1 if new.update_order == UpdateOrder::StopFirst => {
                 let is_routed = self.catalog.read().sources.is_routed(&new.name);
-                let can_overlap = !new.workload.publishes_ports() && !new.uses_host_network();
+                let can_overlap = !new.workload.publishes_ports()
+                    && !new.uses_host_network()
+                    && !new.has_shared_writes()
+                    && new.writable_volumes().is_empty();
                 let service = Some(wanted.service.as_str()).filter(|name| !name.is_empty());
                 Effect::Interrupts {
                     service: service.unwrap_or_else(|| new.name.as_str()),

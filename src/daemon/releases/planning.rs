@@ -95,6 +95,7 @@ pub(crate) async fn plan_release(
     let planner = ReleasePlanner::of(context);
     planner.check_names(&owner, &target)?;
     let outside = api.authorize(&owner, &target)?;
+    target.allow_empty = query.allow_empty;
 
     let wanted = planner.target_components(&target);
     let admitted = context.runtime.admit(&wanted).await;
@@ -229,6 +230,7 @@ impl ReleasePlanner<'_> {
         let default_node =
             self.place(owner, target, search, confirmed, origin, &findings.survey)?;
         let mut planned = self.plan(owner, target, options, events_of)?;
+        self.guard_data(owner, target, &planned, search, options)?;
 
         let plan = &mut planned.plan;
         plan.warnings.extend_from_slice(&findings.dropped_names);

@@ -29,7 +29,9 @@ pub(crate) async fn locate_data(
     external: &BTreeSet<String>,
 ) -> DataSearch {
     for component in &mut components {
-        component.home = context.catalog.read().node_bindings.of(component);
+        let definitions = context.catalog.read();
+        component.home = definitions.node_bindings.of(component);
+        component.moves = definitions.volume_moves.of(component);
     }
     let mut sources: BTreeSet<_> = components
         .iter()

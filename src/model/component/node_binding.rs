@@ -108,6 +108,12 @@ impl Component {
         uncovered(&self.volumes, declared)
     }
 
+    /// Returns the image volumes of which each replica has its own, and loses when it is replaced.
+    pub fn per_replica_image_volumes(&self) -> impl Iterator<Item = &Volume> {
+        let is_replicated = self.keeps_image_volumes() && self.max_instances.get() > 1;
+        uncovered(&self.volumes, &self.image_volumes).filter(move |_| is_replicated)
+    }
+
     /// Whether image volumes can persist. Jobs and functions are stateless.
     pub fn keeps_image_volumes(&self) -> bool {
         !matches!(self.kind, Kind::Job | Kind::Function)

@@ -373,22 +373,14 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
     assert_eq!(order(global), UpdateOrder::StopFirst);
     let decided = json!({"image": "a", "volumes": ["data:/data"], "update_order": "start-first", "min": 1, "max": 1});
     assert_eq!(order(decided.clone()), UpdateOrder::StartFirst);
-    assert_eq!(good(decided.clone()).notes(&decided), [""; 0]);
+    assert_eq!(good(decided).notes(), [""; 0]);
     let database = json!({"image": "postgres", "volumes": ["data:/data"]});
-    let warnings = good(database.clone()).notes(&database).join("\n");
-    assert!(
-        warnings.contains("before starting the new one"),
-        "{warnings}"
-    );
+    let warnings = good(database.clone()).notes().join("\n");
+    assert!(!warnings.contains("start-first"), "{warnings}");
     assert_eq!(good(database).max_instances.get(), 1);
     assert!(warnings.contains("idle for 5m"), "{warnings}");
     let several = json!({"image": "a", "volumes": ["data:/data"], "max": 3});
-    assert!(
-        good(several.clone())
-            .notes(&several)
-            .join("\n")
-            .contains("max: 1")
-    );
+    assert!(good(several).notes().join("\n").contains("max: 1"));
 }
 
 #[test]

@@ -1,30 +1,15 @@
 //! Warnings about surprising consequences of a definition, shown when it is applied.
 
-use serde_json::Value;
-
 use crate::component::fields::writes_to;
-use crate::component::{Component, Kind, Singleton, UpdateOrder, Workload};
+use crate::component::{Component, Kind, UpdateOrder, Workload};
 use crate::units::format_duration;
 
 impl Component {
-    /// Returns warnings for this definition. `doc` is the original document, which distinguishes
-    /// explicit values from defaults.
-    pub fn notes(&self, doc: &Value) -> Vec<String> {
+    /// Returns warnings for this definition.
+    pub fn notes(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let is_decided = doc
-            .get("update_order")
-            .is_some_and(|order| !order.is_null());
         let writes = writes_to(&self.volumes, &self.image_volumes);
         let is_single = self.max_instances.get() == 1;
-
-        if writes && !is_decided && is_single && self.singleton == Singleton::No {
-            warnings.push(
-                "this component writes to a volume, so it defaults to one instance, and a rollout \
-                 stops the old instance before starting the new one. If concurrent writers are \
-                 safe, set `update_order: start-first` to avoid downtime"
-                    .to_owned(),
-            );
-        }
 
         if self.has_shared_writes() && !is_single && !self.is_global {
             warnings.push(format!(
@@ -60,17 +45,10 @@ impl Component {
     pub fn orphaned_data_warning(&self, before: &Self) -> Option<String> {
         let mut left = before.kept_volumes();
         left.retain(|name| self.named_volumes().all(|volume| volume.source != *name));
-        let reason = if self.max_instances.get() > 1
-            && before.persistent_image_volumes().next().is_some()
-        {
-            ", because each instance gets empty, ephemeral volumes if `instances.max` is greater than 1"
-        } else {
-            ""
-        };
         let names = left.into_iter().collect::<Vec<_>>().join(", ");
         (!names.is_empty()).then(|| {
             format!(
-                "new instances start without the data in volume {names}{reason}. The volume is kept on its \
+                "new instances start without the data in volume {names}. The volume is kept on its \
                  node until you run `maelctl volume rm`"
             )
         })

@@ -57,13 +57,6 @@ impl ImageVolumeRows {
 pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
     Edit::new(move |definitions, _| {
         let component = definitions.require_component(&name)?;
-        let paths: Vec<&str> = volumes.keys().map(String::as_str).collect();
-        let text = format!(
-            "the image declares a volume at {}, so a persistent volume was added; to prevent concurrent writes, the component is limited \
-             to one instance unless a maximum instance count (`max`) is set",
-            paths.join(", ")
-        );
-
         let known = definitions.image_volumes.of(&name);
         let is_new = |target: &String| known.iter().all(|volume| volume.target != *target);
         let new: Vec<Volume> = volumes
@@ -76,12 +69,13 @@ pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
         }
 
         let all = [known, &new].concat();
+        let mut declared =
+            Component::parse_known(&name, &component.to_doc(), &all).map_err(EditError::Invalid)?;
+        declared.home.clone_from(&component.home);
+
         let mut writes = Vec::new();
         // Bind in the same edit, or the component would start on an arbitrary node first.
-        if let Some(mut binding) = definitions.planned_binding(&name)
-            && let Ok(mut declared) = Component::parse_stored(&name, &component.to_doc(), &all)
-        {
-            declared.home.clone_from(&component.home);
+        if let Some(mut binding) = definitions.planned_binding(&name) {
             binding
                 .volumes
                 .extend(declared.kept_volumes().into_iter().map(str::to_owned));
@@ -89,6 +83,17 @@ pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
                 writes = definitions.node_bindings.replaced(&name, &binding)?;
             }
         }
+
+        let paths: Vec<&str> = new.iter().map(|volume| &*volume.target).collect();
+        let effect = if declared.persistent_image_volumes().next().is_some() {
+            "so a persistent volume was added, and the component runs one instance"
+        } else {
+            "which is not persistent, because the component can have several instances; mount a named volume there to keep its files"
+        };
+        let text = format!(
+            "the image declares a volume at {}, {effect}",
+            paths.join(", ")
+        );
 
         writes.push(write(&name, all.iter())?);
         Ok(EditOutcome::of(writes).logged(AuditEntry::put(definitions, &name, text)))
@@ -123,7 +128,7 @@ pub fn forget(volume: String, node: NodeId) -> Edit {
 }
 
 /// Builds a volume mount from its container path and volume name.
-fn volume((target, source): (String, String)) -> Volume {
+pub fn volume((target, source): (String, String)) -> Volume {
     Volume {
         kind: VolumeKind::Volume,
         source,

@@ -78,6 +78,9 @@ pub struct ProjectState {
     pub optional_sources: BTreeSet<String>,
     /// Whether to remove project components absent from this state.
     pub prune: bool,
+    /// See `ReleaseQuery::allow_empty` of the admin API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_empty: bool,
     pub host: Option<String>,
     /// See `ProjectSpec::hosts` of the admin API.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -210,6 +213,11 @@ impl ProjectState {
         self.plan
             .jobs()
             .filter(|job| !self.components.contains_key(*job))
+    }
+
+    /// Whether a release of this state must keep each service with its data. A preview's is disposable.
+    pub fn guards_data(&self) -> bool {
+        !self.allow_empty && self.preview.is_none()
     }
 
     /// Whether a release of this state removes its project or component.

@@ -81,8 +81,8 @@ class Maelstrom(Tool):
 
     def apply(self, project):
         self.file.write_text(project.text())
-        flags = ["--yes", "--prune", "--no-snapshot", "--allow=network", f"--timeout={self.timeout}s"]
-        return self.maelctl("deploy", *flags)
+        flags = ["--yes", "--prune", "--no-snapshot", "--allow=network", "--allow-empty"]
+        return self.maelctl("deploy", *flags, f"--timeout={self.timeout}s")
 
     def remove(self, project):
         self.maelctl("project", "rm", "--yes", project.name)

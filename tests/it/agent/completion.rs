@@ -658,6 +658,52 @@ services:
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn the_data_in_a_volume_of_an_image_outlasts_renames_replicas_and_images() {
+    let machines = DockerHosts::start("image-data", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let run = |code, line: &str| laptop.expect(code, &cluster.nodes[0], line);
+    let write = |service: &str, path: &str, more: &str| {
+        laptop.write("Dockerfile", &format!("FROM sample-web:1\nVOLUME {path}"));
+        let service = format!("{service}: {{build: ., image: 'store:1', init: true, {more}}}");
+        laptop.write("compose.yaml", &format!("name: p\nservices: {{{service}}}"));
+    };
+
+    write("db", "/data", "scale: 2");
+    assert_has(&run(1, "deploy"), &["`VOLUME /data`", "--allow-empty"]);
+    write("db", "/data", "");
+    run(0, "deploy");
+    run(0, "exec db -- sh -c >/data/row");
+
+    write("db", "/moved", "");
+    assert_has(&run(1, "deploy"), &["`VOLUME /moved`", "--allow-empty"]);
+    write("db", "/data", "scale: 2");
+    assert_has(&run(6, "deploy"), &["would lose volume"]);
+    write("store", "/data", "");
+    let refusal = run(6, "deploy --prune");
+    let name = refusal.split('`').find(|part| part.starts_with("name: "));
+
+    write("store", "/data", "volumes: ['data:/data']");
+    let volumes = format!(
+        "volumes: {{data: {{{}}}}}\nservices:",
+        name.expect(&refusal)
+    );
+    laptop.edit("compose.yaml", "services:", &volumes);
+    run(0, "deploy --prune");
+    run(0, "exec store -- busybox cat /data/row");
+
+    // Replicas that were allowed keep running, until a change would empty them again.
+    write("cache", "/data", "scale: 2");
+    run(0, "deploy --prune --allow-empty");
+    run(0, "deploy");
+    run(0, "scale cache=3");
+    assert_has(&run(1, "comp set p-cache --env A=1"), &["`VOLUME /data`"]);
+    write("cache", "/data", "scale: 2, tmpfs: [/data]");
+    run(0, "deploy");
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn an_instance_that_is_still_starting_gives_its_address_to_its_replacement() {
     let machines = DockerHosts::start("replace-starting", 1);
     let cluster = machines.cluster();

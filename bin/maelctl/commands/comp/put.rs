@@ -71,6 +71,9 @@ struct Flags {
     /// Skip the volume snapshots that are taken before a migration or an image change
     #[arg(long)]
     no_snapshot: bool,
+    /// Let the component start on an empty or outdated volume, although its data is elsewhere
+    #[arg(long)]
+    allow_empty: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -90,6 +93,7 @@ impl Flags {
         PutQuery {
             dry_run: self.put.dry_run,
             no_snapshot: self.no_snapshot,
+            allow_empty: self.allow_empty,
             ..PutQuery::default()
         }
     }

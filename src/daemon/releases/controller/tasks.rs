@@ -31,6 +31,7 @@ use crate::agent::rpc::FindJob;
 use crate::agent::rpc::PullImage;
 use crate::cluster::rpc::RpcError;
 use crate::context::Context;
+use crate::releases::image_volumes;
 
 /// Timeout for terminated jobs to exit. Exceeds the ten seconds after which a job is killed.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -170,11 +171,14 @@ impl Tasks {
 
         let nodes = future_nodes(&context, &new);
         let request = PullImage(name.clone(), new.to_doc());
+        let is_guarded = target.guards_data();
         let pull = async move {
-            let pulls = nodes
-                .into_iter()
-                .map(|node| pull_on(&context, node, &request));
-            try_join_all(pulls).await.map(drop)
+            let pulls = nodes.iter().map(|node| pull_on(&context, *node, &request));
+            try_join_all(pulls).await?;
+            match nodes.first() {
+                Some(node) if is_guarded => image_volumes::check(&context, *node, &new).await,
+                Some(_) | None => Ok(()),
+            }
         };
         self.pulls.insert(name, spawn(pull));
         Ok(())

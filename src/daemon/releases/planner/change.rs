@@ -8,8 +8,8 @@ use maelstrom_model::component::Kind;
 
 use super::planned;
 
-const START_FIRST_ADVICE: &str = " (if two versions can run at once and share their volumes, unlike \
-    a database, `deploy.update_config.order: start-first` avoids that)";
+const START_FIRST_ADVICE: &str =
+    " (if two versions can run at once, `deploy.update_config.order: start-first` avoids that)";
 
 pub(super) struct Change<'a> {
     pub(super) action: PlannedAction,

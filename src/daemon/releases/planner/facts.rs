@@ -189,7 +189,10 @@ impl ReleasePlanner<'_> {
             .home
             .as_ref()
             .and_then(|binding| self.explain_replaced_node(binding));
-        let reason = replaced.unwrap_or_else(|| placement.explain_no_fit(&needs));
+        let reason = replaced.unwrap_or_else(|| {
+            let advice = self.advise_move(new).unwrap_or_default();
+            format!("{}{advice}", placement.explain_no_fit(&needs))
+        });
         Some(format!("no node can run the component: {reason}"))
     }
 
@@ -214,11 +217,11 @@ impl ReleasePlanner<'_> {
                 .collect::<Vec<_>>()
                 .join(" ");
             format!(
-                "recover the data with `maelctl volume restore {volumes}`, or start without the data with --constraint node={new}"
+                "recover the data with `maelctl volume restore {volumes}`, or start without the data with `--constraint node={new} --allow-empty`"
             )
         } else if !binding.paths.is_empty() {
             format!(
-                "copy the bind-mounted data to the new host, and then use --constraint node={new}"
+                "copy the bind-mounted data to the new host, and then use `--constraint node={new} --allow-empty`"
             )
         } else {
             format!("remove the old node with `maelctl node rm {old}`")

@@ -5,7 +5,6 @@ use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, ServiceDependency};
 use maelstrom_model::units::format_duration;
 use maelstrom_registry::workers;
-use serde_json::Value;
 
 use super::ReleasePlanner;
 
@@ -24,8 +23,8 @@ impl ReleasePlanner<'_> {
     }
 
     /// Collects advisory messages about a definition.
-    pub(crate) fn notes(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
-        let mut notes = self.notes_on_change(new, doc, is_dry_run);
+    pub(crate) fn notes(&self, new: &Component, is_dry_run: bool) -> Vec<String> {
+        let mut notes = self.notes_on_change(new, is_dry_run);
         if new.overrides.is_stopped {
             let text = format!(
                 "the component remains stopped; start it with `maelctl start {}`",
@@ -55,7 +54,7 @@ impl ReleasePlanner<'_> {
         notes
     }
 
-    fn notes_on_change(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
+    fn notes_on_change(&self, new: &Component, is_dry_run: bool) -> Vec<String> {
         let definitions = self.catalog.read();
         let may_be_worker =
             new.min_instances > 0 && workers::infer_worker(&definitions, new).is_some();
@@ -68,7 +67,7 @@ impl ReleasePlanner<'_> {
         });
 
         let Some(old) = definitions.component(&new.name).map(|entry| &*entry.value) else {
-            return worker.into_iter().chain(new.notes(doc)).collect();
+            return worker.into_iter().chain(new.notes()).collect();
         };
         if old == new {
             return new.unchanged_warnings();
@@ -98,7 +97,7 @@ impl ReleasePlanner<'_> {
         }
 
         notes.extend(worker);
-        notes.extend(new.notes(doc));
+        notes.extend(new.notes());
         notes
     }
 }

@@ -21,6 +21,8 @@ use super::*;
 use crate::releases::locks::check_unlocked;
 use crate::releases::planning::Findings;
 
+mod left_behind;
+
 fn shop() -> ProjectName {
     "shop".parse().unwrap()
 }

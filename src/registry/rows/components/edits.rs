@@ -410,5 +410,17 @@ mod tests {
             "{warning}"
         );
         assert_eq!(put(&mut registry, 1), (String::new(), true));
+
+        for (max, is_persistent) in [(1, true), (3, false)] {
+            put(&mut registry, max);
+            let declared = [("/more".to_owned(), "db-more".to_owned())];
+            let edit = image_volumes::declare(name.clone(), declared.into());
+            let outcome = edit.check(&Definitions::of(&registry), Wall(5));
+            let event = format!("{:?}", outcome.expect("a valid edit").audit);
+            assert_eq!(
+                event.contains("a persistent volume was added"),
+                is_persistent
+            );
+        }
     }
 }

@@ -200,13 +200,33 @@ fn restore_saves_and_replaces_the_stale_copy_of_a_rolling_reboot() {
 #[ignore = "requires root, dockerd and restic"]
 fn the_copy_that_a_new_pin_leaves_behind_can_be_removed() {
     let fleet = start("repin", 2);
-    fleet.ok(1, "comp set db --constraint node=n1 --wait");
+    fleet.ok(1, "comp set db --constraint node=n1 --allow-empty --wait");
     fleet.until("the copy is listed as stale", || {
         fleet.run(1, "volume ls").1.contains("stale copy")
     });
     fleet.fails(1, "volume rm data --on n1 --yes", "in use by component db");
     fleet.ok(1, "volume rm data --on n0 --yes");
     assert!(!fleet.volume_dir(0, "data").exists());
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_pin_changes_only_after_the_move_that_its_refusal_names() {
+    let fleet = start("pin-move", 2);
+    // The way back leads to a node with an outdated copy.
+    for (from, to) in [(0, 1), (1, 0)] {
+        let row = format!("written on n{from}");
+        fleet.write(from, "data", &row);
+        let pin = format!("comp set db --constraint node=n{to} --wait");
+        let command = format!("volume move data n{to}");
+        fleet.fails(from, &pin, &format!("`maelctl {command}`"));
+        assert_eq!(fleet.await_ready("db"), from);
+
+        fleet.ok(from, &format!("{command} --yes"));
+        fleet.ok(from, &pin);
+        assert_eq!(fleet.await_ready("db"), to);
+        assert_eq!(fleet.read(to, "db"), row);
+    }
 }
 
 /// Redis overwrites its environment, and only the kernel still knows whose process it is.
