@@ -19,6 +19,7 @@ pub mod schedule;
 pub mod script;
 pub mod simulation;
 pub mod sleep;
+pub mod split;
 pub mod tick;
 pub mod traffic;
 pub mod volume;

@@ -37,11 +37,13 @@ macro_rules! regression_scenarios {
 
 regression_scenarios! {
     all_disks_put_back,
+    bystander_cut_off,
     clock_ahead_at_a_return,
     death_of_a_stranger,
     disk_put_back_alone,
     disk_put_back,
     drain_with_a_replacement_that_hangs,
+    even_split,
     failed_starts_of_a_job,
     farewell_beside_a_newcomer,
     farewells_right_after_two_deaths,
@@ -49,6 +51,7 @@ regression_scenarios! {
     frozen_beside_a_slow_start,
     frozen_on_a_peer_during_a_slow_start,
     goodbye_between_two_routers,
+    job_on_the_smaller_side,
     job_taken_over_between_two_routers,
     job_that_is_always_busy,
     jobs_on_a_full_node,
@@ -65,6 +68,8 @@ regression_scenarios! {
     plan_moves_a_cold_instance,
     power_failure_during_a_pause,
     project_follows_its_volume,
+    project_on_the_smaller_side,
+    project_on_two_nodes,
     ready_at_the_end_of_a_pause,
     reload_in_a_cluster_of_two,
     reload_of_a_schedule_owner,
@@ -98,12 +103,10 @@ fn scenarios_pass_and_are_deterministic() {
     }
 }
 
-#[test]
-fn scenarios_with_a_project_that_sleeps_pass() {
-    let count = seed_runner::count("CHAOS_SLEEP_SEEDS", 2, 6);
+/// Plays the first `count` scenarios that are `is_chosen`, which must all pass.
+fn play_seeds(count: u64, is_chosen: fn(&Script) -> bool) -> Coverage {
     let scripts = (0..).map(|seed| Script::draw(seed, (3, 5)));
-    let scripts = scripts.filter(|script| script.mix.sleep_after_s > 0);
-    let scripts: Vec<_> = scripts.take(count as usize).collect();
+    let scripts: Vec<_> = scripts.filter(is_chosen).take(count as usize).collect();
     let play = |nth| {
         let script = &scripts[nth as usize];
         let result = simulate(script, false);
@@ -112,8 +115,25 @@ fn scenarios_with_a_project_that_sleeps_pass() {
             None => Ok((result.trace, result.coverage)),
         }
     };
-    let seen = seed_runner::run_seeds(count, play, Coverage::add).hold();
+    seed_runner::run_seeds(count, play, Coverage::add).hold()
+}
+
+#[test]
+fn scenarios_with_a_project_that_sleeps_pass() {
+    let count = seed_runner::count("CHAOS_SLEEP_SEEDS", 2, 6);
+    let seen = play_seeds(count, |script| script.mix.sleep_after_s > 0);
     assert!(seen.0.contains_key("project slept"), "{seen:?}");
+}
+
+#[test]
+fn scenarios_that_end_with_a_split_pass() {
+    let count = seed_runner::count("CHAOS_SPLIT_SEEDS", 1, 6);
+    let seen = play_seeds(count, |script| {
+        let mut last = script.steps.iter().rev().map(|step| &step.act);
+        let is_split = |act: &ScriptAction| matches!(act, ScriptAction::Split { .. });
+        last.next() == Some(&ScriptAction::Heal) && last.next().is_some_and(is_split)
+    });
+    assert!(seen.0.contains_key("clean split"), "{seen:?}");
 }
 
 #[test]

@@ -69,6 +69,12 @@ pub enum Mutant {
     /// A restore commits although another one has superseded it.
     SupersededRestore,
 
+    // Mutants that let a node that is cut off do harm.
+    /// Each side of a partition starts scheduled runs.
+    EverySideStartsRuns,
+    /// A node that has kept running a project yields to the one that was chosen in its absence.
+    LaterChoiceWins,
+
     // Mutants that violate the sleep of projects.
     /// A project's services stop without waiting for their dependents.
     SleepsOutOfOrder,

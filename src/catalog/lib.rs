@@ -27,6 +27,7 @@ use maelstrom_model::blob::Artifact;
 use maelstrom_model::cfg::{CfgKey, CfgName, NotTextError, SettingValue, VALUE_MAX};
 use maelstrom_model::node_mode::NodeMode;
 use maelstrom_node::ComponentDefinitions;
+use maelstrom_node::binding::ProjectNode;
 use maelstrom_proxy::components::ComponentLookup;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::nodes::NodeModes;
@@ -399,6 +400,10 @@ impl ComponentDefinitions for Catalog {
         row.flat_map(|row| &row.members.components)
             .filter_map(|name| Some(Arc::clone(&definitions.component(name)?.value)))
             .collect()
+    }
+
+    fn project_node(&self, project: &ProjectName) -> Option<ProjectNode> {
+        self.read().project_nodes.get(project).cloned()
     }
 
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {

@@ -333,7 +333,7 @@ impl RunHistory {
     }
 
     /// Returns the time up to which all scheduled runs have been handled or are ignored.
-    pub(crate) fn floor(&self) -> Wall {
+    pub fn floor(&self) -> Wall {
         self.since.max(self.decided)
     }
 

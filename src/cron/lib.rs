@@ -1,5 +1,6 @@
 //! Cron schedules: fire times (`times`), run history (`history`), due runs (`runs`), at-most-once
-//! claims (`claim`) and the owner's state machine (`worker`).
+//! claims (`claim`), the side of a partition that starts runs (`sides`, `turn`) and the owner's state
+//! machine (`worker`).
 //!
 //! Sans-IO: time, randomness and peer state are inputs. `maelstrom-source` has the driver.
 
@@ -8,7 +9,9 @@
 pub mod claim;
 pub mod history;
 pub mod runs;
+pub mod sides;
 mod times;
+mod turn;
 pub mod worker;
 
 pub use history::RunHistory;

@@ -19,6 +19,7 @@ use super::history::{
     HISTORY_LIMIT, NodeIncarnation, OPEN_MAX, Outcome, Run, RunHistory, RunId, RunTrigger, Status,
 };
 use super::times::FireTimes;
+use super::turn;
 
 /// Maximum delay for a run to count as on time. Covers a failover: 1-2 s of failure detection plus
 /// a vote.
@@ -129,11 +130,26 @@ impl SchedulePolicy {
         self.undo_clock_error(history, now);
         let lost = self.end_lost_runs(history, now, is_lost);
         self.open_due_runs(history, now);
-        let fire = self.start_runs(history, now, me);
+        let fire = self.start_runs(history, now, me, |_| true);
         TickResult {
             fire,
             lost,
             next: self.next_tick(history, now, me),
+        }
+    }
+
+    /// Like [`Self::tick`], while the schedule is left to another side of a partition. Starts only what
+    /// an operator has asked for, which that side does not know of.
+    pub(crate) fn tick_held(
+        &self,
+        history: &mut RunHistory,
+        now: Wall,
+        me: NodeIncarnation,
+    ) -> TickResult {
+        TickResult {
+            fire: self.start_runs(history, now, me, |run| run.cause == RunTrigger::Manual),
+            lost: None,
+            next: Some(now.after(turn::POLL_INTERVAL)),
         }
     }
 
@@ -317,8 +333,14 @@ impl SchedulePolicy {
         }
     }
 
-    /// Starts eligible pending runs.
-    fn start_runs(&self, history: &mut RunHistory, now: Wall, me: NodeIncarnation) -> Vec<Run> {
+    /// Starts the pending runs that are due and `is_wanted`.
+    fn start_runs(
+        &self,
+        history: &mut RunHistory,
+        now: Wall,
+        me: NodeIncarnation,
+        is_wanted: fn(&Run) -> bool,
+    ) -> Vec<Run> {
         // Drop runs for which another attempt succeeded across a network partition. A node still
         // executing such a run abandons it without recording an outcome.
         let open = history.open().iter().map(Run::id);
@@ -332,7 +354,7 @@ impl SchedulePolicy {
         let due = history
             .open()
             .iter()
-            .filter(|run| run.held.is_none() && run.due <= now);
+            .filter(|run| run.held.is_none() && run.due <= now && is_wanted(run));
         for mut run in due.cloned().collect::<Vec<_>>() {
             if let Some(problem) = self.overdue_reason(history, &run, now) {
                 skip(history, &run, now, problem);

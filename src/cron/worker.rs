@@ -5,9 +5,10 @@
 //! [`SchedulePolicy`] decides which runs are due.
 //!
 //! Invariants: a run is sent after it is recorded and, if at-most-once, granted by a majority.
-//! Every run recorded as held by this node is in progress here.
+//! Every run recorded as held by this node is in progress here. No scheduled time is decided while
+//! it is the [`Turn`] of another side of a partition.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use maelstrom_base::id::NodeId;
@@ -18,6 +19,8 @@ use maelstrom_model::component::Kind;
 use super::claim::Ballot;
 use super::history::{NodeIncarnation, Outcome, Run, RunHistory, RunId, RunKey, Status};
 use super::runs::{SchedulePolicy, TickResult};
+use super::sides::Sides;
+use super::turn::Turn;
 
 /// Maximum sleep; bounds how late a forward clock jump is detected.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,8 +59,10 @@ pub struct WorkerContext {
     pub history: Option<RunHistory>,
     /// The process start time of each peer; `None` if the peer is down or has left.
     pub members: BTreeMap<NodeId, Option<u64>>,
-    /// The nodes that belong to the cluster, whether or not they can be reached.
-    pub known: BTreeSet<NodeId>,
+    /// The nodes that belong to the cluster, and those that the schedule depends on.
+    pub sides: Sides,
+    /// Whether another node claims the schedule's partition too, as it does when the network heals.
+    pub has_rival: bool,
     /// The component's kind.
     pub kind: Kind,
     /// Whether this node is stopping.
@@ -78,8 +83,8 @@ pub enum Input {
     Stop,
     /// The context changed, or the [`Worker::poll_timeout`] deadline passed.
     Tick,
-    /// The result of [`AsyncOperation::FetchRuns`]; `None` if there was no response.
-    Fetched(Option<RunHistory>),
+    /// The result of [`AsyncOperation::FetchRuns`], with its sender; `None` if there was no response.
+    Fetched(Option<(NodeId, RunHistory)>),
     /// Result of [`AsyncOperation::Record`]: `true` if durable, `false` on a compare-and-swap conflict.
     Recorded(bool),
     /// [`AsyncOperation::Record`] failed.
@@ -168,6 +173,7 @@ pub struct Worker {
     started_at: Mono,
     rules: Option<SchedulePolicy>,
     partition: PartitionOwnership,
+    turn: Turn,
     /// [`WorkerContext::current_since`] as it was last seen.
     current_since: Option<Mono>,
     /// Whether to fetch peers' histories before deciding or sending. Writes by the previous owner,
@@ -203,6 +209,7 @@ impl Worker {
             started_at,
             rules: None,
             partition: PartitionOwnership::Unowned,
+            turn: Turn::Ours,
             current_since: None,
             must_fetch: false,
             pending_fetches: 0,
@@ -266,8 +273,11 @@ impl Worker {
             }
             Input::Stop => self.partition = PartitionOwnership::Leaving(now.mono.after(LINGER)),
             Input::Tick => {}
-            Input::Fetched(history) => {
-                self.fetched.extend(history);
+            Input::Fetched(answer) => {
+                if let Some((from, history)) = answer {
+                    self.turn.handle_answer(from);
+                    self.fetched.push(history);
+                }
                 self.pending_fetches = self.pending_fetches.saturating_sub(1);
             }
             Input::Recorded(is_durable) => {
@@ -413,6 +423,7 @@ impl Worker {
     fn settle(&mut self, context: &WorkerContext) {
         let now = context.now;
         self.check_at = None;
+        self.update_turn(context);
         self.fetch_peer_histories(context);
 
         match &context.history {
@@ -457,7 +468,18 @@ impl Worker {
         }
     }
 
-    /// Fetches peers' run histories after each start or stall.
+    fn update_turn(&mut self, context: &WorkerContext) {
+        let policy = self.rules.as_ref();
+        if policy.is_some_and(SchedulePolicy::is_at_most_once) {
+            // Its votes already keep two sides from starting the same run.
+            self.turn = Turn::Ours;
+        } else if matches!(self.partition, PartitionOwnership::Owned) {
+            let is_fetching = self.is_fetching();
+            self.must_fetch |= self.turn.update(self.me.node, context, is_fetching);
+        }
+    }
+
+    /// Fetches peers' run histories after each start, stall or hold.
     fn fetch_peer_histories(&mut self, context: &WorkerContext) {
         let before = std::mem::replace(&mut self.current_since, context.current_since);
         self.must_fetch |= before != self.current_since;
@@ -533,14 +555,20 @@ impl Worker {
         let soon = now.wall.after(LEAD_TIME);
         let is_lost = |run: &Run| self.is_lost(run, context);
         let taken = match policy {
-            Some(policy) if context.kind == Kind::Job => {
+            Some(policy) if context.kind == Kind::Job && self.turn == Turn::Ours => {
                 policy.take_over(&mut new, self.me, &is_lost)
             }
             _ => Vec::new(),
         };
         let is_taken = |run: &Run| taken.iter().any(|taken| taken.key() == run.key());
         let is_lost = |run: &Run| is_lost(run) && !is_taken(run);
-        let tick_result = policy.map(|policy| policy.tick(&mut new, soon, self.me, &is_lost));
+        let tick_result = policy.map(|policy| {
+            if self.turn == Turn::Ours {
+                policy.tick(&mut new, soon, self.me, &is_lost)
+            } else {
+                policy.tick_held(&mut new, soon, self.me)
+            }
+        });
 
         if new != *old {
             let TickResult { fire, lost, .. } = tick_result.unwrap_or_default();
@@ -598,9 +626,9 @@ impl Worker {
         let mut runs = self.runs.values_mut();
         if let Some((run, phase @ RunPhase::Unclaimed)) = runs.find(|(_, phase)| phase.is_claim()) {
             let mut voters = context.reachable();
-            voters.retain(|node| context.known.contains(node));
-            let others = context.known.iter().filter(|node| **node != self.me.node);
-            *phase = RunPhase::Claimed(Ballot::new(others.count() + 1, voters));
+            let members = &context.sides.members;
+            voters.retain(|node| members.contains(node));
+            *phase = RunPhase::Claimed(Ballot::new(members.len(), voters));
             let id = run.id();
             self.call(AsyncOperation::Grant(id));
         }
@@ -615,7 +643,7 @@ impl RunPhase {
 
 impl WorkerContext {
     /// Returns the live peers.
-    fn reachable(&self) -> Vec<NodeId> {
+    pub(super) fn reachable(&self) -> Vec<NodeId> {
         let members = self.members.iter().filter(|(_, start)| start.is_some());
         members.map(|(node, _)| *node).collect()
     }

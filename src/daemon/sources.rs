@@ -2,6 +2,7 @@
 
 pub(crate) mod cron_store;
 pub(crate) mod event_queue;
+pub(crate) mod held_runs;
 pub(crate) mod lambda;
 pub(crate) mod pollers;
 pub(crate) mod queue_advice;

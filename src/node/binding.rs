@@ -14,11 +14,13 @@ use super::status::{NodeInfo, StatusView};
 mod choice;
 mod direct;
 mod project;
+mod project_node;
 mod shared;
 
 pub use choice::{Host, Hosts, NoNode, NodeChoice};
-pub use direct::relocate;
+pub use direct::{is_project_fixed, relocate};
 pub use project::{DataLocations, ProjectPlacement, combined_needs};
+pub use project_node::ProjectNode;
 pub use shared::{SharedVolumeUsers, VolumeNodeConflict};
 
 /// A copy of the known nodes, for resolving bindings.

@@ -100,6 +100,11 @@ pub trait ComponentDefinitions: Debug + Send + Sync {
         Vec::new()
     }
 
+    /// The node of a project's direct services. A change must be reported for each of them.
+    fn project_node(&self, _: &ProjectName) -> Option<binding::ProjectNode> {
+        None
+    }
+
     /// For each of the `running` components, those among them that must exit before it stops.
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>>;
 }
@@ -346,6 +351,7 @@ impl Node {
             abstains: node.known.is_newcomer,
             ..info
         });
+        node.view.set_running_since(now.wall);
         node.close_boot_fence();
         node
     }
@@ -636,8 +642,12 @@ impl Node {
         Some((self.with_overrides(component), fingerprint))
     }
 
-    /// Adds what keeps a component from running on this node.
+    /// Adds what keeps a component on this node, or from running on it.
     fn with_overrides(&self, mut component: Arc<Component>) -> Arc<Component> {
+        if let Some(binding) = self.kept_binding(&component) {
+            Arc::make_mut(&mut component).home = Some(binding);
+        }
+
         let access = self.access(&component);
         if access != component.overrides.access {
             Arc::make_mut(&mut component).overrides.access = access;
@@ -716,6 +726,11 @@ impl Node {
     /// Adopts instances started by a previous daemon process. Each comes with the input event to
     /// pass to its component's activation.
     pub fn adopt(&mut self, found: Vec<(InstanceId, ActivationInput)>, now: Now) {
+        let mut inputs = found.iter().map(|(_, input)| input);
+        if inputs.any(|input| matches!(input, ActivationInput::Found { .. })) {
+            self.note_survivors(now);
+        }
+
         for (id, input) in found {
             if self.instances.get(&id.component()).is_none() {
                 self.define(&id.component(), now);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use maelstrom_activation::endpoints::Endpoint;
-use maelstrom_base::id::{NodeId, ProjectName};
-use maelstrom_base::time::{Mono, Now};
+use maelstrom_base::id::{NodeId, ProjectName, SourceName};
+use maelstrom_base::time::{Mono, Now, Wall};
 use maelstrom_model::Component;
 use maelstrom_model::failover::Lease;
 use maelstrom_model::volume_restore::BootFence;
@@ -33,6 +33,7 @@ pub struct ClusterView {
     /// Time since which the view has been up to date, and the last tick. `None` while
     /// resynchronizing.
     current: RwLock<Option<(Mono, Now)>>,
+    running_since: RwLock<Wall>,
     boot_fence: RwLock<BootFence>,
     leases: ArcSwap<BTreeMap<ProjectName, Lease>>,
 }
@@ -44,6 +45,7 @@ impl ClusterView {
             status: RwLock::default(),
             placement: ArcSwap::default(),
             current: RwLock::default(),
+            running_since: RwLock::default(),
             boot_fence: RwLock::default(),
             leases: ArcSwap::default(),
         }
@@ -115,6 +117,22 @@ impl ClusterView {
         let mut current = self.current.write();
         let since = current.map_or(now.mono, |(since, _)| since);
         *current = is_current.then_some((since, now));
+    }
+
+    /// When this daemon started, or zero if instances have outlived the previous one.
+    pub(super) fn running_since(&self) -> Wall {
+        *self.running_since.read()
+    }
+
+    pub(super) fn set_running_since(&self, since: Wall) {
+        *self.running_since.write() = since;
+    }
+
+    /// Whether another node claims a partition of the source.
+    pub fn has_rival(&self, source: &SourceName) -> bool {
+        let status = self.status();
+        let mut claims = status.partitions.get(source).into_iter().flatten();
+        claims.any(|(node, _)| *node != self.me)
     }
 
     /// Whether this node may start instances on its volumes.

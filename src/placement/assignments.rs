@@ -6,8 +6,8 @@
 //! failover takes only the failure detection time.
 //!
 //! Two nodes own the same partition only while their cluster views differ. During a network split
-//! each side runs all partitions; after it heals, the node that is not elected stops. Work that
-//! must never be duplicated needs a majority grant: see the event sources.
+//! each side runs all partitions; after it heals, the node that is not elected stops. A source's
+//! worker decides whether its side acts: see `cron::sides` and `cron::claim`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

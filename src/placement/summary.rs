@@ -160,6 +160,13 @@ impl PlacementSummary {
         )
     }
 
+    /// Whether a node has the engine, the labels and the size, even if it is down or takes no new work;
+    /// `None` for an unknown node.
+    pub fn meets(&self, node: NodeId, needs: &NodeRequirements<'_>) -> Option<bool> {
+        let node = &self.nodes.get(&node)?.node;
+        Some(needs.unmet_requirement(node).is_none())
+    }
+
     /// Whether a node is known to lack the engine or the labels, regardless of its mode and size.
     pub fn violates_constraints(&self, node: NodeId, needs: &NodeRequirements<'_>) -> bool {
         let needs = NodeRequirements {

@@ -8,6 +8,7 @@ pub mod cascade;
 pub mod edit;
 pub mod recovery;
 pub mod rows;
+mod schedule_sides;
 pub mod secrets;
 mod start_order;
 pub mod stop_order;

@@ -105,7 +105,7 @@ pub fn simulate(script: &Script, is_logged: bool) -> SimulationResult {
 }
 
 /// Whether the node reports itself as active.
-fn is_active(process: &Process) -> bool {
+pub fn is_active(process: &Process) -> bool {
     let status = process.node.view().status();
     let info = status.nodes.get(&process.id);
     info.is_some_and(|info| info.mode == NodeMode::Active)

@@ -23,7 +23,7 @@ use super::machine::{Instance, REJOIN_GRACE};
 use super::project::project;
 use super::request::RequestKind;
 use super::rollout::DEADLINE;
-use super::script::{HOUR_MS, NetworkProfile, ScriptAction, StartupDefect};
+use super::script::{HOUR_MS, NetworkProfile, ProjectFault, ScriptAction, StartupDefect};
 use super::simulation::{MIB, Machine, SimTask, Simulation, address, host_name, link_conditions};
 use super::sleep::Sender;
 use super::wire::Message;
@@ -71,7 +71,10 @@ impl Simulation {
         let now = self.net.now();
         let after = |ms: u64| now.after(Duration::from_millis(ms));
         let host = self.host_of(action);
-        if !action.is_harmless() {
+        self.watch_split(action);
+        // A split of the project's node comes here again, and must still find the cluster calm.
+        let is_split = matches!(action, ScriptAction::HitProject { fault, .. } if *fault == ProjectFault::Split);
+        if !action.is_harmless() && !is_split {
             self.last_fault_at = now;
         }
         self.note(host, || format!("---- {action:?}"));
@@ -346,6 +349,7 @@ impl Simulation {
     }
 
     pub fn heal(&mut self) {
+        self.check_some_side();
         if self.is_partitioned {
             self.last_fault_at = self.net.now();
         }

@@ -17,6 +17,7 @@ use maelstrom_node::{ComponentDefinitions as _, KnownNodes};
 use maelstrom_registry::rows::ParsedRow;
 
 use super::process::Process;
+use super::project::project;
 use super::script::ComponentProfile;
 use super::simulation::{SimTask, Simulation};
 use super::wire::Message;
@@ -110,6 +111,8 @@ impl Simulation {
             definitions.set(row);
         }
 
+        let row = definitions.project_nodes.get(&project()).cloned();
+        *process.components.project_node.lock().expect("one thread") = row;
         let changed = definitions.announce(keys);
         for name in &changed {
             let mut all = process.components.all();

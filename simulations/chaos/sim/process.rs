@@ -19,6 +19,7 @@ use maelstrom_gossip::Peer;
 use maelstrom_gossip::relay_policy::RelayPolicy;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::{Component, Source};
+use maelstrom_node::binding::ProjectNode;
 use maelstrom_node::sleep::SleepStatus;
 use maelstrom_node::status::{ComponentLoad, NodeInfo};
 use maelstrom_node::{ComponentDefinitions, KnownNodes, Node, NodeParams};
@@ -41,6 +42,7 @@ use crate::registry::model::Writer;
 #[derive(Debug)]
 pub struct ComponentCatalog {
     components: Mutex<BTreeMap<ComponentName, (Arc<Component>, String)>>,
+    pub project_node: Mutex<Option<ProjectNode>>,
     /// The `sleep_tier` of each member of the project.
     tiers: BTreeMap<ComponentName, u8>,
 }
@@ -75,6 +77,10 @@ impl ComponentDefinitions for ComponentCatalog {
             .filter(|it| it.project.as_ref() == Some(project))
             .cloned()
             .collect()
+    }
+
+    fn project_node(&self, _: &ProjectName) -> Option<ProjectNode> {
+        self.project_node.lock().expect("one thread").clone()
     }
 
     fn stop_order(&self, running: &[ComponentName]) -> BTreeMap<ComponentName, Vec<ComponentName>> {
@@ -172,6 +178,7 @@ impl Process {
 
         let components = Arc::new(ComponentCatalog {
             components: Mutex::default(),
+            project_node: Mutex::default(),
             tiers,
         });
         let endpoint_sets = Arc::default();

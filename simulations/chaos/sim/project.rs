@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_deploy::release::{Release, Stage};
-use maelstrom_node::binding::{Hosts, NodeChoice, relocate};
+use maelstrom_node::binding::{Hosts, NodeChoice, ProjectNode, relocate};
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::rows::project_nodes;
 use maelstrom_registry::rows::projects::{BeginRelease, ReleaseOwner};
@@ -76,14 +76,29 @@ impl Simulation {
         };
 
         let view = process.node.view();
+        let members: Vec<_> = members.iter().map(|component| &**component).collect();
+        let old = process.definitions.project_nodes.get(&project()).cloned();
+        let answer = old.as_ref().and_then(|old| old.answered(&members, view));
+
         let name: &ComponentName = &first.name;
         let election = view.election_view(|_| true, now);
-        let scope = Scope::owner(name);
+        let scope = answer
+            .as_ref()
+            .map_or_else(|| Scope::owner(name), |_| Scope::EveryNode);
         if process
             .relocations
             .poll(name, &scope, &election, now.mono)
             .is_none()
         {
+            return;
+        }
+
+        if let Some(new) = answer {
+            let has_returned = new.node == process.id;
+            self.note(host, || format!("answers {old:?} with {new:?}"));
+            if self.edit(host, project_nodes::replace(project(), old, new)) && has_returned {
+                self.coverage.note("project returned to its node");
+            }
             return;
         }
 
@@ -93,9 +108,8 @@ impl Simulation {
             .members()
             .filter(|member| member.state.is_live());
         let live: BTreeSet<_> = live.map(|member| member.peer.node).collect();
-        let current = process.definitions.project_nodes.node(&project());
+        let current = old.as_ref().map(|row| row.node);
 
-        let members: Vec<_> = members.iter().map(|component| &**component).collect();
         let chosen = relocate(
             &NodeChoice {
                 members: &members,
@@ -111,10 +125,15 @@ impl Simulation {
             return;
         };
 
+        let mut new = ProjectNode::new(to, to.to_string());
+        if let Some(old) = &old {
+            new = old.moved(new, &members, &view.placement(), now.wall);
+        }
+
         self.note(host, || {
             format!("moves the project from {current:?} to {to}")
         });
-        let edit = project_nodes::relocate(project(), current, to, to.to_string());
+        let edit = project_nodes::replace(project(), old, new);
         if self.edit(host, edit) && current.is_some() {
             self.coverage.note("project moved");
         }
@@ -154,6 +173,11 @@ impl Simulation {
         });
         if hosts.len() > 1 {
             return Err(format!("the direct services run on hosts {hosts:?}"));
+        }
+
+        let home = self.home_before_split();
+        if let Some(home) = home.filter(|home| self.project_host(0) != *home) {
+            return Err(format!("a split has taken the project from host {home}"));
         }
         Ok(())
     }

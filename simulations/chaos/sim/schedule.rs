@@ -16,6 +16,7 @@ use maelstrom_model::source::Trigger;
 use maelstrom_node::ComponentDefinitions as _;
 use maelstrom_registry::rows::runs;
 
+use super::faults;
 use super::oracle::OWNERSHIP_OVERLAP_MAX;
 use super::request::{RequestKind, RequestOutcome};
 use super::simulation::{SimTask, Simulation};
@@ -90,15 +91,19 @@ impl Simulation {
             (member.peer.node, start)
         });
         let component = process.sources.get(name).map(|source| &source.component);
+        let (known, view) = (process.node.known(), process.node.view());
+        let definitions = &process.definitions;
+        let sides = definitions.schedule_sides(&faults::component(0), known, view, now.mono);
         let component = component.and_then(|name| process.components.component(name));
         let context = WorkerContext {
             now,
             history: process.run_history(name).cloned(),
             members: members.collect(),
-            known: process.node.known().others.clone(),
+            sides,
+            has_rival: view.has_rival(name),
             kind: component.map_or(ComponentKind::Service, |(component, _)| component.kind),
             is_stopping: process.stops,
-            current_since: process.node.view().current_since(now),
+            current_since: view.current_since(now),
         };
 
         let Some(schedule) = process.schedule_workers.get_mut(name) else {
@@ -117,6 +122,7 @@ impl Simulation {
                 Output::Send(run) => {
                     self.note(host, || format!("{name}: sends {}", run.id()));
                     self.check_send(host, name, &run);
+                    self.check_side(host, name, &run);
                     self.note_claim(host, name, run.id());
                     self.oracle.sent.insert(name.clone(), now.mono);
                     // Give jobs longer run times, so that they are more likely to outlive a daemon
@@ -252,7 +258,7 @@ impl Simulation {
                     host,
                     node,
                     RpcRequest::Runs(source.clone()),
-                    PendingCall::Runs(source),
+                    PendingCall::Runs(source, node),
                 );
             }
             AsyncOperation::Record { old, new } => {

@@ -612,6 +612,35 @@ fn add_optional_features(
     if rng.below(4) == 0 && !is_short && !is_quiet && !steps.iter().any(is_replaced) {
         steps.extend(draw_maintenance(config, hosts, end, &mut rng));
     }
+
+    let mut rng = root.child("split");
+    let last = steps.iter().map(|step| step.at_ms).fold(end, u64::max);
+    let has_project = config.components.iter().any(|it| it.direct);
+    if rng.below(if has_project { 2 } else { 6 }) == 0 && !is_short {
+        steps.retain(|step| !matches!(step.act, ScriptAction::Clock { .. }));
+        steps.extend(draw_clean_split(hosts, last, &mut rng));
+    }
+}
+
+/// Lets the cluster recover from the faults, and then splits it until the end of the scenario.
+fn draw_clean_split(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let mut steps = Vec::new();
+    let mut add = |at_ms, act| steps.push(Step { at_ms, act });
+    let air = NetworkProfile::CALM;
+    add(end_ms, ScriptAction::Heal);
+    add(end_ms, ScriptAction::Weather { air });
+    for host in 0..hosts {
+        add(end_ms + 10_000, ScriptAction::Uncordon { host, of: host });
+    }
+
+    let first = rng.below(hosts as u64) as usize;
+    let count = 1 + rng.below(hosts as u64 / 2) as usize;
+    let side = (first..first + count).map(|host| host % hosts).collect();
+    let (at_ms, one_way) = (end_ms + 2 * QUIET_MS, false);
+    add(at_ms, ScriptAction::Split { side, one_way });
+    // A side that has lost many nodes moves nothing for a minute.
+    add(at_ms + 20_000 + rng.below(60_000), ScriptAction::Heal);
+    steps
 }
 
 /// Isolates and suspends a machine, which resumes with stale state long after the network has

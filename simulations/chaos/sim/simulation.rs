@@ -31,6 +31,7 @@ use super::queue::Queue;
 use super::request::{InFlightRequest, Request, RequestOutcome};
 use super::schedule::RunningJob;
 use super::script::{NetworkProfile, Script, ScriptAction, StartupDefect};
+use super::split::CleanSplit;
 use super::traffic::Traffic;
 use super::volume::Volume;
 use super::wire::Message;
@@ -159,6 +160,8 @@ pub struct Simulation {
     pub air: NetworkProfile,
     /// Whether the network between hosts is broken.
     pub is_partitioned: bool,
+    /// The last split, healed or not, if it was the only fault.
+    pub clean_split: Option<CleanSplit>,
     /// Time since which all disks have been full.
     pub full_since: Option<Mono>,
     /// Time of the last step more disruptive than a restart.
@@ -264,6 +267,7 @@ impl Simulation {
             mtu: 1_500,
             air: script.mix.weather,
             is_partitioned: false,
+            clean_split: None,
             full_since: None,
             last_fault_at: Mono(0),
             is_fault_free: false,

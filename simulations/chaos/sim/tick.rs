@@ -259,6 +259,7 @@ impl Simulation {
             }
             Effect::Stop(id, _) => {
                 self.check_stop(host, name, &id);
+                self.check_displacement(host, &id);
                 // Some instances use the full grace period.
                 let slowest = [300, 300, 300, 2_000][self.rng.below(4) as usize];
                 let gone = self.after_random_ms(1, slowest);

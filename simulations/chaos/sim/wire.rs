@@ -83,7 +83,7 @@ pub enum RpcResponse {
 pub enum PendingCall {
     /// Request number assigned by the node.
     Node(u64),
-    Runs(SourceName),
+    Runs(SourceName, NodeId),
     Grant(SourceName, RunId),
 }
 
@@ -531,10 +531,10 @@ impl Simulation {
                 };
                 process.node.handle_response(number, response, now);
             }
-            (PendingCall::Runs(source), response) => {
+            (PendingCall::Runs(source, from), response) => {
                 let theirs = response.and_then(|response| {
                     if let RpcResponse::Runs(history) = response {
-                        history
+                        Some((from, history.unwrap_or_default()))
                     } else {
                         None
                     }

@@ -19,6 +19,10 @@ fn id(second: u64) -> RunId {
     }
 }
 
+fn fetched(from: u64, history: RunHistory) -> Input {
+    Input::Fetched(Some((NodeId(from), history)))
+}
+
 struct WorkerFixture {
     worker: Worker,
     context: WorkerContext,
@@ -47,7 +51,11 @@ impl WorkerFixture {
                 now: Now::default(),
                 history: Some(RunHistory::starting_at(Wall(NOON))),
                 members: [(NodeId(2), Some(1)), (NodeId(3), None)].into(),
-                known: [2, 3].map(NodeId).into(),
+                sides: Sides {
+                    members: [1, 2, 3].map(NodeId).into(),
+                    needs: Vec::new(),
+                },
+                has_rival: false,
                 kind: Kind::Service,
                 is_stopping: false,
                 current_since: Some(Mono(1)),
@@ -92,6 +100,21 @@ impl WorkerFixture {
     fn recorded(&mut self, ms: u64) -> Vec<String> {
         self.context.history = self.new.take();
         self.at(ms, Input::Recorded(true))
+    }
+
+    /// Sets the peers that this node reaches.
+    fn reach(&mut self, peers: &[u64]) {
+        let peers = peers.iter().map(|peer| (NodeId(*peer), Some(1)));
+        self.context.members = peers.collect();
+    }
+
+    /// A node that has been cut off since before the first run, which is due by now.
+    fn cut_off(more: Value) -> Self {
+        let mut node = Self::new(more);
+        node.at(10, Input::Fetched(None));
+        node.reach(&[]);
+        assert_eq!(node.at(60_000, Input::Tick), [""; 0]);
+        node
     }
 
     fn run(&self, second: u64) -> Run {
@@ -155,7 +178,7 @@ fn nothing_is_decided_before_other_nodes_have_sent_their_recorded_runs() {
     assert_eq!(node.at(90_000, Input::Tick), [""; 0]);
     let mut theirs = RunHistory::starting_at(Wall(NOON));
     theirs.decided = Wall(NOON + 60_000);
-    assert_eq!(node.at(90_010, Input::Fetched(Some(theirs))), ["record"]);
+    assert_eq!(node.at(90_010, fetched(2, theirs)), ["record"]);
     assert_eq!(node.recorded(90_020), [""; 0], "that run is over");
 }
 
@@ -175,7 +198,7 @@ fn runs_fired_by_peers_during_stall_are_not_refired() {
     let ok = Outcome::with_problem(Status::Ok, "");
     theirs.end(&node.run(60), Wall(NOON + 62_000), ok);
     theirs.decided = Wall(NOON + 180_000);
-    assert_eq!(node.at(192_010, Input::Fetched(Some(theirs))), ["record"]);
+    assert_eq!(node.at(192_010, fetched(2, theirs)), ["record"]);
     assert_eq!(node.recorded(192_020), [""; 0]);
     assert_eq!(node.at(192_200, Input::Tick), [""; 0], "they are over");
     assert_eq!(node.at(239_900, Input::Tick), ["record"]);
@@ -195,7 +218,7 @@ fn run_failed_elsewhere_during_stall_is_not_refired() {
     let mut theirs = node.context.history.clone().expect("recorded runs");
     let failed = Outcome::with_problem(Status::Failed, "");
     theirs.end(&node.run(60), Wall(NOON + 62_000), failed);
-    assert_eq!(node.at(76_010, Input::Fetched(Some(theirs))), ["record"]);
+    assert_eq!(node.at(76_010, fetched(2, theirs)), ["record"]);
     assert_eq!(node.recorded(76_020), [""; 0]);
     assert_eq!(node.at(76_200, Input::Tick), [""; 0]);
 }
@@ -208,6 +231,7 @@ fn stalled_write_does_not_steal_run_from_new_holder() {
         node.at(10, Input::Fetched(None));
         assert_eq!(node.at(59_900, Input::Tick), ["record"]);
         node.context.members = [(other, Some(1))].into();
+        node.context.sides.members = [NodeId(1), other].into();
         assert_eq!(node.recorded(74_000), [format!("fetch from {}", other.0)]);
         let other = NodeIncarnation {
             node: other,
@@ -217,7 +241,7 @@ fn stalled_write_does_not_steal_run_from_new_holder() {
         under_way.held = Some((other, Wall(NOON + 63_000)));
         let mut theirs = node.context.history.clone().expect("recorded runs");
         theirs.set(under_way.clone());
-        assert_eq!(node.at(74_110, Input::Fetched(Some(theirs))), ["record"]);
+        assert_eq!(node.at(74_110, fetched(2, theirs)), ["record"]);
         assert_eq!(node.recorded(74_120), [""; 0]);
         assert_eq!(node.at(74_300, Input::Tick), [""; 0]);
         assert_eq!(node.run(60), under_way);
@@ -245,7 +269,7 @@ fn stall_during_release_forces_fetch_before_send() {
     again.held = Some((other, Wall(NOON + 70_000)));
     let mut theirs = node.context.history.clone().expect("recorded runs");
     theirs.set(again);
-    assert_eq!(node.at(76_010, Input::Fetched(Some(theirs))), ["record"]);
+    assert_eq!(node.at(76_010, fetched(2, theirs)), ["record"]);
     assert_eq!(node.recorded(76_020), [""; 0]);
     assert!(node.worker.is_done(), "the run is the other node's");
 }
@@ -268,7 +292,7 @@ fn a_run_that_ended_elsewhere_is_not_sent_even_if_its_result_is_no_longer_kept()
     assert!(!theirs.is_done(id(60)), "its result is not kept");
     node.context.current_since = Some(Mono(1_791_000_000_000));
     assert_eq!(node.at(1_791_000, Input::Tick), ["fetch from 2"]);
-    assert_eq!(node.at(1_791_010, Input::Fetched(Some(theirs))), ["record"]);
+    assert_eq!(node.at(1_791_010, fetched(2, theirs)), ["record"]);
     assert_eq!(node.recorded(1_791_020), [""; 0]);
 }
 
@@ -285,7 +309,7 @@ fn disk_stall_forces_fetch_before_send() {
     assert_eq!(node.recorded(75_000), ["fetch from 2"]);
     let ok = Outcome::with_problem(Status::Ok, "");
     theirs.end(&node.run(60), Wall(NOON + 66_000), ok);
-    assert_eq!(node.at(75_010, Input::Fetched(Some(theirs))), ["record"]);
+    assert_eq!(node.at(75_010, fetched(2, theirs)), ["record"]);
     assert_eq!(node.recorded(75_020), [""; 0]);
     assert!(node.worker.is_done(), "the run is over");
 }
@@ -430,4 +454,82 @@ fn a_run_that_another_node_has_started_again_is_cancelled() {
     let history = node.context.history.as_mut().expect("recorded runs");
     history.set(again);
     assert_eq!(node.at(61_000, Input::Tick), ["cancel 60"]);
+}
+
+#[test]
+fn runs_that_were_held_back_are_caught_up_except_those_that_the_other_side_started() {
+    let mut node = WorkerFixture::cut_off(json!({"missed": "all"}));
+    assert_eq!(node.worker.poll_timeout(), Some(Mono(61_000_000_000)));
+
+    node.reach(&[2]);
+    assert_eq!(node.at(190_000, Input::Tick), [""; 0]);
+    assert_eq!(node.at(192_000, Input::Tick), ["fetch from 2"]);
+    assert_eq!(node.at(192_010, Input::Fetched(None)), [""; 0]);
+    assert_eq!(node.at(193_010, Input::Tick), ["fetch from 2"]);
+
+    let mut theirs = RunHistory::starting_at(Wall(NOON));
+    theirs.decided = id(120).planned;
+    assert_eq!(node.at(193_020, fetched(2, theirs)), ["record"]);
+    assert_eq!(node.recorded(193_030), ["send 180"]);
+}
+
+#[test]
+fn the_history_of_a_node_that_was_cut_off_too_does_not_end_a_hold() {
+    let mut node = WorkerFixture::cut_off(json!({}));
+    node.context.sides.members = [1, 2, 3, 4, 5].map(NodeId).into();
+    node.reach(&[2, 3]);
+    node.at(70_000, Input::Tick);
+    let fetches = ["fetch from 2", "fetch from 3"];
+    assert_eq!(node.at(72_000, Input::Tick), fetches);
+
+    let stale = RunHistory::starting_at(Wall(NOON));
+    assert_eq!(node.at(72_010, fetched(2, stale)), [""; 0]);
+    assert_eq!(node.at(73_000, Input::Fetched(None)), fetches);
+}
+
+#[test]
+fn a_hold_lasts_until_the_owner_of_the_other_side_has_released_the_schedule() {
+    let mut node = WorkerFixture::cut_off(json!({}));
+    node.reach(&[2, 3]);
+    node.context.has_rival = true;
+    for ms in [70_000, 80_000] {
+        assert_eq!(node.at(ms, Input::Tick), [""; 0]);
+    }
+    node.context.has_rival = false;
+    let fetches = ["fetch from 2", "fetch from 3"];
+    assert_eq!(node.at(81_000, Input::Tick), fetches);
+}
+
+#[test]
+fn a_hold_ends_when_the_others_are_removed() {
+    let mut node = WorkerFixture::cut_off(json!({}));
+    node.context.sides.members = [NodeId(1)].into();
+    node.at(70_000, Input::Tick);
+    node.at(72_000, Input::Tick);
+    assert_eq!(node.at(73_000, Input::Tick), ["record"]);
+    assert_eq!(node.recorded(73_010), ["send 60"]);
+}
+
+#[test]
+fn a_node_that_holds_runs_back_starts_a_manual_one_and_repeats_none_of_the_other_side() {
+    let mut node = WorkerFixture::cut_off(json!({}));
+    node.context.kind = Kind::Job;
+    let holder = NodeIncarnation {
+        node: NodeId(3),
+        incarnation: 1,
+    };
+    let mut theirs = Run::new(id(1), RunTrigger::Schedule, id(1).planned);
+    theirs.held = Some((holder, theirs.due));
+    let manual = RunId {
+        is_manual: true,
+        ..id(70)
+    };
+    let history = node.context.history.as_mut().expect("recorded runs");
+    history.set(theirs.clone());
+    history.set(Run::new(id(2), RunTrigger::Retry, id(2).planned));
+    history.set(Run::new(manual, RunTrigger::Manual, manual.planned));
+
+    assert_eq!(node.at(70_000, Input::Tick), ["record"]);
+    assert_eq!(node.recorded(70_010), ["send 70"]);
+    assert_eq!(node.run(1), theirs);
 }

@@ -23,6 +23,7 @@ use super::{ApiContext, ApiResult, ApiState, change, schedules};
 use crate::cluster::rpc::Rpc;
 use crate::releases::login_files;
 use crate::releases::planner::ReleasePlanner;
+use crate::sources::held_runs;
 use crate::sources::pollers::{ListPollers, ListQueueErrors};
 use crate::sources::queue_advice::queue_advice;
 
@@ -333,6 +334,7 @@ fn source_view(
         next: Vec::new(),
         problem: shadowed
             .or(closed)
+            .or_else(|| held_runs::explain(context, definitions, source))
             .or_else(|| history.as_ref().and_then(schedules::problem)),
         last_run: history
             .as_ref()

@@ -30,6 +30,7 @@ use maelstrom_registry::rows::revisions;
 use super::Monitor;
 use super::health::Faults;
 use crate::sources::event_queue::QUEUE_SUFFIX;
+use crate::sources::held_runs;
 use crate::volumes::restore::takeover;
 use crate::volumes::status::{self, VolumeStatus};
 use crate::volumes::{failover, offsite, second_writers};
@@ -141,6 +142,7 @@ impl Monitor {
         reported.extend(self.final_failures());
         reported.extend(self.failed_starts());
         reported.extend(self.offsite_problem(now));
+        reported.extend(self.held_runs(now));
         reported.extend(self.schedule_problems(now));
         reported.extend(self.dead_letters());
         reported.extend(self.certificate_problems(now));
@@ -365,6 +367,21 @@ impl Monitor {
             let (kind, since, text) = schedule.problem.as_ref()?;
             let has_started = *since <= now || *kind == ProblemKind::FailedRun;
             has_started.then(|| problem(*kind, name.as_str(), *since, text.clone()))
+        });
+        problems.collect()
+    }
+
+    /// The schedules with a run that is due, but left to nodes that this one cannot reach.
+    fn held_runs(&self, now: Wall) -> Vec<LocalProblem> {
+        let mut summaries = self.summaries.lock();
+        let definitions = self.context.catalog.read();
+        let schedules = summaries.schedules(&definitions, now).iter();
+        let problems = schedules.filter_map(|(name, schedule)| {
+            let due = schedule.undecided.filter(|due| *due <= now)?;
+            let source = &definitions.sources.get(name)?.value;
+            let reason = held_runs::explain(&self.context, &definitions, source)?;
+            let text = format!("Since {due}, {reason}.");
+            Some(problem(ProblemKind::MissingRun, name.as_str(), due, text))
         });
         problems.collect()
     }

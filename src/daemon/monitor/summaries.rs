@@ -49,6 +49,8 @@ pub(super) struct CachedSchedule {
     pub(super) summary: ScheduleSummary,
     /// The schedule's problem: its kind, start time (possibly in the future) and description.
     pub(super) problem: Option<(ProblemKind, Wall, String)>,
+    /// The first scheduled time that no node is known to have started or skipped.
+    pub(super) undecided: Option<Wall>,
 }
 
 impl SummaryCache {
@@ -167,11 +169,13 @@ impl CachedSchedule {
             problem: failed(history).map(|run| run.outcome.describe(run.id(), run.attempt)),
             runs: ended.chain(open).collect(),
         };
+        let undecided = times.as_ref().and_then(|it| it.after(history.floor()));
         let problem = times.and_then(|times| problem(&times, cron, history));
         Self {
             key,
             summary,
             problem,
+            undecided,
         }
     }
 }

@@ -40,6 +40,12 @@ impl NetworkController {
             return !catalog.removed.borrow().contains(&owner.node);
         }
 
+        // This node may be about to take the project back.
+        let row = catalog.read().project_nodes.get(&owner.project).cloned();
+        if row.is_some_and(|row| row.awaits(me)) {
+            return true;
+        }
+
         let members = catalog.read().colocated_services(&owner.project);
         if catalog.read().require_collectable().is_err() {
             return true;

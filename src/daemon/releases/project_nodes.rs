@@ -1,5 +1,5 @@
 //! Moves a project's direct services when their node is lost, is drained or cannot create their
-//! network, or when their data has moved.
+//! network, or when their data has moved. A lost node that has kept running takes them back.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use maelstrom_base::time::Mono;
 use maelstrom_deploy::CHECK_INTERVAL;
 use maelstrom_model::Component;
 use maelstrom_model::failure::Phase;
-use maelstrom_node::binding::{Hosts, NodeChoice, relocate};
+use maelstrom_node::binding::{Hosts, NodeChoice, ProjectNode, relocate};
 use maelstrom_node::status::StatusView;
 use maelstrom_placement::controller::Scope;
 use maelstrom_placement::rendezvous::Key;
@@ -27,10 +27,24 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct ProjectNodeController(pub(crate) Arc<Context>);
 
 impl ProjectNodeController {
+    /// This node's answer to a move that was decided while it was unreachable.
+    fn answer(&self, project: &ProjectName) -> Option<Edit> {
+        let definitions = self.0.catalog.read();
+        let row = definitions.project_nodes.get(project);
+        let old = row.filter(|row| row.awaits(self.0.me.node))?.clone();
+        let services = definitions.colocated_services(project);
+        drop(definitions);
+
+        let members: Vec<_> = services.iter().map(|member| &**member).collect();
+        let new = old.answered(&members, &self.0.view)?;
+        Some(project_nodes::replace(project.clone(), Some(old), new))
+    }
+
     /// Without a `survey`, returns what might be due, so that the hosts are asked only then.
     fn relocation(&self, project: &ProjectName, survey: Option<&HostSurvey>) -> Option<Edit> {
         let definitions = self.0.catalog.read();
-        let current = definitions.project_nodes.node(project);
+        let old = definitions.project_nodes.get(project).cloned();
+        let current = old.as_ref().map(|row| row.node);
         // A release has chosen the node for definitions that are not all written yet.
         if current.is_some() && definitions.projects.get(project)?.release.is_open() {
             return None;
@@ -78,7 +92,6 @@ impl ProjectNodeController {
         };
         let to = relocate(&choice, kept, &live).filter(|node| Some(*node) != current)?;
         drop(status);
-        let name = self.0.node_bindings().name(to);
         if survey.is_some() {
             let reason = match kept {
                 _ if members.iter().any(|it| it.anchors_project()) => "its data is on another node",
@@ -88,7 +101,12 @@ impl ProjectNodeController {
             };
             tracing::info!(%project, reason, "the project needs another node");
         }
-        Some(project_nodes::relocate(project.clone(), current, to, name))
+
+        let mut new = ProjectNode::new(to, self.0.node_bindings().name(to));
+        if let Some(old) = &old {
+            new = old.moved(new, &members, placement, self.0.clock.now().wall);
+        }
+        Some(project_nodes::replace(project.clone(), old, new))
     }
 }
 
@@ -111,15 +129,23 @@ impl Controller for ProjectNodeController {
 
     fn keys(&mut self) -> BTreeSet<ProjectName> {
         let mut projects: BTreeSet<_> = self.0.catalog.read().projects.keys().cloned().collect();
-        projects.retain(|project| self.relocation(project, None).is_some());
+        projects.retain(|it| self.answer(it).is_some() || self.relocation(it, None).is_some());
         projects
     }
 
     fn scope(&self, project: &ProjectName) -> Scope {
+        if self.answer(project).is_some() {
+            return Scope::EveryNode;
+        }
         Scope::Leader(Key::controller(Self::NAME, project.as_str()))
     }
 
     async fn reconcile(&mut self, project: &ProjectName, next: &mut Mono) -> Result<(), BoxError> {
+        if let Some(edit) = self.answer(project) {
+            self.0.audited_edit(edit).await?;
+            return Ok(());
+        }
+
         let now = self.0.clock.mono();
         if now < *next {
             return Ok(());

@@ -64,15 +64,19 @@ impl CronBackend for Sources {
         });
         let component = self.event_sender.component(&source.component);
         let now = self.context.clock.now();
+        let view = &self.context.view;
+        let has_rival = view.has_rival(&source.name);
+        let definitions = self.context.catalog.read();
 
         WorkerContext {
             now,
             // Read `current_since` after `now`, so a stall between the two reads cannot go
             // unnoticed.
             current_since: self.event_sender.current_since(),
-            history: self.context.catalog.read().run_history(&source.name),
+            history: definitions.run_history(&source.name),
             members: members.collect(),
-            known: cluster.known.others.clone(),
+            sides: definitions.schedule_sides(&source.component, &cluster.known, view, now.mono),
+            has_rival,
             kind: component.map_or(Kind::Service, |component| component.kind),
             is_stopping: self.stop.is_cancelled(),
         }
@@ -121,7 +125,7 @@ impl CronBackend for Sources {
                         .call(node, &GetRuns(source.name.clone()))
                         .await;
                     // Normalize the peer's run history with `merge`, which enforces its invariants.
-                    Input::Fetched(runs.ok().flatten().map(|runs| RunHistory::merge([runs])))
+                    Input::Fetched(runs.ok().map(|runs| (node, RunHistory::merge(runs))))
                 }
                 AsyncOperation::Record { old, new } => self.record(&source.name, old, new).await,
                 AsyncOperation::Grant(id) => Input::Vote(id, self.grant(claim(id)).await),

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use maelstrom_base::id::NodeId;
+use maelstrom_model::Component;
 
 use super::{NodeChoice, combined_needs};
 
@@ -13,7 +14,7 @@ use super::{NodeChoice, combined_needs};
 /// A project that publishes a port stays even on a dead or draining node. `current` is `None` once
 /// an operator has given that node up.
 ///
-/// Each side of a partition may choose a node of its own. Afterwards the later choice wins.
+/// Each side of a partition may choose a node of its own. [`super::ProjectNode`] settles that later.
 pub fn relocate(
     choice: &NodeChoice<'_>,
     current: Option<NodeId>,
@@ -53,10 +54,22 @@ pub fn relocate(
         return None;
     }
 
+    // A copy from before an earlier choice may still run.
+    let is_idle = |node| {
+        let mut loads = members.iter().filter_map(|it| status.load(&it.name, node));
+        loads.all(|load| load.ready == 0)
+    };
     let chosen = choice.choose(
         Some(&members.first()?.name),
         status.nodes.keys().copied(),
-        |_| (),
+        is_idle,
     );
     chosen.ok().filter(|node| Some(*node) != current)
+}
+
+/// Whether data, a constraint or an address keeps a project on its node even while that is down.
+pub fn is_project_fixed(members: &[&Component]) -> bool {
+    members
+        .iter()
+        .any(|member| member.anchors_project() || member.uses_node_address())
 }

@@ -2,7 +2,7 @@
 //!
 //! `node::binding` selects the node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
@@ -10,7 +10,7 @@ use maelstrom_crdt::{Kind, Register, Write};
 use maelstrom_model::Component;
 use maelstrom_model::component::NodeBinding;
 use maelstrom_model::event_kind::EventKind;
-use maelstrom_node::binding::combined_needs;
+use maelstrom_node::binding::{ProjectNode, combined_needs, is_project_fixed};
 use maelstrom_observe::events::Subject;
 use maelstrom_placement::PlacementSummary;
 
@@ -18,21 +18,23 @@ use super::{Definitions, Rows, json_row};
 use crate::audit::AuditEntry;
 use crate::edit::{Edit, EditError, EditOutcome};
 
-/// A binding without data for each project that has direct services.
+/// The node of each project that has direct services.
 #[derive(Debug, Default)]
-pub struct ProjectNodeRows(BTreeMap<ProjectName, Arc<NodeBinding>>);
+pub struct ProjectNodeRows(BTreeMap<ProjectName, ProjectNode>);
 
 impl Rows for ProjectNodeRows {
     const KIND: Kind = Kind::PROJECT_NODE;
     type Name = ProjectName;
-    type Value = Arc<NodeBinding>;
-    type Stored = NodeBinding;
+    type Value = ProjectNode;
+    type Stored = ProjectNode;
 
-    fn read(_: &ProjectName, register: &Register) -> Option<Arc<NodeBinding>> {
-        super::decode_winner(register)
+    fn read(_: &ProjectName, register: &Register) -> Option<ProjectNode> {
+        // The project may have been removed last.
+        super::winner(register)?;
+        ProjectNode::merge(super::decode_siblings(register))
     }
 
-    fn set(definitions: &mut Definitions, project: ProjectName, node: Option<Arc<NodeBinding>>) {
+    fn set(definitions: &mut Definitions, project: ProjectName, node: Option<ProjectNode>) {
         for name in definitions.names_in(&project) {
             definitions.components.invalidate(&name);
             definitions.node_bindings.note_changed(name);
@@ -42,6 +44,10 @@ impl Rows for ProjectNodeRows {
 }
 
 impl ProjectNodeRows {
+    pub fn get(&self, project: &ProjectName) -> Option<&ProjectNode> {
+        self.0.get(project)
+    }
+
     pub fn node(&self, project: &ProjectName) -> Option<NodeId> {
         Some(self.0.get(project)?.node)
     }
@@ -53,10 +59,10 @@ impl ProjectNodeRows {
 
     /// The binding of a colocated service that has none of its own.
     pub fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
-        let binding = self.0.get(component.locality().project()?);
+        let row = self.0.get(component.locality().project()?);
         // A binding replaces the `node=NAME` constraint, so only its own may apply.
         if component.named_node().is_none() {
-            binding.cloned()
+            row.map(|row| Arc::new(row.binding()))
         } else {
             None
         }
@@ -84,10 +90,7 @@ impl Definitions {
         component.locality().project().is_some_and(|project| {
             let services = self.colocated_services(project);
             let members: Vec<_> = services.iter().map(|member| &**member).collect();
-            !members
-                .iter()
-                .any(|member| member.anchors_project() || member.uses_node_address())
-                && !placement.is_bound(node, &combined_needs(&members))
+            !is_project_fixed(&members) && !placement.is_bound(node, &combined_needs(&members))
         })
     }
 
@@ -140,28 +143,44 @@ impl Definitions {
 
 /// Builds the write that puts a project's direct services on the node called `name`.
 pub(crate) fn write(project: &ProjectName, node: NodeId, name: &str) -> Result<Write, EditError> {
-    let binding = NodeBinding {
-        node,
-        name: name.to_owned(),
-        named: None,
-        volumes: BTreeSet::new(),
-        paths: BTreeSet::new(),
-    };
-    ProjectNodeRows::write(project, Some(json_row(&binding)))
+    let row = ProjectNode::new(node, name.to_owned());
+    ProjectNodeRows::write(project, Some(json_row(&row)))
 }
 
-/// Moves a project's direct services to the node `to`, provided that they are still on `from`.
+/// Moves a project's direct services to the node `to` for good, provided that they are still on `from`.
 pub fn relocate(project: ProjectName, from: Option<NodeId>, to: NodeId, name: String) -> Edit {
+    let is_expected = move |row: Option<&ProjectNode>| row.map(|row| row.node) == from;
+    replace_if(project, is_expected, ProjectNode::new(to, name))
+}
+
+/// Replaces the choice of a project's node, provided that it is still `old`.
+pub fn replace(project: ProjectName, old: Option<ProjectNode>, new: ProjectNode) -> Edit {
+    replace_if(project, move |row| row == old.as_ref(), new)
+}
+
+fn replace_if(
+    project: ProjectName,
+    is_expected: impl Fn(Option<&ProjectNode>) -> bool + Send + Sync + 'static,
+    new: ProjectNode,
+) -> Edit {
     Edit::new(move |definitions, _| {
         let members = &definitions.require_project(&project)?.members;
         definitions.require_readable(&members.components)?;
-        if definitions.project_nodes.node(&project) != from {
+        let old = definitions.project_nodes.get(&project);
+        if !is_expected(old) {
             return Ok(EditOutcome::default());
         }
 
+        let outcome = EditOutcome::of([ProjectNodeRows::write(&project, Some(json_row(&new)))?]);
+        let name = &new.name;
+        let text = match old {
+            Some(old) if old.node == new.node => return Ok(outcome),
+            Some(old) if old.awaits(new.node) => {
+                format!("its direct services return to node {name}")
+            }
+            Some(_) | None => format!("its direct services move to node {name}"),
+        };
         let subject = Subject::Project(project.to_string());
-        let text = format!("its direct services move to node {name}");
-        let entry = AuditEntry::new(EventKind::Moved, subject, None, text);
-        Ok(EditOutcome::of([write(&project, to, &name)?]).logged(entry))
+        Ok(outcome.logged(AuditEntry::new(EventKind::Moved, subject, None, text)))
     })
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use maelstrom_io::clock::Clock;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{self, Cluster, count};
@@ -305,6 +306,52 @@ fn a_run_that_a_stopping_node_cannot_finish_is_started_again_as_after_a_crash() 
         (2, 1),
         "{all:?}"
     );
+}
+
+#[test]
+fn a_node_that_is_cut_off_holds_runs_back_until_the_others_return_or_are_removed() {
+    let mut cluster = Cluster::start_behind_relays("cron-split", 3);
+    let ports: Vec<_> = cluster.nodes.iter().map(|node| node.ports.peer).collect();
+    let record = record("split", "tick");
+    let times = || planned(&fired(&record));
+    let hold = |node: &Daemon| {
+        let problem = &node.get_json("/v1/overview")["problems"]["missing-run/tick"];
+        problem["text"].as_str().unwrap_or_default().to_owned()
+    };
+    component(&cluster.nodes[0]);
+    schedule(&cluster.nodes[0], "tick", &record, json!({"missed": "all"}));
+    cluster.everywhere("/v1/sources/tick", 200);
+
+    cluster.weather.split(&ports[..2], &ports[2..]);
+    cluster.until("status says so", || {
+        hold(&cluster.nodes[2]).contains("n2 cannot reach n0, n1")
+    });
+    let source = cluster.nodes[2].get_json("/v1/sources/tick");
+    let problem = source["problem"].as_str().unwrap_or_default();
+    assert!(problem.contains("`maelctl node rm n0`"), "{source}");
+
+    // Runs from before all nodes noticed the split may have started on both sides.
+    cluster.until_all("all have noticed", |node| count(node, "down") > 0);
+    let noticed = Clock::wall().after(Duration::from_secs(1)).0;
+    let since = || times().split_off(&noticed);
+    cluster.until("the others go on", || since().len() >= 4);
+    assert_eq!(hold(&cluster.nodes[0]), "");
+    cluster.weather.heal();
+    cluster.all_alive();
+    let healed = Clock::wall().0;
+    cluster.until("it goes on", || times().split_off(&healed).len() >= 6);
+    assert!(since().values().all(|count| *count == 1), "{:?}", since());
+
+    let _data = [cluster.kill_9(0), cluster.kill_9(0)];
+    let survivor = &cluster.nodes[0];
+    survivor.until("it holds runs back", || {
+        hold(survivor).contains("cannot reach n0, n1")
+    });
+    let held = Clock::wall().0 / 1000 * 1000;
+    assert_eq!(survivor.api("DELETE", "/v1/nodes/n0", "").0, 200);
+    survivor.until("it catches up", || {
+        times().contains_key(&held) && hold(survivor).is_empty()
+    });
 }
 
 #[test]

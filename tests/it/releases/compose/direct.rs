@@ -232,6 +232,32 @@ fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn a_project_returns_to_a_lost_node_that_has_kept_running_it() {
+    let machines = DockerHosts::start("returns", 2);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    laptop.write(
+        "compose.yaml",
+        &SHOP.replace("ports: ['8000:8080']", "expose: [8080]"),
+    );
+    laptop.expect(0, &cluster.nodes[0], "deploy");
+    let hosts = || hosts_of(&machines, &[0, 1], "shop");
+    let [(home, 2)] = hosts()[..] else {
+        panic!("the services run apart");
+    };
+    let containers = || machines.docker(home, "ps --quiet");
+    let before = containers();
+
+    cluster.nodes[home].signal("STOP");
+    cluster.until("the other node runs a copy", || hosts() == [(0, 2), (1, 2)]);
+    cluster.nodes[home].signal("CONT");
+
+    cluster.until("the copy has stopped", || hosts() == [(home, 2)]);
+    assert_eq!(containers(), before);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn a_failing_check_or_a_final_exit_is_reported_and_restarts_nothing() {
     let machines = DockerHosts::start("unhealthy", 1);
     let mut cluster = machines.cluster();
