@@ -8,7 +8,6 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::dockerfile::{self, Read};
 use super::mounts::normal;
-use super::permissions::PermissionKind;
 use super::service::{Service, is_secret};
 use super::yaml::{Node, read_text};
 use super::{ComposeFiles, Filter};
@@ -73,12 +72,8 @@ pub(super) fn check(service: &mut Service<'_>, files: &ComposeFiles, top: &Node,
             } else if reads.iter().any(|read| covers(read, &dir, &path))
                 && has_secrets(&file, files, top)
             {
-                let kind = PermissionKind::SecretsInImage;
                 let shown = file.strip_prefix(&files.dir).unwrap_or(&file);
-                if !service.request(kind, shown.display().to_string()) {
-                    let text = format!("{text}, or pass `--allow {kind}` if the image needs it");
-                    service.diagnostics.error(&build, text);
-                }
+                service.refuse_plain_secret(&build, shown.display().to_string(), &text);
             }
         }
     }
@@ -102,7 +97,7 @@ fn covers(read: &Read, dir: &Path, path: &Path) -> bool {
 }
 
 /// False for an env file that has only short values under harmless names, such as `PORT=3000`.
-fn has_secrets(file: &Path, files: &ComposeFiles, top: &Node) -> bool {
+pub(super) fn has_secrets(file: &Path, files: &ComposeFiles, top: &Node) -> bool {
     // Docker sends a link without its target, and a directory `.env` is a Python environment.
     if !file.symlink_metadata().is_ok_and(|found| found.is_file()) {
         return false;

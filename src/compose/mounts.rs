@@ -14,6 +14,7 @@ use maelstrom_model::cfg::VALUE_MAX;
 use maelstrom_model::component::{NOCOPY, SINGLE_FILE};
 use serde_json::json;
 
+use super::build_context::has_secrets;
 use super::service::{Service, bytes};
 use super::tree::Keep;
 use super::yaml::Node;
@@ -554,7 +555,7 @@ impl MountTranslator<'_> {
         if may_read {
             // The upload reports unreadable files.
             if let Ok(listing) = tree.list() {
-                Self::warn_about_env_file(service, node, path, &listing);
+                self.check_secrets(service, node, path, &listing);
             }
             self.project.folders.insert(name, tree);
         }
@@ -579,7 +580,7 @@ impl MountTranslator<'_> {
                     json!({"type": "files", "source": blob.digest, "target": target}),
                 );
                 self.project.blobs.push(blob);
-                Self::warn_about_env_file(service, node, &tree.path, &listing);
+                self.check_secrets(service, node, &tree.path, &listing);
             }
             Err(error) => service.diagnostics.error(
                 node,
@@ -588,15 +589,29 @@ impl MountTranslator<'_> {
         }
     }
 
-    /// Looks for secrets in uploaded files.
-    fn warn_about_env_file(service: &Service<'_>, node: &Node, path: &Path, listing: &Listing) {
-        let files = listing.files();
-        let env = path.join(".env");
-        if files.contains(env.as_path()) {
-            let text = "is uploaded and stored unencrypted, including any secrets in it; if the application does not need this file, add it to .maelignore";
-            service
-                .diagnostics
-                .warn(node, format!("{} {text}", env.display()));
+    /// Refuses to upload one of the project's env files or secret files as part of the directory `dir`.
+    fn check_secrets(&self, service: &mut Service<'_>, node: &Node, dir: &Path, listing: &Listing) {
+        let canonical = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+        let uploaded = listing.files();
+        for secret in &self.project.filter.secrets {
+            let Ok(file) = secret.strip_prefix(&canonical).map(|it| dir.join(it)) else {
+                continue;
+            };
+            // A mount of the file itself asks for it.
+            if file != dir
+                && uploaded.contains(file.as_path())
+                && file.metadata().is_ok_and(|it| it.len() > 0)
+                && has_secrets(&file, self.files, self.top)
+            {
+                let shown = file
+                    .strip_prefix(&self.files.dir)
+                    .unwrap_or(&file)
+                    .display();
+                let text = format!(
+                    "this mount would upload {shown}, and store its secrets unencrypted; add that path to .maelignore"
+                );
+                service.refuse_plain_secret(node, shown.to_string(), &text);
+            }
         }
     }
 

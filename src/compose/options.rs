@@ -189,10 +189,9 @@ impl Service<'_> {
         self.diagnostics.note(declared, text);
         for (key, value) in options.into_iter().flat_map(Node::entries) {
             if is_secret(key, value.text().unwrap_or_default()) {
-                let text = "`driver_opts` appears to contain a password, which is stored unencrypted and is visible in `maelctl comp show`; \
-                            to keep the password secret, create the volume with `docker volume \
-                            create` and set `external: true`";
-                self.diagnostics.warn(value, text);
+                let text = "`driver_opts` would show a password in `maelctl comp show`; create the \
+                            volume with `docker volume create`, and set `external: true`";
+                self.refuse_plain_secret(value, format!("volume:{name}"), text);
             }
         }
 

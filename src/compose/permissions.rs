@@ -14,6 +14,7 @@ use strum::VariantNames as _;
 
 use super::ports::public_database_ports;
 use super::service::Service;
+use super::yaml::Node;
 
 const TCP_SOURCE_EFFECTS: &str = "the port then listens on every node, hides the client's address, and bypasses the protections of the routes";
 
@@ -29,8 +30,8 @@ pub enum PermissionKind {
     LocalPaths,
     /// Building with a network of the caller's machine, or from a remote context.
     Build,
-    /// Building from a context whose secret files the Dockerfile can copy.
-    SecretsInImage,
+    /// Storing a secret unencrypted: in an image, an upload or a definition.
+    PlainSecrets,
     HostPaths,
     HostProcess,
     HostAccess,
@@ -61,7 +62,7 @@ pub enum PermissionKind {
 impl PermissionKind {
     /// Whether this concerns the caller's machine rather than the nodes.
     pub const fn is_local(self) -> bool {
-        matches!(self, Self::LocalPaths | Self::Build | Self::SecretsInImage)
+        matches!(self, Self::LocalPaths | Self::Build | Self::PlainSecrets)
     }
 }
 
@@ -221,6 +222,16 @@ impl Service<'_> {
         let is_allowed = self.consent.covers(&permission);
         self.permissions.insert(permission);
         is_allowed
+    }
+
+    /// Refuses to store the secret `name` unencrypted, unless the caller has allowed it. `text` says
+    /// where it would be, and how to avoid that.
+    pub(super) fn refuse_plain_secret(&mut self, at: &Node, name: String, text: &str) {
+        let kind = PermissionKind::PlainSecrets;
+        if !self.request(kind, name) {
+            let text = format!("{text}, or pass `--allow {kind}` if that is intended");
+            self.diagnostics.error(at, text);
+        }
     }
 
     /// Must precede every read of a path that the service names. `dir` is the project directory.

@@ -431,7 +431,7 @@ impl Service<'_> {
     }
 
     /// Returns the variables that interpolate a secret. Secrets in commands become settings, or
-    /// produce a warning if that is impossible.
+    /// need consent if that is impossible.
     fn find_secrets(&mut self, files: &ComposeFiles) -> Vec<String> {
         let written = files
             .root
@@ -448,12 +448,14 @@ impl Service<'_> {
                     self.secrets.insert(setting, Some(value.into()));
                     continue;
                 }
-                let text = format!(
-                    "{key} contains the value of {name}, which will be visible in `maelctl comp \
-                     show`; to keep the value secret, set the variable in \
-                     `environment` and reference `$${name}` from a shell command"
-                );
-                self.diagnostics.warn(node, text);
+                // The values of a preview are throwaway ones.
+                if files.preview.is_none() {
+                    let text = format!(
+                        "`{key}` would show the value of {name} in `maelctl comp show`; pass it in \
+                         `environment` instead, where a shell command reads it as `$${name}`"
+                    );
+                    self.refuse_plain_secret(node, name, &text);
+                }
             }
         }
 

@@ -774,36 +774,59 @@ fn passwords_become_secrets_and_sizes_match_docker() {
 }
 
 #[test]
-fn value_derived_from_secret_is_secret_or_warns() {
+fn value_derived_from_secret_is_secret() {
     let file = "services:
   a:
     image: x
     expose: [1]
     environment: ['DB=root:${DB_PASSWORD}@tcp(db)/x', HINT=$$DB_PASSWORD]
     healthcheck: {test: 'ping -p$DB_PASSWORD'}
-    command: serve --password ${DB_PASSWORD} --token $TOKEN
+    command: serve --password ${DB_PASSWORD}
 ";
-    let (project, diagnostics) = read(&[
-        ("compose.yaml", file),
-        (".env", "DB_PASSWORD=hush\nTOKEN=a b"),
-    ]);
-    assert!(
-        diagnostics.contains("warning: compose.yaml:7: command contains the value of TOKEN"),
-        "{diagnostics}"
-    );
-    let project = project.expect(&diagnostics);
+    let project = good(&[("compose.yaml", file), (".env", "DB_PASSWORD=hush")]);
     let doc = doc(&project, "a");
     assert_eq!(doc["env"], json!({"HINT": "$DB_PASSWORD"}));
     assert!(!doc.to_string().contains("hush"), "{doc}");
-    assert_eq!(
-        doc["command"],
-        "serve --password $(COMPOSE_DB_PASSWORD) --token a b"
-    );
+    assert_eq!(doc["command"], "serve --password $(COMPOSE_DB_PASSWORD)");
     let secrets = &project.spec.components["p-a"].secrets;
     assert_eq!(
         secrets.keys().collect::<Vec<_>>(),
         ["COMPOSE_DB_PASSWORD", "DB"]
     );
+}
+
+#[test]
+fn a_secret_that_cannot_be_encrypted_needs_consent() {
+    let nas = "{driver_opts: {type: cifs, o: 'password=${TOKEN}'}}";
+    let cases = [
+        ("command: serve $TOKEN", Some("TOKEN")),
+        ("labels: {token: $TOKEN}", Some("TOKEN")),
+        ("volumes: ['nas:/data']", Some("volume:p_nas")),
+        ("volumes: ['.:/app']", Some(".env")),
+        ("volumes: ['.:/app:ro']", Some(".env")),
+        ("volumes: ['./.env:/app/.env:ro']", None),
+        ("volumes: ['./data:/data']", None),
+    ];
+    for (keys, secret) in cases {
+        let file = format!("services: {{a: {{image: x, {keys}}}}}\nvolumes: {{nas: {nas}}}");
+        let own = ("data/.env", "APP_KEY=written-by-the-application");
+        let files = [("compose.yaml", &*file), (".env", "TOKEN=a b"), own];
+        let dir = tempfile::tempdir().expect("a folder");
+        let (project, text) = read_in(dir.path(), &files, Options::default());
+        assert_eq!(project.is_none(), secret.is_some(), "{keys}: {text}");
+        let Some(secret) = secret else { continue };
+        assert!(text.contains("`--allow plain-secrets`"), "{text}");
+
+        let options = Options {
+            name: Some("p".to_owned()),
+            working_dir: dir.path().to_owned(),
+            ..Options::default()
+        };
+        let diagnostics = Diagnostics::default();
+        let mut files = ComposeFiles::open(&options, &diagnostics).expect("a valid file");
+        files.consent.rules = vec![format!("plain-secrets={secret}").parse().expect("a rule")];
+        assert!(files.translate(true, &diagnostics).is_some(), "{keys}");
+    }
 }
 
 #[test]

@@ -132,7 +132,7 @@ pub(crate) struct DeployArgs {
     /// Let a service start on an empty or outdated volume, although its data is elsewhere
     #[arg(long)]
     allow_empty: bool,
-    /// Grant permissions that the Compose file requests: local-paths, build, secrets-in-image,
+    /// Grant permissions that the Compose file requests: local-paths, build, plain-secrets,
     /// host-paths (includes host-process), host-process, host-access, privileged, network,
     /// capabilities, devices, security-options, ulimits, sysctls, logging, host-namespaces, priority,
     /// runtime, volume-drivers, database-ports, open-routes, tcp-ports, other-projects, or all. Adds

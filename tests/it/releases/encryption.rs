@@ -206,11 +206,11 @@ fn a_build_that_could_copy_an_env_file_is_refused_until_it_is_allowed() {
     let refusal = laptop.expect(1, node, "deploy --yes --allow build");
     let remedies = [
         "add the line `.env` to .dockerignore",
-        "--allow secrets-in-image",
+        "--allow plain-secrets",
     ];
     assert_has(&refusal, &remedies);
     laptop.expect(5, node, "project show shop");
 
-    let plan = laptop.expect(3, node, "deploy --dry-run --allow secrets-in-image");
-    assert_has(&plan, &["shop-web requires secrets-in-image=.env"]);
+    let plan = laptop.expect(3, node, "deploy --dry-run --allow plain-secrets");
+    assert_has(&plan, &["shop-web requires plain-secrets=.env"]);
 }
