@@ -512,7 +512,7 @@ impl Simulation {
                 {
                     self.slept.push(project);
                 }
-                self.note(format!("{name}: {text}"));
+                self.note(format!("{name}: {reason}"));
             }
             Effect::Stop(id, _) => {
                 let project = project_of(name).map(|project| &self.projects[project]);
