@@ -333,7 +333,7 @@ fn the_ports_behind_a_route_stay_private_after_it_until_the_file_publishes_them(
 
     file["services"]["blue"]["x-maelstrom"] = json!({"publish": ["8000:80"]});
     let asked = deploy_with(&file, "", &moved).expect("valid");
-    assert_eq!(published(&asked, "p-blue"), &json!(["8000:80", "2222:22"]));
+    assert_eq!(published(&asked, "p-blue"), &json!(["2222:22", "8000:80"]));
 }
 
 #[test]
