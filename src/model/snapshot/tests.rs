@@ -185,8 +185,11 @@ fn a_second_writer_that_runs_every_hour_keeps_the_history_bounded() {
     let mut history = hourly(0..1, PEERS);
     for hour in 1..400 {
         history.add_second_writer(second_writer(at(hour)));
-        let ids = (0..5).map(|id| hour * 5 + id);
-        extend(&mut history, ids.map(|id| within_hour(hour, id, PEERS)));
+        let snapshots = (0..5).map(|index| Snapshot {
+            verified: at(hour),
+            ..within_hour(hour, hour * 5 + index, PEERS)
+        });
+        extend(&mut history, snapshots);
         assert!(history.snapshots.len() < 120, "{hour}");
         assert!(hour > 160 || history.find("0").is_some(), "{hour}");
     }
