@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use maelstrom_base::id::ComponentName;
 
+use crate::shell_words;
 use crate::validation::ValueError;
 
 /// Maximum name length in bytes. Large frameworks use up to 80 (`SPRING_DATASOURCE_HIKARI_...`).
@@ -25,16 +26,15 @@ pub const DIRECTORY_VARIABLE: &str = "MAELSTROM_CFG";
 const RESERVED_PREFIX: &str = "MAELSTROM_";
 
 /// Allowed name syntax, for error messages.
-const NAME_SYNTAX: &str = "[A-Za-z_][A-Za-z0-9_.-]*, not starting with MAELSTROM_";
+const NAME_SYNTAX: &str = "letters, digits and _ . - : [ ], starting with a letter, a digit or _, but not with MAELSTROM_";
 
 /// Checks the name of an environment variable that a user sets.
 ///
 /// # Errors
 /// The name is not valid, or is reserved for Maelstrom.
 pub(crate) fn check_variable(name: &str) -> Result<(), ValueError> {
-    let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
-    if !name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') || !name.bytes().all(inner)
-    {
+    let inner = |c: char| c.is_alphanumeric() || "_.-:[]".contains(c);
+    if !name.starts_with(|c: char| c.is_alphanumeric() || c == '_') || !name.chars().all(inner) {
         return Err(ValueError::new(
             "is not a valid environment variable name",
             NAME_SYNTAX,
@@ -126,9 +126,10 @@ impl CfgKey {
 
     /// The `maelctl cfg` arguments that identify this setting.
     pub fn flags(&self) -> String {
+        let name = shell_words::quote(self.name.as_str());
         match &self.component {
-            Some(component) => format!("{} --component {component}", self.name),
-            None => self.name.to_string(),
+            Some(component) => format!("{name} --component {component}"),
+            None => name,
         }
     }
 }
@@ -332,16 +333,26 @@ mod tests {
 
     #[test]
     fn a_setting_name_is_valid_as_a_variable_name() {
-        for good in ["DATABASE_URL", "tls.key", "_", "a-b", &"x".repeat(NAME_MAX)] {
+        for good in [
+            "DATABASE_URL",
+            "tls.key",
+            "_",
+            "a-b",
+            "2FA",
+            "Db:Main",
+            "hosts[0]",
+            "ä",
+            &"x".repeat(NAME_MAX),
+        ] {
             assert_eq!(good.parse::<CfgName>().expect(good).as_str(), good);
         }
         for bad in [
             "",
-            "1A",
+            "-A",
+            "..",
             "a b",
             "a/b",
             "a=b",
-            "ä",
             "MAELSTROM_X",
             "PORT",
             &"x".repeat(NAME_MAX + 1),
@@ -360,7 +371,7 @@ mod tests {
             assert_eq!(CfgKey::from_row_name(&key.row_name()), Some(key));
         }
         assert_ne!(key(None).row_name(), key(Some("a")).row_name());
-        for none in ["", "/", "a/", "/A", "A/B", "a/b/c", "a/1"] {
+        for none in ["", "/", "a/", "/A", "A/B", "a/b/c", "a/-"] {
             assert_eq!(CfgKey::from_row_name(none), None, "{none}");
         }
         let longest = format!(
@@ -392,7 +403,7 @@ mod tests {
             "",
             "=B",
             "A=",
-            "A=1",
+            "A=-",
             "A=/",
             "A=/a/../b",
             "A=..",

@@ -37,6 +37,7 @@ pub mod snapshot;
 pub mod source;
 pub mod suggest;
 pub mod terminal;
+pub mod text;
 pub mod units;
 pub mod validation;
 pub mod volume_move;
@@ -50,7 +51,7 @@ pub use validation::{FieldError, ValidationErrors, ValueError};
 /// Maximum size of a definition's canonical JSON in bytes. Every node stores every definition, and
 /// changes replicate it whole. 256 KiB matches the event size limit of hosted event buses; a
 /// thousand such definitions take a quarter of a gigabyte per node.
-pub(crate) const DOCUMENT_MAX: usize = 256 * 1024;
+pub const DOCUMENT_MAX: usize = 256 * 1024;
 
 /// Adds an error if a definition is larger than [`DOCUMENT_MAX`].
 fn check_size(doc: &serde_json::Value, errors: &mut reader::Errors) {

@@ -16,7 +16,7 @@ use crate::encrypted;
 use crate::fields::NamedEnum;
 use crate::shell_words;
 use crate::suggest::{did_you_mean, nearest};
-use crate::units::{format_bytes, format_duration, parse_bytes, parse_duration};
+use crate::units::{format_bytes, format_duration, parse_boolean, parse_bytes, parse_duration};
 use crate::validation::{FieldError, ValidationErrors, ValueError};
 
 /// Maximum errors reported per document. Bounds the cost of hostile input.
@@ -439,10 +439,10 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn flag(&self, e: &mut Errors) -> Option<bool> {
-        self.parsed(e, |text| choose(text, &[("true", true), ("false", false)]))
+        self.boolean(e, &[("true", true), ("false", false)])
     }
 
-    /// A flag that may also be written as `on` or `off`.
+    /// A flag that is usually written as `on` or `off`.
     pub(crate) fn switch(&self, e: &mut Errors) -> Option<bool> {
         let words = [
             ("on", true),
@@ -450,7 +450,14 @@ impl<'a> Field<'a> {
             ("true", true),
             ("false", false),
         ];
-        self.parsed(e, |text| choose(text, &words))
+        self.boolean(e, &words)
+    }
+
+    /// Accepts every boolean of YAML. An error suggests only `words`.
+    fn boolean(&self, e: &mut Errors, words: &[(&str, bool)]) -> Option<bool> {
+        self.parsed(e, |text| {
+            parse_boolean(text).map_or_else(|| choose(text, words), Ok)
+        })
     }
 
     pub(crate) fn choice<T: NamedEnum>(&self, e: &mut Errors) -> Option<T> {

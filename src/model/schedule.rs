@@ -21,6 +21,9 @@ const FORM: &str = "5 fields (minute hour day month weekday), 6 with seconds fir
 /// The shortest interval of `@every`. One second is also the finest step of the 6-field form.
 const EVERY_MIN: Duration = Duration::from_secs(1);
 
+/// Maximum length of a schedule in bytes. One that lists every value of six fields has about 600.
+pub const LENGTH_MAX: usize = 1024;
+
 /// Cron macros and their expansions.
 const MACROS: [(&str, &str); 7] = [
     ("@yearly", "0 0 1 1 *"),

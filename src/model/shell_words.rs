@@ -52,6 +52,15 @@ pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
     Ok(words)
 }
 
+/// Writes `word` so that a shell reads it as one argument.
+pub fn quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.,/:=@%+".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
 /// Whether `(NAME)` follows a `$`. This is a setting reference that the node expands, not command
 /// substitution.
 fn names_setting(mut rest: impl Iterator<Item = char>) -> bool {
@@ -131,6 +140,11 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_quoted_word_is_one_argument(word in "[ -~ä]{0,8}") {
+            prop_assert_eq!(split(&quote(&word)).ok(), Some(vec![word]));
+        }
+
         #[test]
         fn single_quotes_keep_any_text(words in prop::collection::vec("[^']{0,8}", 0..4)) {
             let line: Vec<String> = words.iter().map(|word| format!("'{word}'")).collect();

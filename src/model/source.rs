@@ -83,6 +83,9 @@ impl Source {
         reader::read(doc, |top, e| {
             let source = Self::read(name, top, e)?;
             check_size(&source.to_doc(), e);
+            if let Trigger::Cron(cron) = &source.trigger {
+                cron.check_length(top, e);
+            }
             Some(source)
         })
     }

@@ -163,6 +163,15 @@ pub fn format_bytes(bytes: u64) -> String {
     format!("{}{}", best.0, best.1)
 }
 
+/// Reads the booleans of YAML 1.1, as Docker Compose does.
+pub fn parse_boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "y" => Some(true),
+        "false" | "no" | "off" | "n" => Some(false),
+        _ => None,
+    }
+}
+
 /// Formats a byte size for display, with one decimal: `18.8GiB`.
 pub fn round_bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];

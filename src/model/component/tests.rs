@@ -469,9 +469,9 @@ fn validation_errors_name_field_value_and_allowed_values() {
         ),
         (
             "env",
-            json!({"1A": "x"}),
-            "env.1A",
-            "\"1A\"",
+            json!({"A B": "x"}),
+            "env.A B",
+            "\"A B\"",
             "variable name",
         ),
         (
@@ -484,7 +484,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
         ("env", json!({"A": null}), "env.A", "***", "not a string"),
         ("env", json!({"A": "a\u{0}b"}), "env.A", "***", "NUL byte"),
         ("cfg", json!("A"), "cfg", "\"A\"", "not a list"),
-        ("cfg", json!(["1A"]), "cfg[0]", "\"1A\"", "variable name"),
+        ("cfg", json!(["-A"]), "cfg[0]", "\"-A\"", "variable name"),
         (
             "cfg",
             json!(["A", "B=A"]),
@@ -875,7 +875,7 @@ fn a_password_is_in_no_error_and_in_no_redacted_document() {
         json!({"command": "x", "credentials": "hunter2"}),
         json!({"image": "https://u:hunter2@host/image"}),
         json!({"image": "nginx", "env": "A=hunter2"}),
-        json!({"image": "nginx", "env": {"1": "hunter2"}}),
+        json!({"image": "nginx", "env": {"-": "hunter2"}}),
         json!("hunter2"),
     ] {
         let errors = parse(&doc).expect_err("errors");

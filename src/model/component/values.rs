@@ -72,6 +72,8 @@ pub(super) fn cpu(text: &str) -> Result<NonZeroU32, ValueError> {
         Some(number) => parse_thousandths(number)
             .filter(|n| n % 1000 == 0)
             .map(|n| n / 1000),
+        // YAML writes a half as `.5`, too.
+        None if text.starts_with('.') => parse_thousandths(&format!("0{text}")),
         None => parse_thousandths(text),
     };
     let fits = |n: u64| {

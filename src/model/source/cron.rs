@@ -159,6 +159,19 @@ fields! { Cron {
     ..request: RequestTemplate,
 }}
 
+impl Cron {
+    /// Adds an error to the document `top` if the schedule is too long.
+    pub(super) fn check_length(&self, top: &Object<'_>, e: &mut Errors) {
+        if self.expression.len() > schedule::LENGTH_MAX {
+            top.at("cron.schedule").reject(
+                e,
+                format!("is {} bytes long", self.expression.len()),
+                format!("at most {} bytes", schedule::LENGTH_MAX),
+            );
+        }
+    }
+}
+
 impl TriggerSection for Cron {
     const NAME: &'static str = "cron";
 

@@ -37,6 +37,17 @@ fn validation_error(doc: Value) -> FieldError {
 }
 
 #[test]
+fn an_overlong_schedule_is_refused_unless_it_is_stored() {
+    let schedule = format!("{}0 * * * *", "0,".repeat(600));
+    let doc = json!({"component": "api", "cron": {"schedule": schedule}});
+    assert!(Source::parse_stored(&name(), &doc).is_ok());
+
+    let error = validation_error(doc);
+    assert_eq!(error.field, "cron.schedule");
+    assert_eq!(error.allowed, "at most 1024 bytes");
+}
+
+#[test]
 fn invalid_route_options_name_their_field() {
     for (mut http, field) in [
         (json!({"redirect": "A.test"}), "redirect"),
