@@ -83,6 +83,9 @@ impl PlannedChange {
 impl ProjectSpec {
     /// Separates a project's name from its preview's, so that a token's scope can cover only previews.
     pub const PREVIEW_SEPARATOR: &str = "--";
+
+    /// Maximum components per project. The largest of 98 real-world compose files has 57 services.
+    pub const COMPONENTS_MAX: usize = 200;
 }
 
 /// One component of a project.

@@ -21,7 +21,8 @@ use serde::de::DeserializeOwned;
 use super::connect::Stream;
 use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
 use crate::api::{
-    ApiError, ApiToken, CALL_ID_HEADER, ErrorCode, UNREPLICATED_HEADER, VersionPrecondition,
+    ApiError, ApiToken, BODY_MAX, CALL_ID_HEADER, ErrorCode, UNREPLICATED_HEADER,
+    VersionPrecondition,
 };
 
 /// Timeout for a complete response: the server's timeout plus a network margin.
@@ -199,6 +200,19 @@ impl Client {
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => RESPONSE_TIMEOUT,
         };
+
+        // A node stops reading at the limit, so the sender would see only a broken connection.
+        let body = body.into();
+        if body.len() > BODY_MAX {
+            let message = format!(
+                "the request has {} bytes, which exceeds the limit of {BODY_MAX} bytes",
+                body.len()
+            );
+            let hint = "move large values into mounted files, or split the project";
+            return Err(ApiError::new(ErrorCode::TooLarge, message)
+                .hint(hint)
+                .into());
+        }
 
         let mut request = self.request(method, path, query, body)?;
         let headers = request.headers_mut();

@@ -26,9 +26,6 @@ use maelstrom_registry::workers;
 
 use crate::context::Context;
 
-/// Maximum components per project. The largest of 98 real-world compose files has 57 services.
-const COMPONENTS_MAX: usize = 200;
-
 fn parsed<T: FromStr<Err: Display>>(what: &str, text: &str) -> Result<T, ApiError> {
     let invalid = |error| ApiError::invalid(format!("{what}: {text:.80} {error}"));
     text.parse().map_err(invalid)
@@ -47,10 +44,11 @@ pub(crate) async fn check_spec(
     may_run: &impl Fn(&ComponentName) -> Result<(), ApiError>,
     complete: &impl Fn(&mut Component) -> Result<(), ApiError>,
 ) -> Result<(ProjectState, Vec<String>), ApiError> {
-    if !(1..=COMPONENTS_MAX).contains(&spec.components.len()) {
+    if !(1..=ProjectSpec::COMPONENTS_MAX).contains(&spec.components.len()) {
         let count = spec.components.len();
         return Err(ApiError::invalid(format!(
-            "project {project} has {count} components; a project must have 1 to {COMPONENTS_MAX}"
+            "project {project} has {count} components; a project must have 1 to {}",
+            ProjectSpec::COMPONENTS_MAX
         )));
     }
 

@@ -96,6 +96,15 @@ fn host_numbers(
     mut services: Vec<(ComponentName, Vec<Endpoint>)>,
     taken: &HostNumbers,
 ) -> Result<HostNumbers, ApiError> {
+    let limit = HOST_NUMBERS.count();
+    if services.len() > limit {
+        let message = format!(
+            "the project has {} direct services with a fixed address, and the limit is {limit}",
+            services.len()
+        );
+        return Err(ApiError::invalid(message).hint("split the project"));
+    }
+
     let mut reserved = BTreeSet::new();
     for (name, endpoints) in &services {
         let subnets = endpoints.iter().flat_map(|it| &it.network.subnets);
@@ -155,6 +164,20 @@ mod tests {
         });
         let endpoints = Component::parse(&name, &doc).expect("valid").endpoints();
         (name, endpoints)
+    }
+
+    #[test]
+    fn too_many_services_are_refused_with_the_limit() {
+        let number = |count| {
+            let services = (0..count).map(|at| {
+                let name = format!("shop-s{at}").parse().expect("a name");
+                (name, Vec::new())
+            });
+            host_numbers(services.collect(), &HostNumbers::new())
+        };
+        assert!(number(126).is_ok());
+        let message = number(127).expect_err("too many").message;
+        assert!(message.ends_with("the limit is 126"), "{message}");
     }
 
     #[test]
