@@ -5,6 +5,7 @@
 //! and the allowed values.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use ipnet::Ipv4Net;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use serde::Deserialize as _;
 
 pub use maelstrom_admin::default_dir;
 use maelstrom_admin::default_node_name;
@@ -23,6 +25,7 @@ use maelstrom_base::id::NodeName;
 use maelstrom_io::telemetry::Format;
 use maelstrom_model::constraint::is_word;
 use maelstrom_model::node_option::NodeOption;
+use maelstrom_model::text::Text;
 use maelstrom_model::{ValueError, suggest, units};
 use maelstrom_pki::certificates::CaId;
 use maelstrom_proxy::TrustedProxies;
@@ -402,10 +405,10 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, NodeOpt
         Error::raw(ErrorKind::Io, text)
     };
 
-    let text = std::fs::read_to_string(path)
+    let text = File::open(path)
+        .and_then(Text::read)
         .map_err(|error| invalid(format!("cannot be read: {error}")))?;
-    let file: BTreeMap<String, NodeOption> =
-        toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
+    let file = parse_file(&text).map_err(invalid)?;
 
     let keys: Vec<&str> = settings
         .get_arguments()
@@ -422,6 +425,27 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, NodeOpt
         hint.unwrap_or_default(),
         keys.join(", ")
     )))
+}
+
+/// An error names its line but does not quote it, because it may have the token.
+fn parse_file(text: &Text) -> Result<BTreeMap<String, NodeOption>, String> {
+    let values: BTreeMap<String, toml::Spanned<toml::Value>> =
+        toml::from_str(text).map_err(|error| {
+            let line = text.line_at(error.span().unwrap_or_default().start);
+            format!("line {line}: {}", error.message())
+        })?;
+
+    let mut options = BTreeMap::new();
+    for (key, value) in values {
+        let start = value.span().start;
+        let invalid = |problem: &str| format!("line {}: {key}: {problem}", text.line_at(start));
+        let option = NodeOption::deserialize(value.into_inner())
+            .map_err(|error| invalid(error.message()))?;
+        text.check(&option.to_string())
+            .map_err(|error| invalid(&error.to_string()))?;
+        options.insert(key, option);
+    }
+    Ok(options)
 }
 
 fn address(text: &str) -> Result<SocketAddr, ValueError> {
@@ -571,7 +595,8 @@ fn read_token(path: &str) -> Result<AnyToken, ValueError> {
             "a file containing the output of `maelstromd token`",
         )
     };
-    let text = std::fs::read_to_string(path)
+    let text = File::open(path)
+        .and_then(Text::read)
         .map_err(|error| invalid(format!("cannot be read: {error}")))?;
     text.parse::<AnyToken>()
         .map_err(|error| invalid(error.to_string()))
@@ -599,7 +624,7 @@ mod tests {
     use super::*;
 
     /// Resolves a configuration from flags and file contents.
-    fn resolve(flags: &[&str], file: &str) -> Result<Config, Error> {
+    fn resolve(flags: &[&str], file: impl AsRef<[u8]>) -> Result<Config, Error> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("m.toml");
         std::fs::write(&path, file)?;
@@ -648,7 +673,7 @@ mod tests {
             secret: Secret::generate().expect("random bytes"),
             seeds: Vec::new(),
         };
-        let config = resolve(&["--token-file=/none"], &format!("token = '{token}'"));
+        let config = resolve(&["--token-file=/none"], format!("token = '{token}'"));
         assert_eq!(
             config.expect("valid").token(),
             Some(&AnyToken::Secret(token))
@@ -656,6 +681,42 @@ mod tests {
         assert_rejected(&["--token=mael1-x"], "", &["'(hidden)' for '--token"]);
         let both = ["--token=a", "--token-file=b"];
         assert_rejected(&both, "", &["cannot be used with"]);
+    }
+
+    #[test]
+    fn a_syntax_error_names_its_line_without_the_token() {
+        for line in [
+            "token = mael1-hush",
+            "token = 'mael1-hush",
+            "token: mael1-hush",
+            "token = \"mael1-hush\" x",
+            "token = {a = 'mael1-hush'}",
+        ] {
+            let file = format!("# The node.\n{line}\n");
+            let error = resolve(&[], file).expect_err(line).to_string();
+            assert!(error.contains("line 2: "), "{error}");
+            assert!(!error.contains("hush"), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_file_is_read_in_the_encoding_that_an_editor_saved() {
+        let units = "\u{feff}name = 'a'".encode_utf16();
+        let utf16: Vec<_> = units.flat_map(u16::to_le_bytes).collect();
+        for file in [&utf16[..], b"# f\xfcr\nname = 'a'"] {
+            let options = parse_file(&Text::decode(file)).expect("valid");
+            assert_eq!(options["name"].to_string(), "a");
+        }
+
+        let error = resolve(&[], b"\ndata_dir = '/f\xfcr'").expect_err("refused");
+        let expected = "line 2: data_dir: the text is not valid UTF-8";
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        let error = read_file(Path::new("/dev/zero"), &Command::default()).expect_err("refused");
+        assert!(error.to_string().contains("size limit"), "{error}");
     }
 
     #[test]
