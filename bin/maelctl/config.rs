@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use maelstrom_admin::api::ApiToken;
 use maelstrom_admin::client::Target;
+use maelstrom_model::text::Text;
 use maelstrom_sys::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
@@ -118,7 +119,8 @@ impl Contexts {
             ))
         };
         match std::fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| failed(error.to_string())),
+            Ok(bytes) => serde_json::from_str(&Text::decode(&bytes))
+                .map_err(|error| failed(error.to_string())),
             // Treat a file in an inaccessible directory as missing: after `su` or `sudo -E`, HOME
             // may belong to another user.
             Err(error)

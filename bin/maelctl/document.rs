@@ -6,8 +6,11 @@ use std::path::Path;
 
 use clap::Args;
 use maelstrom_admin::api::{BODY_MAX, VersionPrecondition};
+use maelstrom_compose::read_definition;
 use maelstrom_model::aliases::{ALIASES, SHORTHANDS};
+use maelstrom_model::text::Text;
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
 use crate::cli::Precondition;
@@ -83,51 +86,26 @@ pub(crate) struct Document(Map<String, Value>);
 impl Document {
     pub(crate) fn read(path: &str) -> Result<Self, Failure> {
         let shown = if path == "-" { "stdin" } else { path };
-        let text = String::from_utf8(input::read(path, BODY_MAX)?)
-            .map_err(|_| Failure::other(format!("{shown} is not valid UTF-8")))?;
-        Self::parse(shown, &text)
+        Self::parse(shown, &input::read_text(path, BODY_MAX)?)
     }
 
-    /// Parses JSON if the file extension or the first character says so, else YAML.
-    fn parse(name: &str, text: &str) -> Result<Self, Failure> {
+    /// Parses YAML, of which JSON is a subset.
+    fn parse(name: &str, text: &Text) -> Result<Self, Failure> {
         let extension = Path::new(name)
             .extension()
             .and_then(|extension| extension.to_str());
-        let json = match extension {
+        let is_json = match extension {
             Some("json") => true,
             Some("yml" | "yaml") => false,
             _ => text.trim_start().starts_with('{'),
         };
+        // YAML would give some mistakes a meaning, such as null for a missing value.
+        if is_json && let Err(error) = serde_json::from_str::<IgnoredAny>(text) {
+            return Err(Failure::other(format!("{name}: {error}")));
+        }
 
-        let syntax_error = |line: u64, column: u64, message: &str| {
-            Failure::other(format!("{name}:{line}:{column}: {message}"))
-        };
-        let value: Value = if json {
-            serde_json::from_str(text).map_err(|error| {
-                let message = first_line(&error.to_string());
-                syntax_error(error.line() as u64, error.column() as u64, &message)
-            })?
-        } else {
-            serde_saphyr::from_str(text).map_err(|error| {
-                let error = error.without_snippet();
-                let (line, column) = error
-                    .location()
-                    .map_or((1, 1), |at| (at.line(), at.column()));
-                if matches!(error, serde_saphyr::Error::MultipleDocuments { .. }) {
-                    return syntax_error(
-                        line,
-                        column,
-                        "the file contains more than one YAML document; use one definition per file",
-                    );
-                }
-                syntax_error(line, column, &first_line(&error.to_string()))
-            })?
-        };
-
-        let Value::Object(mut object) = value else {
-            let message = "invalid definition: expected an object such as {\"image\": \"nginx:1\"}";
-            return Err(syntax_error(1, 1, message));
-        };
+        let mut object =
+            read_definition(text, name).map_err(|error| Failure::other(error.to_string()))?;
         // Output of `show -o yaml` wraps the definition in status fields.
         if let Some(Value::Object(definition)) = object.get_mut("definition") {
             object = std::mem::take(definition);
@@ -278,31 +256,22 @@ fn as_object<'a>(value: &'a mut Value, part: Option<&str>) -> &'a mut Map<String
     }
 }
 
-/// Returns the first line of a parser error, without the trailing source position.
-fn first_line(text: &str) -> String {
-    let line = text.lines().next().unwrap_or_default();
-    line.split(" at line ")
-        .next()
-        .unwrap_or_default()
-        .trim_start_matches("error: ")
-        .to_owned()
-}
-
 #[cfg(test)]
 mod tests {
+    use maelstrom_model::Component;
     use serde_json::json;
 
     use super::*;
 
-    fn document(name: &str, text: &str) -> Result<Value, String> {
-        Document::parse(name, text)
+    fn document(name: &str, text: impl AsRef<[u8]>) -> Result<Value, String> {
+        Document::parse(name, &Text::decode(text.as_ref()))
             .map(Document::into_value)
             .map_err(|failure| format!("{failure:?}"))
     }
 
     #[test]
     fn json_and_yaml_give_the_same_document() {
-        let wanted = json!({"image": "nginx:1", "env": {"A": "1"}, "port": 80});
+        let wanted = json!({"image": "nginx:1", "env": {"A": "1"}, "port": "80"});
         assert_eq!(
             document(
                 "stdin",
@@ -317,18 +286,79 @@ mod tests {
     }
 
     #[test]
+    fn each_field_reads_a_scalar_as_it_is_typed() {
+        let text = "image: x\nuser: 01234\ncommand: [echo, off, 1.10]\ncpu: .5\nread_only: yes\n\
+                    env: {COUNTRY: NO, ZIP: 01234, V: 1.10, N: N, E: 1e3}";
+        let doc = document("a.yml", text).expect("a document");
+        let component = Component::parse(&"a".parse().expect("a name"), &doc);
+        let doc = component.expect("valid").to_doc();
+
+        let env = json!({"COUNTRY": "NO", "ZIP": "01234", "V": "1.10", "N": "N", "E": "1e3"});
+        assert_eq!(doc["env"], env);
+        assert_eq!(doc["command"], json!(["echo", "off", "1.10"]));
+        assert_eq!(doc["user"], "01234");
+        assert_eq!(doc["read_only"], true);
+    }
+
+    #[test]
+    fn json_keeps_its_meaning_as_yaml() {
+        let strings = [
+            "",
+            " a: b #c ",
+            "null",
+            "\t\"\\\n\0",
+            "\u{85}\u{2028}😀",
+            "*a",
+        ];
+        let value = json!({"a": strings, "b": null, "c": {}, "<<": {"d": "e"}});
+        let pretty = format!("{value:#}");
+        let with_tabs = pretty.replace("  ", "\t").replace('\n', "\r\n");
+        for text in [value.to_string(), pretty, with_tabs] {
+            assert_eq!(document("a.json", text).as_ref(), Ok(&value));
+        }
+
+        let text = "\t{\"a\"\n:\t\"\\ud83d\\ude00\\/\",\"b\":1.10}";
+        assert_eq!(
+            document("a.json", text),
+            Ok(json!({"a": "😀/", "b": "1.10"}))
+        );
+    }
+
+    #[test]
+    fn a_definition_is_read_in_the_encoding_that_an_editor_saved() {
+        let marked = "\u{feff}{\"user\": \"ü\"}";
+        let utf16: Vec<_> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [marked.as_bytes(), &utf16, b"user: \xc3\xbc # f\xfcr"] {
+            assert_eq!(document("stdin", bytes), Ok(json!({"user": "ü"})));
+        }
+
+        let error = document("a.json", b"{\n\"user\": \"\xfc\"}").expect_err("refused");
+        assert!(error.contains("a.json:2: the text is not"), "{error}");
+    }
+
+    #[test]
     fn show_output_is_accepted_as_input() {
         let shown = "name: a\nversion: v\ndefinition:\n  image: nginx:1\ninstances: {}\n";
         assert_eq!(document("stdin", shown), Ok(json!({"image": "nginx:1"})));
     }
 
     #[test]
-    fn syntax_error_reports_line_and_column() {
+    fn an_error_names_its_line() {
         for (name, text, place) in [
-            ("a.json", "{\n  \"image\": }", "a.json:2:12: "),
+            ("a.json", "{\n  \"image\": }", "line 2 column 12"),
+            (
+                "a.json",
+                "{\n\t\"a\": 1,\n\t\"a\": 2\n}",
+                "a.json:3: duplicate key a",
+            ),
+            (
+                "stdin",
+                r#"{"env": {"A": 1, "A": 2}}"#,
+                "stdin:1: duplicate key A",
+            ),
             ("a.yml", "image: a\n b: c\n", "a.yml:2:"),
-            ("a.yml", "image: a\nimage: b\n", "a.yml:2:1: "),
-            ("a.yml", "- 1\n", "a.yml:1:1: invalid definition"),
+            ("a.yml", "image: a\nimage: b\n", "a.yml:2: duplicate key"),
+            ("a.yml", "- 1\n", "a.yml:1: invalid definition"),
             (
                 "a.yml",
                 "image: a\n---\nimage: b\n",
@@ -366,7 +396,7 @@ mod tests {
     fn flags_override_individual_file_fields() {
         let mut document = Document::parse(
             "a.yml",
-            "memory: 64MiB\nenv: [A=1, B=2]\nidle:\n  freeze: 1s\n",
+            &"memory: 64MiB\nenv: [A=1, B=2]\nidle:\n  freeze: 1s\n".into(),
         )
         .expect("a document");
         document.set("memory.limit", "128MiB");

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 
+use maelstrom_model::text::Text;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FileType;
 
@@ -27,6 +28,11 @@ pub(crate) fn read(path: &str, max: usize) -> Result<Vec<u8>, Failure> {
         )));
     }
     Ok(bytes)
+}
+
+/// Like [`read`], for text.
+pub(crate) fn read_text(path: &str, max: usize) -> Result<Text, Failure> {
+    Ok(Text::decode(&read(path, max)?))
 }
 
 /// Returns the environment variables that are valid UTF-8.

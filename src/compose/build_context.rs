@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use maelstrom_model::text::Text;
 
 use super::dockerfile::{self, Read};
+use super::filter::read_dockerignore;
 use super::mounts::normal;
 use super::service::{Service, is_secret};
 use super::yaml::{Node, read_text};
@@ -43,7 +45,9 @@ pub(super) fn check(service: &mut Service<'_>, files: &ComposeFiles, top: &Node,
     }
     let instructions = match build.get_text("dockerfile_inline") {
         Some(text) => text.to_owned(),
-        None => read_text(&normal(&files.local_path(context).join(dockerfile))).unwrap_or_default(),
+        None => read_text(&normal(&files.local_path(context).join(dockerfile)))
+            .map(|text| str::to_owned(&text))
+            .unwrap_or_default(),
     };
 
     for (name, context, ignore_file) in ignore_files {
@@ -51,7 +55,13 @@ pub(super) fn check(service: &mut Service<'_>, files: &ComposeFiles, top: &Node,
             continue;
         };
         let ignore_file = dir.join(ignore_file);
-        let rules = DockerIgnore::parse(&read_text(&ignore_file).unwrap_or_default());
+        let rules = match read_dockerignore(&ignore_file) {
+            Ok(text) => DockerIgnore::parse(&text),
+            Err(error) => {
+                let text = format!("cannot read {}: {error}", ignore_file.display());
+                return service.diagnostics.error(&build, text);
+            }
+        };
         let ignore_file = ignore_file.strip_prefix(&files.dir).unwrap_or(&ignore_file);
         let reads = dockerfile::reads(&instructions, name);
 
@@ -119,7 +129,7 @@ pub(super) fn has_secrets(file: &Path, files: &ComposeFiles, top: &Node) -> bool
             value.len() <= SETTING_MAX && !is_secret(name, value)
         })
     };
-    let is_harmless = |text: String| {
+    let is_harmless = |text: Text| {
         let mut lines = text.lines().map(str::trim);
         lines.all(|line| line.is_empty() || line.starts_with('#') || is_setting(line))
     };

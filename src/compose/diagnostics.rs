@@ -10,7 +10,7 @@ use super::yaml::Node;
 
 /// Maximum size in bytes of a project after expanding aliases, `extends`, env files and variables.
 /// Limits on single values would multiply.
-const EXPANSION_MAX: usize = 64 << 20;
+pub(super) const EXPANSION_MAX: usize = 64 << 20;
 
 /// Number of names that a note lists.
 const LISTED_MAX: usize = 20;

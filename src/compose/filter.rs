@@ -4,12 +4,15 @@
 //! except in read-only mounts, what Git ignores.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use maelstrom_model::text::{InvalidText, Text};
 
 use super::service::Service;
+use super::tree::at;
 use super::yaml::{Node, read_text};
 use super::{ComposeFiles, LocalTree};
 
@@ -101,7 +104,7 @@ pub(super) struct Rules(&'static str, Vec<Rc<Gitignore>>);
 
 impl Rules {
     /// Reads the files above the tree, and returns whether they exclude it.
-    pub(super) fn above(name: &'static str, tree: &LocalTree) -> (Self, bool) {
+    pub(super) fn above(name: &'static str, tree: &LocalTree) -> io::Result<(Self, bool)> {
         let path = tree.path.as_path();
         let mut rules = Self(name, Vec::new());
         let mut is_excluded = false;
@@ -113,21 +116,40 @@ impl Rules {
                 is_excluded = false;
             }
             if step != path {
-                rules.enter(step);
+                rules.enter(step)?;
             }
         }
-        (rules, is_excluded)
+        Ok((rules, is_excluded))
     }
 
-    pub(super) fn enter(&mut self, dir: &Path) {
+    pub(super) fn enter(&mut self, dir: &Path) -> io::Result<()> {
         let exclude = (self.0 == GITIGNORE).then(|| git_dir(dir).join("info/exclude"));
         let files = exclude.into_iter().chain([dir.join(self.0)]);
         for file in files.filter(|file| file.is_file()) {
-            let mut builder = GitignoreBuilder::new(dir);
-            // Like Git, skip invalid patterns.
-            let _ = builder.add(file);
-            self.1.extend(builder.build().ok().map(Rc::new));
+            match self.read(dir, &file) {
+                Ok(rules) => self.1.push(Rc::new(rules)),
+                // Git also goes on without a file that it cannot read.
+                Err(_) if self.0 == GITIGNORE => {}
+                Err(error) => return Err(at(&file)(error)),
+            }
         }
+        Ok(())
+    }
+
+    fn read(&self, dir: &Path, file: &Path) -> io::Result<Gitignore> {
+        let text = read_text(file)?;
+        let mut builder = GitignoreBuilder::new(dir);
+        for (line, number) in text.lines().zip(1..) {
+            let added = check_pattern(&text, line)
+                .and_then(|()| builder.add_line(None, line).map_err(io::Error::other));
+            // Git skips an invalid pattern. In our own file, that would upload what it means to keep out.
+            if let Err(error) = added
+                && self.0 == MAELIGNORE
+            {
+                return Err(io::Error::other(format!("line {number}: {error}")));
+            }
+        }
+        builder.build().map_err(io::Error::other)
     }
 
     /// Whether the innermost matching pattern excludes `path`. `None` if no pattern matches.
@@ -137,6 +159,37 @@ impl Rules {
             .find(|matched| !matched.is_none())
             .map(|matched| matched.is_ignore())
     }
+}
+
+/// Refuses a line of an ignore file that its encoding keeps from matching.
+fn check_pattern(file: &Text, line: &str) -> io::Result<()> {
+    // UTF-16 without a byte order mark, as when PowerShell appends to a file, decodes to NUL characters.
+    if line.contains('\0') {
+        return Err(io::Error::other(InvalidText));
+    }
+    if line.starts_with('#') {
+        return Ok(());
+    }
+    file.check(line).map_err(io::Error::other)
+}
+
+/// Reads a `.dockerignore`, which is empty if it is missing. Refuses one that Docker would misread,
+/// because the build would then get the files that it lists.
+pub(super) fn read_dockerignore(path: &Path) -> io::Result<Text> {
+    let text = match read_text(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Text::default(),
+        read => read?,
+    };
+    if text.is_utf16() {
+        return Err(io::Error::other(
+            "Docker cannot read UTF-16; save the file as UTF-8",
+        ));
+    }
+    for (line, number) in text.lines().zip(1..) {
+        check_pattern(&text, line)
+            .map_err(|error| io::Error::other(format!("line {number}: {error}")))?;
+    }
+    Ok(text)
 }
 
 /// The repository of a checkout at `dir`. In a submodule or worktree, `.git` only points to it.

@@ -57,7 +57,7 @@ pub fn project(data: &[u8]) -> io::Result<()> {
 
 /// Any text can be parsed as an env file, and survives as a quoted value.
 pub fn env_file(text: &str) {
-    let read = |text: &str| read_env_file(text, ".env", [].into(), &Diagnostics::default());
+    let read = |text: &str| read_env_file(&text.into(), ".env", [].into(), &Diagnostics::default());
     read(text);
     let escaped = text
         .replace('\\', r"\\")

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use maelstrom_admin::api::ProjectSpec;
+use maelstrom_model::shell_words::quote;
 
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
 use super::mounts::normal;
@@ -78,14 +79,16 @@ pub fn unset_name(input: &str) -> &str {
 
 fn missing(input: &str) -> String {
     let name = unset_name(input);
+    let flag = format!("--unset {}", quote(name));
     if name == input {
         format!(
             "{name} was set in an earlier release, but is now missing or empty; \
-             restore this variable or env file, or pass `--unset {name}` to remove it"
+             restore this variable or env file, or pass `{flag}` to remove it"
         )
     } else {
         format!(
-            "an earlier release was deployed with `{input}`; pass it again, or pass `--unset {name}` to deploy without it"
+            "an earlier release was deployed with `{}`; pass it again, or pass `{flag}` to deploy without it",
+            quote(input)
         )
     }
 }

@@ -19,6 +19,7 @@ mod diagnostics;
 mod docker;
 mod dockerfile;
 mod encrypted;
+mod env_file;
 mod failover;
 mod filter;
 mod former_routes;
@@ -54,6 +55,7 @@ mod yaml;
 pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
+pub use env_file::read_env_file;
 pub use filter::Filter;
 pub use hosts::{HostFlag, Hosts, InvalidHost, NewRoute};
 pub use inputs::{check_inputs, unset_name};
@@ -62,7 +64,7 @@ pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPer
 pub use ports::OWN_PROXY_RECIPE;
 pub use preview::Preview;
 pub use tree::{Listing, LocalTree};
-pub use variables::read_env_file;
+pub use yaml::{YamlError, read_definition};
 
 use inputs::Selection;
 use permissions::escapes;
@@ -235,11 +237,15 @@ impl ComposeFiles {
 
         let mut documents = Vec::new();
         if let Some(text) = &options.generated {
-            documents.push(Node::parse(text, "<generated>", diagnostics)?);
+            documents.extend(Node::parse(
+                &text.as_str().into(),
+                "<generated>",
+                diagnostics,
+            )?);
         }
         for path in &paths {
             let display_name = path.strip_prefix(&options.working_dir).unwrap_or(path);
-            documents.push(Node::read(
+            documents.extend(Node::read(
                 path,
                 &display_name.to_string_lossy(),
                 diagnostics,

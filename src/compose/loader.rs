@@ -7,17 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use maelstrom_model::text::Text;
+
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
+use super::env_file::parse_env_file;
 use super::merge::{merge, merge_all};
 use super::mounts::normal;
 use super::permissions::{Permission, PermissionKind, escapes};
 use super::schema::{KeyPath, check_structure};
-use super::variables::parse_env_file;
 use super::yaml::{Node, Scope, Value, read_text};
 
 /// Maximum length of an `include` or `extends` chain.
-const CHAIN_MAX: usize = 16;
+pub(super) const CHAIN_MAX: usize = 16;
 
 /// What each referenced file counts towards the expansion limit, so that tiny files are bounded too.
 const FILE_COST: usize = 4096;
@@ -93,10 +95,10 @@ impl Loader<'_> {
         let variables = Rc::new(self.included_variables(&entry, &dir)?);
         let scope = Rc::new(Scope { dir, variables });
 
-        let documents = paths
-            .iter()
-            .map(|path| self.read(path, &scope))
-            .collect::<Option<_>>()?;
+        let mut documents = Vec::new();
+        for path in paths {
+            documents.extend(self.read(path, &scope)?);
+        }
         let mut root = self.project(documents, depth + 1)?;
 
         root.visit("services.*.build", &mut |build| {
@@ -143,7 +145,7 @@ impl Loader<'_> {
 
     /// Merges each service over its base service.
     fn extend_services(&mut self, document: &mut Node) -> Option<()> {
-        let original = document.clone();
+        let original: BTreeMap<_, _> = document.entries_at("services").iter().cloned().collect();
         for (_, service) in document
             .get_mut("services")
             .into_iter()
@@ -168,25 +170,26 @@ impl Loader<'_> {
                             .map(|scope| Rc::clone(&scope.variables))
                             .unwrap_or_default(),
                     };
-                    from = Some(self.read(file, &Rc::new(scope))?);
+                    from = merge_all(self.read(file, &Rc::new(scope))?);
                 }
 
                 let name = extends.key_or_text("service");
-                let base = from
-                    .as_ref()
-                    .unwrap_or(&original)
-                    .get("services")
-                    .and_then(|all| all.child(name));
-                let mut base = match base {
-                    Some(base) if depth < CHAIN_MAX => base.clone(),
-                    _ => {
-                        let text = format!(
-                            "extends: service {name:?} does not exist, or the reference is circular"
-                        );
-                        self.diagnostics.error(&extends, text);
-                        return None;
-                    }
+                let base = match &from {
+                    Some(file) => file.get("services").and_then(|all| all.child(name)),
+                    None => original.get(name),
                 };
+                let Some(mut base) = base.cloned() else {
+                    let text = format!("extends: service {name:?} does not exist");
+                    self.diagnostics.error(&extends, text);
+                    return None;
+                };
+                if depth >= CHAIN_MAX {
+                    let text = format!(
+                        "`extends` forms a cycle or is nested more than {CHAIN_MAX} levels deep"
+                    );
+                    self.diagnostics.error(&extends, text);
+                    return None;
+                }
 
                 self.diagnostics.charge(base.size()).then_some(())?;
                 check_structure(&KeyPath::service(), &base, self.diagnostics);
@@ -214,16 +217,18 @@ impl Loader<'_> {
         Some(normal(&dir.join(text)))
     }
 
-    fn read(&mut self, reference: &Node, scope: &Rc<Scope>) -> Option<Node> {
+    fn read(&mut self, reference: &Node, scope: &Rc<Scope>) -> Option<Vec<Node>> {
         let path = self.path(reference)?;
         let (name, text) = self.read_text(reference, &path)?;
-        let mut document = Node::parse(&text, &name, self.diagnostics)?;
-        document.set_scope(scope);
-        Some(document)
+        let mut documents = Node::parse(&text, &name, self.diagnostics)?;
+        for document in &mut documents {
+            document.set_scope(scope);
+        }
+        Some(documents)
     }
 
     /// Returns a file's display name and content. This is the loader's only access to file contents.
-    fn read_text(&mut self, at: &Node, path: &Path) -> Option<(String, String)> {
+    fn read_text(&mut self, at: &Node, path: &Path) -> Option<(String, Text)> {
         let files = self.files;
         let diagnostics = self.diagnostics;
         let name = relative(path, &files.dir).display().to_string();

@@ -2,7 +2,7 @@
 //!
 //! [rules]: https://compose-spec.github.io/compose-spec/13-merge.html
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::schema::{KeyPath, Shape};
@@ -27,8 +27,12 @@ pub(super) fn merge(path: &KeyPath, earlier: &mut Node, mut later: Node) {
 
     match (&mut earlier.value, &mut later.value) {
         (Value::Map(entries), Value::Map(new)) => {
+            // A list of `NAME=VALUE` may repeat a name, and then its last value counts.
+            let names = entries.iter().map(|(name, _)| name.clone());
+            let mut positions: BTreeMap<_, _> = names.zip(0..).collect();
             for (name, node) in new.drain(..) {
-                match entries.iter_mut().find(|(known, _)| *known == name) {
+                let at = *positions.entry(name.clone()).or_insert(entries.len());
+                match entries.get_mut(at) {
                     Some((_, old)) => merge(&path.child(&name), old, node),
                     None => entries.push((name, node)),
                 }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Read as _;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Component as Part, Path, PathBuf};
 
 use maelstrom_base::hash::hash64;
@@ -91,11 +92,11 @@ impl<'a> Mount<'a> {
     }
 
     /// Replaces a named volume that binds a relative path with that path.
-    fn resolve_device(&mut self, top: &'a Node) {
+    fn resolve_device(&mut self, volumes: &DeclaredVolumes<'a>) {
         let declared = if self.is_path {
             None
         } else {
-            self.source.and_then(|name| top.get("volumes")?.child(name))
+            self.source.and_then(|name| volumes.get(name).copied())
         };
         if let Some(declared) = declared
             && let Some(device) = bind_device(declared).filter(|path| !path.starts_with('/'))
@@ -151,6 +152,9 @@ fn has_entries(path: &Path) -> bool {
 /// A service's mounts, each with the name of the service that declares it.
 type Mounts<'a> = Vec<(&'a str, Mount<'a>)>;
 
+/// The top-level `volumes`, by key.
+type DeclaredVolumes<'a> = BTreeMap<&'a str, &'a Node>;
+
 /// Lists the mounts of a service, including those from `volumes_from`.
 fn mounts_of<'a>(
     name: &str,
@@ -198,8 +202,10 @@ pub(super) fn translate(
         .iter()
         .map(|service| mounts_of(service.name, &nodes, &mut BTreeSet::new()))
         .collect();
+    let declared = top.entries_at("volumes").iter();
+    let declared: DeclaredVolumes<'_> = declared.map(|(key, it)| (key.as_str(), it)).collect();
     for (_, mount) in mounts.iter_mut().flatten() {
-        mount.resolve_device(top);
+        mount.resolve_device(&declared);
     }
 
     let local: Vec<_> = mounts
@@ -215,17 +221,22 @@ pub(super) fn translate(
 
     // A path at or below one that any service can write to becomes a volume.
     let mut volumes = BTreeMap::new();
+    let taken: BTreeSet<_> = declared
+        .iter()
+        .map(|(key, volume)| volume_name(&files.name, key, volume))
+        .collect();
     for (path, mount) in &local {
         if path.ancestors().any(|ancestor| writable.contains(ancestor)) {
             volumes
                 .entry(path.clone())
-                .or_insert_with(|| local_volume_name(path, mount, files, top));
+                .or_insert_with(|| local_volume_name(path, mount, files, &taken));
         }
     }
 
     let mut translator = MountTranslator {
         files,
         top,
+        declared,
         volumes,
         project,
     };
@@ -259,7 +270,12 @@ fn check_volumes_from(service: &Service<'_>, services: &BTreeMap<&str, Node>) {
     }
 }
 
-fn local_volume_name(path: &Path, mount: &Mount<'_>, files: &ComposeFiles, top: &Node) -> String {
+fn local_volume_name(
+    path: &Path,
+    mount: &Mount<'_>,
+    files: &ComposeFiles,
+    taken: &BTreeSet<String>,
+) -> String {
     let source = mount.source.unwrap_or_default();
     let relative = path
         .strip_prefix(&files.dir)
@@ -270,11 +286,7 @@ fn local_volume_name(path: &Path, mount: &Mount<'_>, files: &ComposeFiles, top: 
     };
 
     let name = format!("{}_{key}", files.name);
-    let declared = top.entries_at("volumes");
-    if declared
-        .iter()
-        .any(|(key, volume)| volume_name(&files.name, key, volume) == name)
-    {
+    if taken.contains(&name) {
         name + LOCAL_SUFFIX
     } else {
         name
@@ -317,6 +329,7 @@ struct MountTranslator<'a> {
     files: &'a ComposeFiles,
     /// The top-level keys, after interpolation.
     top: &'a Node,
+    declared: DeclaredVolumes<'a>,
     /// The volume of each mounted local path that a service can write to.
     volumes: BTreeMap<PathBuf, String>,
     project: &'a mut Project,
@@ -393,7 +406,7 @@ impl MountTranslator<'_> {
     }
 
     fn mount_named_volume(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
-        let Some(declared) = self.top.get("volumes").and_then(|all| all.child(source)) else {
+        let Some(&declared) = self.declared.get(source) else {
             let text = format!(
                 "volume {source} is not defined in the top-level `volumes`; a host path must start with `./` or `/`"
             );
@@ -414,8 +427,10 @@ impl MountTranslator<'_> {
 
     /// The volumes of the local paths below `dir`.
     fn nested(&self, dir: &Path) -> Vec<(&PathBuf, &String)> {
-        let all = self.volumes.iter();
-        all.filter(|(path, _)| path.starts_with(dir) && *path != dir)
+        // Paths are ordered by their components, so these directly follow `dir`.
+        let later = self.volumes.range::<Path, _>((Excluded(dir), Unbounded));
+        later
+            .take_while(|(path, _)| path.starts_with(dir))
             .collect()
     }
 

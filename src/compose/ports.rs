@@ -33,7 +33,7 @@ const NON_HTTP_PORTS: [u16; 16] = [
 ];
 
 /// Maximum size of a port range.
-const RANGE_MAX: u16 = 32;
+pub(super) const RANGE_MAX: u16 = 32;
 
 /// One port in `ports`.
 #[derive(Debug, Clone)]
@@ -372,6 +372,7 @@ impl Service<'_> {
             .iter()
             .filter_map(|entry| PortMapping::parse(entry.text()?))
             .collect();
+        let routable: BTreeSet<_> = self.http_candidates().iter().map(|it| it.target).collect();
         for port in self.ports() {
             let is_explicit = explicit.iter().any(|mapping| port.is_mapped_by(mapping));
             if is_explicit || (!port.is_udp && routed.contains(&port.target)) {
@@ -427,7 +428,7 @@ impl Service<'_> {
             } else {
                 "it names no host port"
             };
-            self.keep_private(&port, reason, is_convertible, needs_sources);
+            self.keep_private(&port, reason, &routable, is_convertible, needs_sources);
         }
         tls_port
     }
@@ -480,6 +481,7 @@ impl Service<'_> {
         &self,
         port: &PublishedPort,
         reason: &str,
+        routable: &BTreeSet<u16>,
         is_convertible: bool,
         needs_sources: bool,
     ) {
@@ -491,13 +493,7 @@ impl Service<'_> {
         let is_public = port.bound_address().is_none();
 
         let mut text = format!("port {target}{protocol} is not published, because {reason}");
-        if is_public
-            && !port.is_udp
-            && self
-                .http_candidates()
-                .iter()
-                .any(|candidate| candidate.target == target)
-        {
+        if is_public && !port.is_udp && routable.contains(&target) {
             text += &format!("; to route it, add `--host HOST={}:{target}`", self.name);
         } else if !port.is_udp {
             text += &format!("; to connect, run `maelctl port-forward {component} {target}`");

@@ -1,6 +1,7 @@
 //! Per-service translation state, and translation of the keys that do not depend on other services.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::Path;
 
 use maelstrom_model::cfg::{CfgName, VALUE_MAX};
@@ -11,9 +12,10 @@ use serde_json::{Value as Json, json};
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
 use super::docker::BuildSpec;
+use super::env_file::{parse_env_file, parse_raw_env_file};
 use super::mounts::normal;
 use super::permissions::{Consent, Permission, PermissionKind, escapes};
-use super::variables::{COMMAND_KEYS, VariableLookup, argument_setting, parse_env_file};
+use super::variables::{COMMAND_KEYS, VariableLookup, argument_setting};
 use super::yaml::{Node, Value, read_text};
 
 /// Compose keys that map directly to a definition field.
@@ -105,11 +107,8 @@ impl Service<'_> {
 
     /// Appends an item to a list field of the definition, and records the YAML node it came from.
     pub(super) fn push(&mut self, field: &str, from: &Node, value: impl Into<Json>) {
-        let mut items = self.doc[field]
-            .take()
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
+        let mut list = self.doc[field].take();
+        let mut items = list.as_array_mut().map(std::mem::take).unwrap_or_default();
         self.origins
             .insert(format!("{field}[{}]", items.len()), from.clone());
         items.push(value.into());
@@ -341,17 +340,14 @@ impl Service<'_> {
             match read_text(&file) {
                 Ok(text) if !self.diagnostics.charge(text.len()) => break,
                 Ok(text) if entry.get_text("format") == Some("raw") => {
-                    let pairs = text
-                        .lines()
-                        .filter(|line| !line.starts_with('#'))
-                        .filter_map(|line| line.split_once('='));
-                    all.extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+                    parse_raw_env_file(&text, path, lookup, &mut all, self.diagnostics);
                 }
                 Ok(text) => parse_env_file(&text, path, lookup, &mut all, self.diagnostics),
-                Err(_)
-                    if entry
-                        .get("required")
-                        .is_some_and(|required| !required.is_true()) => {}
+                Err(error)
+                    if error.kind() == ErrorKind::NotFound
+                        && entry
+                            .get("required")
+                            .is_some_and(|required| !required.is_true()) => {}
                 Err(error) => self
                     .diagnostics
                     .error(entry, format!("cannot read {path}: {error}")),

@@ -9,7 +9,9 @@ use serde_json::{Value as Json, json};
 use super::keys::{KeySupport, SERVICE_KEYS, TOP_LEVEL_KEYS};
 use super::*;
 
+mod files;
 mod hosts;
+mod limits;
 mod loader;
 mod preview;
 mod secrets;
@@ -336,7 +338,7 @@ fn errors_include_line_numbers() {
             "note: compose.yaml:4: bind mount ./data is converted to volume p_data__local",
         ),
         (service("depends_on: [a]"), "dependency cycle between a"),
-        (service("extends: a"), "the reference is circular"),
+        (service("extends: a"), "`extends` forms a cycle"),
     ] {
         let diagnostics = read(&[("compose.yaml", &file)]).1;
         assert!(

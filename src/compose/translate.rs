@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use maelstrom_admin::api::{ComponentSpec, Condition, Dependency};
+use maelstrom_admin::api::{ComponentSpec, Condition, Dependency, ProjectSpec};
 use maelstrom_base::hash::hash64;
 use maelstrom_model::component::{Kind, merge};
 use maelstrom_model::source::{Segment, Trigger};
@@ -259,6 +259,16 @@ impl ComposeFiles {
                     format!("service {name} is skipped because it has 0 replicas"),
                 );
                 continue;
+            }
+
+            // Before the rest of the translation, whose cost grows with the square of this number.
+            if services.len() == ProjectSpec::COMPONENTS_MAX {
+                let text = format!(
+                    "the project exceeds the limit of {} services; split it, or leave some out with `profiles`",
+                    ProjectSpec::COMPONENTS_MAX
+                );
+                diagnostics.error(&node, text);
+                return None;
             }
 
             check_values(&KeyPath::service(), &node, diagnostics);

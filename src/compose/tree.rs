@@ -68,15 +68,15 @@ pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 }
 
 impl LocalTree {
-    /// Whether `.maelignore` excludes the whole path.
+    /// Whether `.maelignore` excludes the whole path. If that file is invalid, [`Self::list`] says so.
     pub fn is_excluded(&self) -> bool {
-        Rules::above(MAELIGNORE, self).1
+        Rules::above(MAELIGNORE, self).is_ok_and(|(_, is_excluded)| is_excluded)
     }
 
     /// Lists the tree. Only its root may be reached through a symbolic link.
     ///
     /// # Errors
-    /// A directory cannot be read; the error includes its path.
+    /// A directory or a `.maelignore` cannot be read; the error includes its path.
     pub fn list(&self) -> io::Result<Listing> {
         let mut listing = Listing::default();
         match fs::metadata(&self.path) {
@@ -119,8 +119,8 @@ impl LocalTree {
             omitted,
             index,
         } = listing;
-        let (own, is_listed) = Rules::above(MAELIGNORE, self);
-        let (git, is_untracked) = Rules::above(GITIGNORE, self);
+        let (own, is_listed) = Rules::above(MAELIGNORE, self)?;
+        let (git, is_untracked) = Rules::above(GITIGNORE, self)?;
         let is_included = own.verdict(&self.path, root.is_dir()) == Some(false);
         // The project itself is no secret, whatever its name.
         let is_omitted = self.path != self.project_dir
@@ -141,8 +141,8 @@ impl LocalTree {
         items.insert(PathBuf::new(), root);
 
         while let Some((dir, parent, mut own, mut git)) = open.pop() {
-            own.enter(&dir);
-            git.enter(&dir);
+            own.enter(&dir)?;
+            git.enter(&dir)?;
             for entry in fs::read_dir(&dir).map_err(at(&dir))? {
                 let entry = entry.map_err(at(&dir))?;
                 let path = entry.path();

@@ -1,13 +1,13 @@
-//! Docker Compose variable interpolation (`${NAME:-default}`) and `.env` parsing.
+//! Docker Compose variable interpolation (`${NAME:-default}`), and where its variables come from.
 //!
 //! Diagnostics never include variable values.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
 use super::Options;
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
+use super::env_file::parse_env_file;
 use super::inputs::Selection;
 use super::permissions::escapes;
 use super::preview::SHELL_VARIABLES;
@@ -15,11 +15,11 @@ use super::service::is_secret;
 use super::yaml::{Node, Value, read_text};
 
 /// Maximum nesting depth of default values.
-const DEPTH_MAX: usize = 16;
+pub(super) const DEPTH_MAX: usize = 16;
 
 /// Maximum interpolated size in bytes. For comparison, an environment variable is limited to 128
 /// KiB.
-const VALUE_MAX: usize = 1 << 20;
+pub(super) const VALUE_MAX: usize = 1 << 20;
 
 /// The keys of a service that hold a command.
 pub(super) const COMMAND_KEYS: [&str; 3] = ["command", "entrypoint", "healthcheck.test"];
@@ -198,146 +198,6 @@ fn included_default<'a>(node: &'a Node, name: &str) -> Option<&'a str> {
     node.scope.as_ref()?.variables.get(name).map(String::as_str)
 }
 
-/// Parses an env file into `all`. References resolve to `outer` first, and then to `all`.
-pub(super) fn parse_env_file(
-    text: &str,
-    display_name: &str,
-    outer: VariableLookup<'_, '_>,
-    all: &mut BTreeMap<String, String>,
-    diagnostics: &Diagnostics,
-) {
-    let mut rest = text.trim_start_matches('\u{feff}');
-    let mut location = SourceLocation {
-        file: Rc::from(display_name),
-        line: 1,
-    };
-    while !rest.is_empty() {
-        let (line, mut next) = rest.split_once('\n').unwrap_or((rest, ""));
-        let trimmed = line.trim();
-        let statement = trimmed
-            .strip_prefix("export")
-            .filter(|rest| rest.starts_with(char::is_whitespace))
-            .unwrap_or(trimmed)
-            .trim_start();
-
-        let (name, value) =
-            statement.split_at(statement.find(['=', ':']).unwrap_or(statement.len()));
-        let name = name.trim_end();
-        let is_name = |c: char| c.is_alphanumeric() || "_.-[]".contains(c);
-        let lookup = |name: &str| outer(name).or_else(|| all.get(name).map(String::as_str));
-        let report = |text: &str| diagnostics.add(Severity::Error, Some(&location), text);
-        let value = if name.is_empty() || statement.starts_with('#') {
-            None
-        } else if !name.chars().all(is_name) {
-            report("invalid line: expected `NAME=VALUE`");
-            None
-        } else if value.is_empty() {
-            diagnostics.input(name, lookup(name), Some(&location));
-            outer(name)
-                .filter(|value| diagnostics.charge(value.len()))
-                .map(str::to_owned)
-        } else {
-            // A quoted value may span multiple lines.
-            let from =
-                rest[line.trim_end().len() - value.len() + 1..].trim_start_matches([' ', '\t']);
-            match quoted(from) {
-                Some(Ok((text, after))) => {
-                    next = after.split_once('\n').map_or("", |(_, next)| next);
-                    Some(if from.starts_with('"') {
-                        interpolate(&text, &lookup, (diagnostics, &location), 0)
-                    } else {
-                        text
-                    })
-                }
-                Some(Err(())) => {
-                    report(&format!("unterminated quote in the value of {name}"));
-                    None
-                }
-                None => {
-                    let text = value[1..]
-                        .trim_start()
-                        .split(" #")
-                        .next()
-                        .unwrap_or_default()
-                        .trim();
-                    Some(interpolate(text, &lookup, (diagnostics, &location), 0))
-                }
-            }
-        };
-
-        all.extend(value.map(|value| (name.to_owned(), value)));
-        location.line += rest[..rest.len() - next.len()].matches('\n').count();
-        rest = next;
-    }
-}
-
-/// Parses a `.env` file, whose values may reference `environment`.
-pub fn read_env_file(
-    text: &str,
-    display_name: &str,
-    environment: BTreeMap<String, String>,
-    diagnostics: &Diagnostics,
-) -> BTreeMap<String, String> {
-    let environment = Variables(environment);
-    let mut all = BTreeMap::new();
-    parse_env_file(
-        text,
-        display_name,
-        &|name| environment.get(name),
-        &mut all,
-        diagnostics,
-    );
-    all
-}
-
-/// Parses a leading quoted string and returns it with the remaining input. `None` if there is no
-/// opening quote.
-fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
-    let quote = text
-        .chars()
-        .next()
-        .filter(|first| ['"', '\''].contains(first))?;
-
-    let mut value = String::new();
-    let mut rest = text[1..].chars();
-    while let Some(found) = rest.next() {
-        if found == quote {
-            return Some(Ok((value, rest.as_str())));
-        }
-        let escaped = match (found, rest.clone().next()) {
-            ('\\', Some(next)) if next == quote => &text[..1],
-            ('\\', Some('n')) if quote == '"' => "\n",
-            ('\\', Some('r')) if quote == '"' => "\r",
-            ('\\', Some('t')) if quote == '"' => "\t",
-            ('\\', Some('\\')) if quote == '"' => "\\",
-            ('\\', Some('\\')) => r"\\",
-            ('\\', Some('a')) if quote == '"' => "\x07",
-            ('\\', Some('b')) if quote == '"' => "\x08",
-            ('\\', Some('f')) if quote == '"' => "\x0c",
-            ('\\', Some('v')) if quote == '"' => "\x0b",
-            ('\\', Some('0'))
-                if quote == '"'
-                    && let Some(Ok(code)) = rest
-                        .as_str()
-                        .get(..4)
-                        .map(|octal| u8::from_str_radix(octal, 8)) =>
-            {
-                value.push(code.into());
-                rest.nth(3);
-                continue;
-            }
-            ('\\', Some('$')) if quote == '"' => "$$",
-            _ => {
-                value.push(found);
-                continue;
-            }
-        };
-        value.push_str(escaped);
-        rest.next();
-    }
-    Some(Err(()))
-}
-
 pub(super) type VariableLookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
 
 fn interpolate_tree(
@@ -363,7 +223,7 @@ fn interpolate_tree(
 }
 
 /// Interpolates variables into a string.
-fn interpolate(
+pub(super) fn interpolate(
     text: &str,
     lookup: VariableLookup<'_, '_>,
     at: (&Diagnostics, &SourceLocation),
@@ -377,7 +237,12 @@ fn interpolate(
         let (expression, next) = match after.strip_prefix('{') {
             Some(inner) => match closing_brace(inner) {
                 Some(end) if depth < DEPTH_MAX => (&inner[..end], &inner[end + 1..]),
-                _ => {
+                Some(_) => {
+                    let text = format!("`${{...}}` is nested more than {DEPTH_MAX} levels deep");
+                    report(Severity::Error, text);
+                    return filled;
+                }
+                None => {
                     report(
                         Severity::Error,
                         "unterminated `${`; add the closing `}`, or use `$$` for a literal dollar sign".to_owned(),

@@ -1,26 +1,28 @@
 //! A YAML tree with line numbers. Anchors and `<<` merge keys are resolved. Scalars are kept
 //! verbatim as strings, unless [`Node::canonicalize_scalar`] is called.
+//!
+//! This is the only reader of YAML, for Compose files and for the definitions of `put -f`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use maelstrom_model::text::{InvalidText, Text};
+use maelstrom_model::units::parse_boolean;
 use serde_json::Value as Json;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
 
-/// Maximum compose file size in bytes. For comparison, the largest of 98 real-world files sampled
-/// is 30 KiB.
-const FILE_MAX: u64 = 4 << 20;
-
 /// Maximum tree size in bytes after alias expansion, counting [`NODE_SIZE`] per value. Guards
 /// against billion-laughs attacks.
-const TREE_MAX: usize = 64 << 20;
+pub(super) const TREE_MAX: usize = 64 << 20;
 const NODE_SIZE: usize = 64;
 
-const DEPTH_MAX: usize = 64;
+pub(super) const DEPTH_MAX: usize = 64;
+
+/// Maximum documents in a file, each of which costs a merge.
+pub(super) const DOCUMENTS_MAX: usize = 64;
 
 #[derive(Debug, Clone)]
 pub(super) struct Node {
@@ -54,39 +56,37 @@ pub(super) enum Value {
 }
 
 impl Node {
-    /// Parses a file whose root is a map. On failure, records an error in `diagnostics` and returns
-    /// `None`.
-    pub(super) fn read(path: &Path, display_name: &str, diagnostics: &Diagnostics) -> Option<Self> {
+    /// Parses a Compose file into its documents, of which there is at least one. On failure, records an
+    /// error in `diagnostics` and returns `None`.
+    pub(super) fn read(
+        path: &Path,
+        display_name: &str,
+        diagnostics: &Diagnostics,
+    ) -> Option<Vec<Self>> {
         let read = read_text(path)
             .map_err(|error| diagnostics.fail(format!("cannot read {display_name}: {error}")));
         Self::parse(&read.ok()?, display_name, diagnostics)
     }
 
-    pub(super) fn parse(text: &str, display_name: &str, diagnostics: &Diagnostics) -> Option<Self> {
-        let mut reader = TreeBuilder {
-            events: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
-            location: SourceLocation {
-                file: Rc::from(display_name),
-                line: 1,
-            },
-            anchors: BTreeMap::new(),
-            size: 0,
-        };
+    pub(super) fn parse(
+        text: &Text,
+        display_name: &str,
+        diagnostics: &Diagnostics,
+    ) -> Option<Vec<Self>> {
+        let documents = parse_documents(text, display_name)
+            .map_err(|error| {
+                let problem = error.problem.to_string();
+                diagnostics.add(Severity::Error, Some(&error.location), problem);
+            })
+            .ok()?;
 
-        let read = reader.document().map_err(|problem| {
-            let line = text
-                .lines()
-                .nth(reader.location.line.saturating_sub(1))
-                .unwrap_or_default();
-            let has_tab = line.trim_start_matches(' ').starts_with('\t');
-            let problem = if has_tab {
-                "the line is indented with a tab; YAML requires spaces"
-            } else {
-                &problem.to_string()
-            };
-            diagnostics.add(Severity::Error, Some(&reader.location), problem);
-        });
-        read.ok().filter(|root| diagnostics.charge(root.size()))
+        if let Some(other) = documents.iter().find(|root| !root.is_map()) {
+            let text = "invalid Compose file: expected top-level keys such as `services:`";
+            diagnostics.error(other, text);
+            return None;
+        }
+        let size = documents.iter().map(Self::size).sum();
+        diagnostics.charge(size).then_some(documents)
     }
 
     /// Creates a node with this node's source location and scope.
@@ -107,13 +107,8 @@ impl Node {
         }
     }
 
-    /// Reads the booleans of YAML 1.1, as Docker Compose does.
     pub(super) fn as_bool(&self) -> Option<bool> {
-        match self.text()?.to_ascii_lowercase().as_str() {
-            "true" | "yes" | "on" | "y" => Some(true),
-            "false" | "no" | "off" | "n" => Some(false),
-            _ => None,
-        }
+        parse_boolean(self.text()?)
     }
 
     pub(super) fn is_true(&self) -> bool {
@@ -344,35 +339,80 @@ fn canonical_number(text: &str) -> Option<String> {
     })
 }
 
-/// Reads a text file of at most [`FILE_MAX`] bytes.
-pub(super) fn read_text(path: &Path) -> std::io::Result<String> {
-    let mut text = String::new();
-    std::fs::File::open(path)?
-        .take(FILE_MAX + 1)
-        .read_to_string(&mut text)?;
-    if text.len() as u64 > FILE_MAX {
-        Err(std::io::Error::other(format!(
-            "the file exceeds the size limit of {FILE_MAX} bytes"
-        )))
-    } else {
-        Ok(text)
+/// Reads a user's text file.
+pub(super) fn read_text(path: &Path) -> std::io::Result<Text> {
+    Text::read(std::fs::File::open(path)?)
+}
+
+/// Parses the definition of a component or an event source. Its scalars stay text, because only the
+/// field knows whether `NO` is a boolean or `1.10` a number.
+///
+/// # Errors
+/// The text is not one YAML document with a map.
+pub fn read_definition(
+    text: &Text,
+    display_name: &str,
+) -> Result<serde_json::Map<String, Json>, YamlError> {
+    let documents = parse_documents(text, display_name)?;
+    let refuse = |at: &Node, problem| YamlError {
+        location: at.location.clone(),
+        problem,
+    };
+    match &documents[..] {
+        [_, second, ..] => Err(refuse(second, ParseError::SecondDefinition)),
+        [root] if !root.is_map() => Err(refuse(root, ParseError::NotADefinition)),
+        _ => {
+            let fields = documents.iter().flat_map(Node::entries);
+            Ok(fields.map(|(key, it)| (key.clone(), it.json())).collect())
+        }
     }
 }
 
-/// An error from parsing a YAML document.
+/// Returns the documents that are not empty, or else one empty map.
+fn parse_documents(text: &Text, display_name: &str) -> Result<Vec<Node>, YamlError> {
+    let mut builder = TreeBuilder {
+        text,
+        events: Parser::new_from_str(text),
+        location: SourceLocation {
+            file: Rc::from(display_name),
+            line: 1,
+        },
+        anchors: BTreeMap::new(),
+        size: 0,
+    };
+    builder.documents().map_err(|problem| YamlError {
+        location: builder.location,
+        problem,
+    })
+}
+
+/// Why a file cannot be read, and in which line.
+#[derive(Debug, thiserror::Error)]
+#[error("{}:{}: {problem}", location.file, location.line)]
+pub struct YamlError {
+    location: SourceLocation,
+    problem: ParseError,
+}
+
 #[derive(Debug, thiserror::Error)]
 enum ParseError {
     #[error("{0}")]
     Syntax(String),
-    #[error("invalid Compose file: expected top-level keys such as `services:`")]
-    NotAMap,
-    #[error("multiple YAML documents are not supported; move this document to a separate file")]
-    SecondDocument,
+    #[error("the line is indented with a tab; YAML requires spaces")]
+    Tab,
+    #[error(transparent)]
+    Encoding(#[from] InvalidText),
+    #[error("invalid definition: expected an object such as {{\"image\": \"nginx:1\"}}")]
+    NotADefinition,
+    #[error("the file contains more than one YAML document; use one definition per file")]
+    SecondDefinition,
+    #[error("the file exceeds the limit of {DOCUMENTS_MAX} YAML documents")]
+    TooManyDocuments,
     #[error("YAML values are nested more than {DEPTH_MAX} levels deep")]
     TooDeep,
     #[error("a YAML alias refers to its own anchor")]
     RecursiveAlias,
-    #[error("YAML aliases exceed the expansion limit")]
+    #[error("YAML aliases exceed the expansion limit of {TREE_MAX} bytes")]
     AliasExpansion,
     #[error("a YAML mapping key must be a string")]
     NonScalarKey,
@@ -386,6 +426,7 @@ enum ParseError {
 
 /// Builds the tree from the events of the parser. Errors refer to `location`.
 struct TreeBuilder<'a> {
+    text: &'a Text,
     events: Parser<'a, StrInput<'a>>,
     location: SourceLocation,
     anchors: BTreeMap<usize, Node>,
@@ -398,7 +439,12 @@ impl<'a> TreeBuilder<'a> {
         for found in self.events.by_ref() {
             let (event, span) = found.map_err(|error| {
                 self.location.line = error.marker().line();
-                ParseError::Syntax(error.info())
+                let line = self.text.lines().nth(self.location.line.saturating_sub(1));
+                if line.is_some_and(|line| line.trim_start_matches(' ').starts_with('\t')) {
+                    ParseError::Tab
+                } else {
+                    ParseError::Syntax(error.info())
+                }
             })?;
             if event.is_node() || matches!(event, Event::SequenceEnd | Event::MappingEnd) {
                 self.location.line = span.start.line();
@@ -408,25 +454,28 @@ impl<'a> TreeBuilder<'a> {
         Ok(None)
     }
 
-    fn document(&mut self) -> Result<Node, ParseError> {
+    fn documents(&mut self) -> Result<Vec<Node>, ParseError> {
+        let mut documents = Vec::new();
+        while let Some(root) = self.node(0)? {
+            if !matches!(root.value, Value::Null) {
+                documents.push(root);
+            }
+            if documents.len() > DOCUMENTS_MAX {
+                return Err(ParseError::TooManyDocuments);
+            }
+        }
+
         // An override file may have only comments.
-        let Some(root) = self.node(0)? else {
-            return Ok(Node {
+        if documents.is_empty() {
+            documents.push(Node {
                 location: self.location.clone(),
                 value: Value::Map(Vec::new()),
                 replaces: false,
                 is_plain: false,
                 scope: None,
             });
-        };
-        if !root.is_map() {
-            return Err(ParseError::NotAMap);
         }
-
-        match self.next()? {
-            None => Ok(root),
-            Some(_) => Err(ParseError::SecondDocument),
-        }
+        Ok(documents)
     }
 
     /// Parses the next value. Returns `None` at the end of a list or map.
@@ -443,8 +492,10 @@ impl<'a> TreeBuilder<'a> {
         if let Some(id) = event.alias_id() {
             let node = self.anchors.get(&id).ok_or(ParseError::RecursiveAlias)?;
             self.size += node.size();
-            return if self.size > TREE_MAX || depth + node.depth() > DEPTH_MAX {
+            return if self.size > TREE_MAX {
                 Err(ParseError::AliasExpansion)
+            } else if depth + node.depth() > DEPTH_MAX {
+                Err(ParseError::TooDeep)
             } else {
                 Ok(Some(node.clone()))
             };
@@ -452,6 +503,7 @@ impl<'a> TreeBuilder<'a> {
 
         let tag = event.tag().map(Tag::suffix).unwrap_or_default();
         let value = if let Some((text, style)) = event.scalar() {
+            self.text.check(text)?;
             let is_null = style == ScalarStyle::Plain
                 && tag != "str"
                 && ["", "~", "null", "Null", "NULL"].contains(&text);
@@ -475,7 +527,8 @@ impl<'a> TreeBuilder<'a> {
             location,
             value: if tag == "reset" { Value::Null } else { value },
             replaces: ["reset", "override"].contains(&tag),
-            is_plain: tag.is_empty() && matches!(event.scalar(), Some((_, ScalarStyle::Plain))),
+            is_plain: ["", "merge"].contains(&tag)
+                && matches!(event.scalar(), Some((_, ScalarStyle::Plain))),
             scope: None,
         };
 
@@ -495,16 +548,17 @@ impl<'a> TreeBuilder<'a> {
         let mut keys = BTreeSet::new();
         while let Some(key) = self.node(depth)? {
             let name = key.text().ok_or(ParseError::NonScalarKey)?.to_owned();
-            if name != "<<" && !keys.insert(name.clone()) {
+            let is_merge = name == "<<" && key.is_plain;
+            if !is_merge && !keys.insert(name.clone()) {
                 return Err(ParseError::DuplicateKey(name));
             }
 
             let value = self.node(depth)?.ok_or(ParseError::MissingValue)?;
             match &*name {
-                "<<" if value.items().iter().all(Node::is_map) => {
+                "<<" if is_merge && value.items().iter().all(Node::is_map) => {
                     merged.extend(value.items().iter().flat_map(Node::entries).cloned());
                 }
-                "<<" => return Err(ParseError::InvalidMerge),
+                "<<" if is_merge => return Err(ParseError::InvalidMerge),
                 _ => entries.push((
                     name,
                     Node {

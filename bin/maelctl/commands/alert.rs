@@ -119,9 +119,7 @@ pub(crate) async fn run(command: AlertCommand, context: &Context) -> Result<(), 
 
 async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     let url = match &*args.url {
-        "-" => String::from_utf8_lossy(&input::read("-", INPUT_MAX)?)
-            .trim()
-            .to_owned(),
+        "-" => input::read_text("-", INPUT_MAX)?.trim().to_owned(),
         _ => args.url,
     };
     let format = args.format.unwrap_or_else(|| AlertFormat::of(&url));

@@ -65,10 +65,8 @@ pub(crate) struct RmArgs {
 pub(crate) async fn run(command: CertCommand, context: &Context) -> Result<(), Failure> {
     match command {
         CertCommand::Put(PutArgs { name, cert, key }) => {
-            let read = |path: &str| {
-                input::read(path, INPUT_MAX)
-                    .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-            };
+            let read =
+                |path: &str| input::read_text(path, INPUT_MAX).map(|text| str::to_owned(&text));
             let chain = read(&cert)?;
             let key = match key {
                 Some(path) => read(&path)?,

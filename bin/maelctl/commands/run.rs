@@ -164,9 +164,8 @@ fn variables(
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut all = BTreeMap::new();
     for path in &args.env_from_file {
-        let bytes = input::read(path, BODY_MAX)?;
+        let text = input::read_text(path, BODY_MAX)?;
         let diagnostics = Diagnostics::default();
-        let text = String::from_utf8_lossy(&bytes);
         let read = read_env_file(&text, path, input::environment(), &diagnostics);
         let read = Some(read).filter(|_| !diagnostics.has_errors());
         all.extend(report_diagnostics(read, &diagnostics, context)?);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use maelstrom_admin::client::{Client, Target, ssh_command};
 use maelstrom_model::node_option::NodeOption;
+use maelstrom_model::text::Text;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
@@ -64,7 +65,7 @@ impl Host {
         let fact = |key: &str| facts.get(key).map(|value| (*value).to_owned());
         let file = |key: &str| {
             let bytes = BASE64_STANDARD.decode(fact(key)?).ok()?;
-            Some(String::from_utf8_lossy(&bytes).into_owned())
+            Some(str::to_owned(&Text::decode(&bytes)))
         };
 
         let config = file("config").unwrap_or_default();

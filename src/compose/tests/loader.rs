@@ -121,7 +121,7 @@ fn values_are_resolved_as_by_docker_compose() {
 #[test]
 fn env_file_names_and_escapes_match_docker_compose() {
     let text = "export\tA=\"\\a\\0123\\x\"\nÄ='\\\\'\nC= #fff # color";
-    let values = read_env_file(text, ".env", [].into(), &Diagnostics::default());
+    let values = read_env_file(&text.into(), ".env", [].into(), &Diagnostics::default());
     assert_eq!(
         json!(values),
         json!({"A": "\x07S\\x", "Ä": r"\\", "C": "#fff"})

@@ -418,7 +418,7 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
     let large = "x".repeat(64 * 1024);
     for (code, args, stdin, part) in [
         (2, &["put", "LEVEL"][..], "", "--file"),
-        (2, &["put", "1=hush"], "", "variable name"),
+        (2, &["put", "a/b=hush"], "", "variable name"),
         (
             1,
             &["put", "BIG", "--file", "-"],

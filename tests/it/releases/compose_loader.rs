@@ -259,3 +259,39 @@ fn the_loader_agrees_with_docker_compose() {
     let differences: Vec<_> = (0..count).filter_map(compare).collect();
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
+
+#[test]
+#[ignore = "requires docker-compose"]
+fn env_files_agree_with_docker_compose() {
+    let default: &[&[u8]] = &[
+        b"export A=\"1\" B='2' export C=3 # c\n",
+        b"A=\"x\ny\" B=$A\r\nC=\"z\"#c\r\n",
+        b"# f\xfcr\nA=1 # f\xfcr\n",
+        b"2FA=1\nhosts[0]=a\nA: b\n",
+        b"A=\"{\"debug\":false}\"\n",
+        b"A=\"Acme\" <a@example.com>\n",
+        b"A=\"C:\\dir\\\"\nB=\"x\"\n",
+        b"A=\"C:\\\\dir\\\\\"\nB=\"x\"\n",
+    ];
+    let raw: &[&[u8]] = &[
+        b"\xef\xbb\xbfA=1\n  B=\"2\" # c \r\n  # C=3\n",
+        b"Logging:Level=debug\nUNSET_IN_THE_SHELL\n",
+        b"export A=1\n",
+    ];
+
+    for (format, files) in [("", default), (", format: raw", raw)] {
+        let compose = format!("services: {{a: {{image: x, env_file: [{{path: a.env{format}}}]}}}}");
+        for file in files {
+            let dir = tempfile::tempdir().expect("a directory");
+            std::fs::write(dir.path().join("a.env"), file).expect("written");
+
+            let (ours, _) = translate(dir.path(), &[("compose.yaml", &compose)]);
+            let ours = ours.map(|it| it.spec.components["p-a"].definition["env"].clone());
+            let theirs = compose_config(dir.path()).ok().map(|text| {
+                let project: Json = serde_json::from_str(&text).expect("JSON");
+                project["services"]["a"]["environment"].clone()
+            });
+            assert_eq!(ours, theirs, "{}", file.escape_ascii());
+        }
+    }
+}

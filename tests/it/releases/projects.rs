@@ -107,6 +107,53 @@ services:
 }
 
 #[test]
+fn variables_with_unusual_names_reach_the_program() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    laptop.write(
+        "compose.yaml",
+        "name: shop
+services:
+  job:
+    command: [env]
+    env_file: job.env
+    environment: {'Logging:Level': debug, 'ConnectionStrings:Default': 'Password=hush'}
+    x-maelstrom: {kind: job, run: false}
+",
+    );
+    laptop.write("job.env", "2FA_ENABLED=1\n2FA_KEY=hush hush\nkeys[0]=a\n");
+    laptop.expect(0, node, "deploy");
+
+    assert_has(
+        &laptop.expect(0, node, "run job"),
+        &[
+            "Logging:Level=debug",
+            "ConnectionStrings:Default=Password=hush",
+            "2FA_ENABLED=1",
+            "2FA_KEY=hush hush",
+            "keys[0]=a",
+        ],
+    );
+    let shown = laptop.expect(0, node, "comp show shop-job");
+    assert!(!shown.contains("hush"), "{shown}");
+}
+
+#[test]
+fn a_project_beyond_the_size_of_a_request_is_refused_with_the_limit() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let value = "x".repeat(100_000);
+    let services: String = (0..50).map(|at| format!("  s{at}: *a\n")).collect();
+    laptop.write(
+        "compose.yaml",
+        &format!("name: shop\nx-a: &a {{command: [env, {value}]}}\nservices:\n{services}"),
+    );
+
+    let refusal = laptop.expect(1, node, "deploy");
+    assert_has(&refusal, &["exceeds the limit of 1048576 bytes"]);
+}
+
+#[test]
 fn everyday_commands_take_a_project_and_follow_its_dependencies() {
     let node = &Daemon::start("process");
     let laptop = shop();

@@ -77,9 +77,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
 
 /// Parses an env file. Validates all variables before any is written.
 fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
-    let text = String::from_utf8(input::read(path, BODY_MAX)?)
-        .map_err(|_| Failure::other(format!("{path} is not valid UTF-8")))?;
-
+    let text = input::read_text(path, BODY_MAX)?;
     let diagnostics = Diagnostics::default();
     let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
     if all.remove("PORT").is_some() {
@@ -150,7 +148,7 @@ mod tests {
         for (what, file) in [
             ("A", None),
             ("A=hush", Some("x")),
-            ("1=hush", None),
+            ("a/b=hush", None),
             ("A", Some(path)),
             ("A", Some("/does/not/exist")),
         ] {

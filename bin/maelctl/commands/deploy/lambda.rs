@@ -1,10 +1,11 @@
 //! AWS Lambda runtimes: their base images, and the Dockerfiles that install a function's dependencies.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::Context as _;
+use maelstrom_model::text::Text;
 use serde_json::{Value, json};
 
 use super::source::{file_names, unreadable};
@@ -102,8 +103,12 @@ impl Runtime {
     pub(super) fn dockerfile(&self, code: &Path, image: &str) -> Result<Option<String>, Failure> {
         let names = file_names(code);
         let has = |name: &str| names.iter().any(|candidate| candidate == name);
-        let read =
-            |name: &str| fs::read_to_string(code.join(name)).map_err(unreadable(&code.join(name)));
+        let read = |name: &str| {
+            let path = code.join(name);
+            File::open(&path)
+                .and_then(Text::read)
+                .map_err(unreadable(&path))
+        };
 
         // `sam build` and `pip install --target` leave the manifest next to what they installed.
         if code.iter().any(|part| part == ".aws-sam")
@@ -177,6 +182,8 @@ fn copy_instructions<'a>(code: &Path, paths: impl Iterator<Item = &'a str>) -> S
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -349,6 +349,7 @@ pub(super) fn missing_env_file(inputs: &BTreeSet<String>) -> Failure {
         .map(String::as_str)
         .collect::<Vec<_>>()
         .join(",");
+    let names = shell_words::quote(&names);
     Failure::other("--env-file is required, because an earlier release was deployed with an env file")
         .hint(format!("nothing was changed; add --env-file to keep the environment variables, or remove them with `--unset {names}`"))
 }
