@@ -112,7 +112,7 @@ impl Service<'_> {
         self.origins
             .insert(format!("{field}[{}]", items.len()), from.clone());
         items.push(value.into());
-        self.doc[field] = items.into();
+        self.doc[field] = Json::Array(items);
     }
 
     /// Looks up a key under `x-maelstrom`.
