@@ -87,7 +87,7 @@ fn open_hosts(sources: &BTreeMap<String, Json>, component: &str) -> BTreeSet<Str
         |(name, doc): (&String, &Json)| match Source::parse(&name.parse().ok()?, doc).ok()?.trigger
         {
             Trigger::Http(http) if http.options.redirect.is_none() => Some(http),
-            _ => None,
+            Trigger::Http(_) | Trigger::Tcp(_) | Trigger::Cron(_) | Trigger::Sqs(_) => None,
         };
     let own = sources
         .iter()

@@ -52,7 +52,8 @@ impl ComposeFiles {
             .unwrap_or_else(|| format!("{}.localhost", self.name.replace('_', "-")))
     }
 
-    fn translate_root(&self, builds: bool, diagnostics: &Diagnostics) -> Option<Project> {
+    /// The top-level keys other than `services`, interpolated and checked.
+    fn top_level(&self, diagnostics: &Diagnostics) -> Node {
         let kept = [
             "version",
             "volumes",
@@ -82,7 +83,11 @@ impl ComposeFiles {
                 );
             }
         }
+        top
+    }
 
+    fn translate_root(&self, builds: bool, diagnostics: &Diagnostics) -> Option<Project> {
+        let mut top = self.top_level(diagnostics);
         let mut project = Project::default();
         let mut hosts = self.hosts.flags(&top, diagnostics);
         project.spec.host = hosts.first().map(|flag| flag.name.clone());

@@ -38,6 +38,10 @@ pub struct CleanSplit {
 
 impl Simulation {
     /// Begins or ends the checks, before a step is executed.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "any other step may be a fault"
+    )]
     pub fn watch_split(&mut self, action: &ScriptAction) {
         match action {
             ScriptAction::Split {

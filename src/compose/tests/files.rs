@@ -111,7 +111,7 @@ fn unusual_names_are_variables_or_secrets_like_any_other() {
 
     let plain = json!({"2FA_ENABLED": "1", "Logging:Level": "debug", "hosts[0]": "a"});
     assert_eq!(component.definition["env"], plain);
-    let secrets = Vec::from_iter(component.secrets.keys());
+    let secrets: Vec<_> = component.secrets.keys().collect();
     assert_eq!(secrets, ["2FA_SECRET", "ConnectionStrings:Default"]);
 }
 

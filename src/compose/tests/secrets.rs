@@ -46,9 +46,9 @@ fn every_value_that_the_file_does_not_spell_out_is_encrypted() {
     let expected = "FILLED FROM_SHELL HOOK LEVEL NESTED OWN PAIRED PRIVATE_KEY";
     assert_eq!(
         Vec::from_iter(&web.encrypted_env),
-        Vec::from_iter(expected.split(' '))
+        expected.split(' ').collect::<Vec<_>>()
     );
-    assert_eq!(Vec::from_iter(web.secrets.keys()), ["API_TOKEN"]);
+    assert_eq!(web.secrets.keys().collect::<Vec<_>>(), ["API_TOKEN"]);
     assert_eq!(
         json!(spec.encrypted_headers),
         json!({"p-job-night": ["x-night"], "p-web-cron": ["X-Run"]})

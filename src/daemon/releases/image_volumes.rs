@@ -98,14 +98,18 @@ mod tests {
     /// Whether a service with the fields `more` may change its image. `before` and `after` are the
     /// images' `VOLUME` paths.
     fn is_accepted(more: &Value, before: Option<&str>, after: &str) -> bool {
-        let paths = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
+        let paths = |text: &str| {
+            text.split_whitespace()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
+        };
         let mut doc = more.clone();
         doc["image"] = "db".into();
         let parse =
             |known: &[Volume]| Component::parse_with(&"db".parse().unwrap(), &doc, known).unwrap();
 
         let known = undeclared_volumes(ClusterId(1), &parse(&[]), &paths(before.unwrap_or("")));
-        let service = parse(&Vec::from_iter(known.into_iter().map(volume)));
+        let service = parse(&known.into_iter().map(volume).collect::<Vec<_>>());
         let old = before.map(|_| &service);
         problem(ClusterId(1), old, &service, &paths(after)).is_none()
     }

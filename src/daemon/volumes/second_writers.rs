@@ -9,6 +9,7 @@ use maelstrom_base::time::Wall;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::reason::ProgramOutput;
 use maelstrom_model::snapshot::SecondWriter;
 use maelstrom_registry::rows;
 use maelstrom_runtime::VolumeWriter;
@@ -90,6 +91,7 @@ pub(crate) fn problems(agent: &Agent) -> Vec<LocalProblem> {
             subject: format!("{volume}{SEPARATOR}{container}"),
             since,
             text: format!("The {text}."),
+            output: ProgramOutput::default(),
         }
     });
     problems.collect()
