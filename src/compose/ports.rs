@@ -398,7 +398,7 @@ impl Service<'_> {
             if !is_preview && self.was_behind_route(&port, deployed) {
                 let unrouted = &mut project.spec.unrouted_ports;
                 unrouted.insert(self.name.to_owned(), &deployed.routed - &routed);
-                self.keep_private(&port, HAD_ROUTE, false, needs_sources);
+                self.keep_private(&port, HAD_ROUTE, &routable, false, needs_sources);
                 continue;
             }
 
