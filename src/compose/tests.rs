@@ -25,6 +25,23 @@ pub(super) fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
 }
 
 fn read_in(dir: &Path, files: &[(&str, &str)], options: Options) -> (Option<Project>, String) {
+    read_allowing(dir, files, options, Vec::new())
+}
+
+/// Like [`good`], with one item of `--allow`.
+fn allowed(files: &[(&str, &str)], rule: &str) -> Project {
+    let dir = tempfile::tempdir().expect("a folder");
+    let rules = vec![rule.parse().expect("a rule")];
+    let (project, diagnostics) = read_allowing(dir.path(), files, Options::default(), rules);
+    project.expect(&diagnostics)
+}
+
+fn read_allowing(
+    dir: &Path,
+    files: &[(&str, &str)],
+    options: Options,
+    rules: Vec<AllowRule>,
+) -> (Option<Project>, String) {
     for (name, text) in files {
         let path = dir.join(name);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("folders");
@@ -39,8 +56,10 @@ fn read_in(dir: &Path, files: &[(&str, &str)], options: Options) -> (Option<Proj
         ..options
     };
     let diagnostics = Diagnostics::default();
-    let project = ComposeFiles::open(&options, &diagnostics)
-        .and_then(|mut files| files.translate(true, &diagnostics));
+    let project = ComposeFiles::open(&options, &diagnostics).and_then(|mut files| {
+        files.consent.rules = rules;
+        files.translate(true, &diagnostics)
+    });
     (
         project,
         diagnostics
@@ -365,7 +384,7 @@ volumes:
   plain: {driver: local, driver_opts: {}}
   share: {driver_opts: {type: cifs, o: 'password=hunter2,ro'}}
 ";
-    let project = good(&[("compose.yaml", file)]);
+    let project = allowed(&[("compose.yaml", file)], "plain-secrets");
     let requested = project
         .permissions
         .iter()
@@ -373,6 +392,7 @@ volumes:
     assert_eq!(
         requested.collect::<Vec<_>>(),
         [
+            "plain-secrets=volume:p_share",
             "host-paths=/:ro:rslave",
             "host-access=",
             "privileged=",
@@ -813,21 +833,11 @@ fn a_secret_that_cannot_be_encrypted_needs_consent() {
         let file = format!("services: {{a: {{image: x, {keys}}}}}\nvolumes: {{nas: {nas}}}");
         let own = ("data/.env", "APP_KEY=written-by-the-application");
         let files = [("compose.yaml", &*file), (".env", "TOKEN=a b"), own];
-        let dir = tempfile::tempdir().expect("a folder");
-        let (project, text) = read_in(dir.path(), &files, Options::default());
+        let (project, text) = read(&files);
         assert_eq!(project.is_none(), secret.is_some(), "{keys}: {text}");
         let Some(secret) = secret else { continue };
         assert!(text.contains("`--allow plain-secrets`"), "{text}");
-
-        let options = Options {
-            name: Some("p".to_owned()),
-            working_dir: dir.path().to_owned(),
-            ..Options::default()
-        };
-        let diagnostics = Diagnostics::default();
-        let mut files = ComposeFiles::open(&options, &diagnostics).expect("a valid file");
-        files.consent.rules = vec![format!("plain-secrets={secret}").parse().expect("a rule")];
-        assert!(files.translate(true, &diagnostics).is_some(), "{keys}");
+        allowed(&files, &format!("plain-secrets={secret}"));
     }
 }
 

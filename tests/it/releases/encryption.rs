@@ -1,5 +1,7 @@
 //! Values from env files, which are encrypted inside their definitions, with the process runtime.
 
+use std::process::Command;
+
 use serde_json::Value;
 
 use crate::support::daemon::Daemon;
@@ -105,8 +107,13 @@ fn values_from_env_files_are_neither_stored_nor_shown_and_a_rollback_reverts_the
     assert_hidden(&laptop, node);
     let mut searched = 0;
     for entry in node.dir.read_dir().expect("a directory").flatten() {
-        let bytes = std::fs::read(entry.path()).unwrap_or_default();
-        let has = |text: &str| bytes.windows(text.len()).any(|it| it == text.as_bytes());
+        // An unoptimized search of the large files would take a minute.
+        let has = |text: &str| {
+            let mut grep = Command::new("grep");
+            grep.args(["-qsF", "--devices=skip", text])
+                .arg(entry.path());
+            grep.status().expect("grep runs").success()
+        };
         assert!(!has("hush-") && !has("hushhush"), "{entry:?}");
         searched += usize::from(has("PRIVATE_KEY"));
     }
