@@ -674,7 +674,7 @@ impl MountTranslator<'_> {
                 let name = name
                     .or_else(|| declared.get_text("external.name"))
                     .unwrap_or(source);
-                return service.mount_setting(item, name, &target, None);
+                return service.mount_setting(item, name, &target, None, self.files);
             }
             _ => Err(format!(
                 "the top-level definition of {source} must set `file` or `environment`"
@@ -691,7 +691,7 @@ impl MountTranslator<'_> {
             Ok(value) if !service.diagnostics.charge(value.len()) => {}
             Ok(value) => {
                 let name = format!("{kind}.{}", sanitize(source));
-                service.mount_setting(item, &name, &target, file.as_deref());
+                service.mount_setting(item, &name, &target, file.as_deref(), self.files);
                 service.secrets.insert(name, Some(value));
             }
             Err(problem) => service.diagnostics.error(declared, problem),

@@ -3,9 +3,11 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use maelstrom_model::Component;
 use maelstrom_model::cfg::FilePermissions;
 use serde_json::{Value as Json, json};
 
+use super::ComposeFiles;
 use super::service::Service;
 use super::yaml::{Node, Value};
 
@@ -30,19 +32,45 @@ impl Service<'_> {
         name: &str,
         target: &str,
         source: Option<&Path>,
+        files: &ComposeFiles,
     ) {
         let mut entry = json!({"name": name, "file": target});
         // A host process runs as the daemon's user, who alone can read its files.
         if self.doc.get("image").is_some() {
-            for (key, value) in self.file_permissions(item, source) {
+            let kept = source.and_then(|source| self.deployed_owner(name, source, files));
+            for (key, value) in self.file_permissions(item, source, kept) {
                 entry[key] = value;
             }
         }
         self.push("cfg", item, entry);
     }
 
-    /// What differs from a file of root's that every user can read.
-    fn file_permissions(&self, item: &Node, source: Option<&Path>) -> Vec<(&'static str, Json)> {
+    /// The owner of the private file that is deployed, if `source` merely belongs to whoever has checked
+    /// out the project. A deploy by a colleague or by CI would otherwise lock the service out.
+    fn deployed_owner(
+        &self,
+        name: &str,
+        source: &Path,
+        files: &ComposeFiles,
+    ) -> Option<(u32, u32)> {
+        if source.metadata().ok()?.uid() != files.dir.metadata().ok()?.uid() {
+            return None;
+        }
+
+        let doc = &files.hosts.last_components.get(&self.component)?.definition;
+        let deployed = Component::parse_lossy(&self.component.parse().ok()?, doc)?;
+        let entry = deployed.cfg.iter().find(|it| it.name.as_str() == name)?;
+        let FilePermissions { uid, gid, mode } = entry.permissions?;
+        (mode & OTHERS_READ == 0).then_some((uid, gid))
+    }
+
+    /// What differs from a file of root's that every user can read. `kept` replaces the owner of `source`.
+    fn file_permissions(
+        &self,
+        item: &Node,
+        source: Option<&Path>,
+        kept: Option<(u32, u32)>,
+    ) -> Vec<(&'static str, Json)> {
         let given = |key: &str| item.get_text(key).filter(|text| !text.is_empty());
         // Docker Desktop lets every user of a container read a mounted file, whatever its mode.
         let source = source.filter(|_| cfg!(target_os = "linux"));
@@ -61,7 +89,9 @@ impl Service<'_> {
         // private file, and otherwise the service's user.
         let user = self.node.get_text("user").unwrap_or_default();
         let (uid, gid) = user.split_once(':').unwrap_or((user, ""));
-        let owner = source.as_ref().map(|it| (it.uid(), it.gid())).unzip();
+        let owner = kept
+            .or_else(|| source.as_ref().map(|it| (it.uid(), it.gid())))
+            .unzip();
         for (key, of_service, of_source) in [("uid", uid, owner.0), ("gid", gid, owner.1)] {
             let of_service = of_service.parse::<u32>().ok().filter(|_| private.is_none());
             let default = of_service.or(of_source).filter(|_| !is_public);

@@ -122,6 +122,38 @@ configs: {{text: {{content: x}}}}"
 const HOOK: &str = "HOOK=https://hooks.test/abc";
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_private_secret_file_keeps_its_owner_when_someone_else_deploys() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let key = dir.path().join("key");
+    std::fs::write(&key, "hush").expect("written");
+    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).expect("ours");
+    let translate = |entry: &str, last: Option<Project>| {
+        let file = format!(
+            "services: {{a: {{image: x, secrets: [{entry}]}}}}\nsecrets: {{key: {{file: key}}}}"
+        );
+        let options = Options {
+            generated: Some(file),
+            name: Some("p".to_owned()),
+            working_dir: dir.path().to_owned(),
+            ..Options::default()
+        };
+        let diagnostics = Diagnostics::default();
+        let mut files = ComposeFiles::open(&options, &diagnostics).expect("a valid file");
+        files.hosts.last_components = last.map(|it| it.spec.components).unwrap_or_default();
+        files.translate(true, &diagnostics).expect("a project")
+    };
+
+    let colleagues = translate("{source: key, uid: 4711, gid: 4712}", None);
+    let ours = translate("key", Some(colleagues));
+    let entry = &doc(&ours, "a")["cfg"][0];
+    assert_eq!((&entry["uid"], &entry["gid"]), (&json!(4711), &json!(4712)));
+
+    let named = translate("{source: key, uid: 7}", Some(ours));
+    assert_eq!(doc(&named, "a")["cfg"][0]["uid"], "7");
+}
+
+#[test]
 fn a_build_is_refused_only_if_its_dockerfile_can_copy_the_file() {
     for (instructions, is_refused) in [
         ("COPY . .", true),
