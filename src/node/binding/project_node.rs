@@ -67,6 +67,11 @@ impl ProjectNode {
         }
     }
 
+    /// Whether an earlier node can still undo this choice.
+    pub fn is_provisional(&self) -> bool {
+        !self.lost.is_empty()
+    }
+
     /// Whether `node` has yet to say if it kept running the project.
     pub fn awaits(&self, node: NodeId) -> bool {
         self.lost.iter().any(|lost| lost.node == node)

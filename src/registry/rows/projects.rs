@@ -459,6 +459,11 @@ impl BeginRelease {
             if let (None, Some((node, node_name))) = (&before.direct_node, &target.direct_node) {
                 writes.push(project_nodes::write(project, *node, node_name)?);
             }
+            // What a lost node has kept running is outdated from here on.
+            let row = definitions.project_nodes.get(project);
+            if let Some(row) = row.filter(|row| row.is_provisional()) {
+                writes.push(project_nodes::write(project, row.node, &row.name)?);
+            }
         }
 
         for (volume, update) in &target.policies {

@@ -254,6 +254,15 @@ fn a_project_returns_to_a_lost_node_that_has_kept_running_it() {
 
     cluster.until("the copy has stopped", || hosts() == [(home, 2)]);
     assert_eq!(containers(), before);
+
+    // After a release, the node that returns has only an outdated copy.
+    let other = 1 - home;
+    cluster.nodes[home].signal("STOP");
+    cluster.until("the other node runs a copy", || hosts() == [(0, 2), (1, 2)]);
+    laptop.edit("compose.yaml", "expose: [8080]", "expose: [8080, 8081]");
+    laptop.expect(0, &cluster.nodes[other], "deploy");
+    cluster.nodes[home].signal("CONT");
+    cluster.until("the outdated copy has stopped", || hosts() == [(other, 2)]);
 }
 
 #[test]
