@@ -42,7 +42,10 @@ impl ApiContext {
         let older = self.older_nodes();
         let edit = || self.encryption_edit(project, selection);
         let outcome = edit().check(&self.catalog.read(), Clock::wall())?;
-        let has_plaintext = older.is_empty() && !outcome.writes.is_empty();
+        // A node that is away may return with an older version, and could then start nothing.
+        let is_complete =
+            self.cluster.down_nodes().is_empty() && self.cluster.stopped_nodes().is_empty();
+        let has_plaintext = is_complete && older.is_empty() && !outcome.writes.is_empty();
         if has_plaintext && !is_dry_run {
             self.may_release(&ReleaseOwner::Project(project.clone()), target)?;
             self.edit(edit()).await?;
