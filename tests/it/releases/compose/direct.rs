@@ -259,7 +259,7 @@ fn a_project_returns_to_a_lost_node_that_has_kept_running_it() {
     let other = 1 - home;
     cluster.nodes[home].signal("STOP");
     cluster.until("the other node runs a copy", || hosts() == [(0, 2), (1, 2)]);
-    laptop.edit("compose.yaml", "expose: [8080]", "expose: [8080, 8081]");
+    laptop.edit("compose.yaml", "VERSION=1", "VERSION=2");
     laptop.expect(0, &cluster.nodes[other], "deploy");
     cluster.nodes[home].signal("CONT");
     cluster.until("the outdated copy has stopped", || hosts() == [(other, 2)]);
