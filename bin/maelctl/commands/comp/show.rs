@@ -32,13 +32,15 @@ fn brief(component: &ComponentView) -> Value {
 
 /// Says how to pin a component to another node, in the way that it was deployed.
 pub(in crate::commands) fn repin_advice(component: &ComponentView) -> String {
+    let mut bindings = component.home.iter();
+    let has_data = bindings.any(|it| !it.volumes.is_empty() || !it.paths.is_empty());
+    let flag = if has_data { " --allow-empty" } else { "" };
     match &component.project {
-        Some(_) => {
-            "add `x-maelstrom: {constraints: [node=OTHER]}` to its service and run `maelctl deploy`"
-                .to_owned()
-        }
+        Some(_) => format!(
+            "add `x-maelstrom: {{constraints: [node=OTHER]}}` to its service and run `maelctl deploy{flag}`"
+        ),
         None => format!(
-            "run `maelctl comp set {} --constraint node=OTHER`",
+            "run `maelctl comp set {} --constraint node=OTHER{flag}`",
             component.name
         ),
     }
