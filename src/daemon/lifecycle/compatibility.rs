@@ -20,7 +20,7 @@ use maelstrom_transport::join::JoinError;
 
 use crate::cluster::restarts;
 use crate::cluster::rpc::{Rpc, RpcResult, codec, stream};
-use crate::context::event_log;
+use crate::context::{edit_lock, event_log};
 use crate::sources::{cron_store, event_queue, pollers};
 use crate::volumes::{fencing, moves, seeds, snapshots};
 use crate::{agent, blobs, monitor, releases, volumes};
@@ -110,6 +110,9 @@ fn released_rpcs_are_compatible() {
     check::<releases::rpc::GetLockHolder>();
     check::<releases::rpc::HasStopped>();
     check::<agent::rpc::PullImage>();
+    check::<agent::rpc::ListImageVolumes>();
+    check::<edit_lock::LockEdits>();
+    check::<edit_lock::UnlockEdits>();
     check::<monitor::doctor::Diagnose>();
     check::<monitor::nodes::DescribeNode>();
     check::<monitor::rpc::GetHistory>();
