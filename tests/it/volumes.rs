@@ -158,7 +158,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     let there = format!("node={source}");
     let back = ["volume", "move", "files", &source, "--yes"];
     let bind = ["comp", "set", "db", "--constraint", &there];
-    check(node, &bind, 1, "volume move data");
+    check(node, &bind, 6, "volume move data");
     check(
         node,
         &["volume", "rm", "data", "--on", &target, "--yes"],
