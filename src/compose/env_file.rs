@@ -130,7 +130,7 @@ enum StatementError<'a> {
 impl<'a> Statement<'a> {
     /// Removes a statement from the start of `rest`, which is a part of `file`, even if it is invalid.
     fn take(rest: &mut &'a str, file: &Text) -> Parsed<'a> {
-        let (name, after_name) = split_name(*rest);
+        let (name, after_name) = split_name(rest);
         *rest = after_name;
         let statement = |value| Ok(Some(Self { name, value }));
 

@@ -10,12 +10,17 @@ fn utf16(text: &str) -> Vec<u8> {
     units.flat_map(u16::to_le_bytes).collect()
 }
 
+fn directory_with(files: &[(&str, &[u8])]) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (name, content) in files {
+        std::fs::write(dir.path().join(name), content).expect("written");
+    }
+    dir
+}
+
 /// Translates `compose` beside one more file. Returns the project, or else its diagnostics.
 fn translate(compose: impl AsRef<[u8]>, name: &str, content: &[u8]) -> Result<Project, String> {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::write(dir.path().join("compose.yaml"), compose).expect("written");
-    std::fs::write(dir.path().join(name), content).expect("written");
-
+    let dir = directory_with(&[("compose.yaml", compose.as_ref()), (name, content)]);
     let others = [("site/dump.sql", ""), ("site/page", ""), ("Dockerfile", "")];
     let (project, text) = read_in(dir.path(), &others, Options::default());
     project.ok_or(text)

@@ -126,7 +126,7 @@ impl Agent {
             Some(instance) => {
                 tracing::info!(%instance, "{reason}");
                 self.logs
-                    .system(Clock::wall(), instance, &reason.with_output());
+                    .system(Clock::wall(), instance, reason.with_output());
             }
             None => tracing::info!(%component, "{reason}"),
         }

@@ -108,7 +108,7 @@ impl QueueHealthTracker {
             )
         });
         let waits = orphans.or_else(|| self.is_filling.then(fills));
-        let stuck = unreadable.or(waits.map(Reason::from));
+        let stuck = unreadable.or_else(|| waits.map(Reason::from));
 
         let dead = self
             .last_dead

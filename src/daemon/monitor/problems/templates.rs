@@ -7,6 +7,14 @@ use crate::sources::event_queue::QUEUE_SUFFIX;
 use crate::volumes::second_writers::volume_of;
 
 // The commands that several problems suggest, each with its purpose.
+const LAST_SNAPSHOT: [&str; 2] = [
+    "maelctl volume show {volume}",
+    "find the last snapshot before it",
+];
+const MEMORY: [&str; 2] = [
+    "maelctl comp show {}",
+    "compare memory usage with the limit",
+];
 const LOGS: [&str; 2] = ["maelctl logs {component}", "view logs"];
 const EXPLAIN: [&str; 2] = ["maelctl explain {}", "explain scaling and placement"];
 const SCALE: [&str; 2] = ["maelctl comp show {}", "show scaling limits"];
@@ -107,21 +115,12 @@ pub(super) fn of(
         ProblemKind::OomKill => (
             "component",
             "A process in {} was OOM-killed",
-            &[
-                [
-                    "maelctl comp show {}",
-                    "compare memory usage with the limit",
-                ],
-                LOGS,
-            ],
+            &[MEMORY, LOGS],
         ),
         ProblemKind::Snapshot if volume_of(&problem.subject) != problem.subject => (
             "volume",
             "Volume {volume} has a second writer",
-            &[[
-                "maelctl volume show {volume}",
-                "find the last snapshot before it",
-            ]],
+            &[LAST_SNAPSHOT],
         ),
         ProblemKind::Snapshot => (
             "volume",

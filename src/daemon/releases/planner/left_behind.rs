@@ -239,7 +239,7 @@ impl ReleasePlanner<'_> {
             Some(_) | None => format!("use the constraint `node={from}`"),
         };
         let place = to.name.as_ref();
-        let place = place.map_or("another node".to_owned(), |name| format!("node {name}"));
+        let place = place.map_or_else(|| "another node".to_owned(), |name| format!("node {name}"));
         Loss {
             problem: format!(
                 "{} would run on {place}, but the data of volume {volume} is on node {from}",
