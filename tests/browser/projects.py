@@ -129,7 +129,7 @@ class Projects:
         await self.ask(self.page.click, 'Roll back', 'Roll back project tasks to release 1 in context live?',
                        'environment.MS')
         await self.deploy_tasks(3, migration='false', check=False)
-        await self.confirm(self.page.click, 'failed', 'has changed since')
+        await self.confirm(self.page.click, 'failed', 'release 3 failed and was already rolled back')
         await self.expect('running', 2)
         await self.shows('.failure:has-text("Release 3"):has-text("was rolled back")')
         await self.press('main button:text-is("Roll back")')
