@@ -73,7 +73,7 @@ impl Simulation {
 
     /// Checks a run that a host sends, during a split or after it.
     pub fn check_side(&mut self, host: Host, name: &SourceName, run: &Run) {
-        let data = self.script.mix.components[0].home;
+        let data = self.script.mix.components.first().and_then(|it| it.home);
         let Some(split) = &mut self.clean_split else {
             return;
         };
@@ -100,7 +100,9 @@ impl Simulation {
         let Some(split) = self.clean_split.as_ref().filter(|_| self.is_partitioned) else {
             return;
         };
-        let first = &self.script.mix.components[0];
+        let Some(first) = self.script.mix.components.first() else {
+            return;
+        };
         let is_colocated = first.direct || first.sleep_tier.is_some();
         let delay = if is_colocated {
             MOVE_TIME
