@@ -351,7 +351,7 @@ impl Node {
             abstains: node.known.is_newcomer,
             ..info
         });
-        node.view.set_running_since(now.wall);
+        node.view.set_started(now.wall);
         node.close_boot_fence();
         node
     }
@@ -726,10 +726,10 @@ impl Node {
     /// Adopts instances started by a previous daemon process. Each comes with the input event to
     /// pass to its component's activation.
     pub fn adopt(&mut self, found: Vec<(InstanceId, ActivationInput)>, now: Now) {
-        let mut inputs = found.iter().map(|(_, input)| input);
-        if inputs.any(|input| matches!(input, ActivationInput::Found { .. })) {
-            self.note_survivors(now);
-        }
+        let running = found
+            .iter()
+            .filter(|(_, input)| matches!(input, ActivationInput::Found { .. }));
+        self.note_survivors(running.map(|(id, _)| id.component()).collect(), now);
 
         for (id, input) in found {
             if self.instances.get(&id.component()).is_none() {

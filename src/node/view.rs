@@ -1,6 +1,6 @@
 //! Read-only view of the node for other tasks: all nodes' status and the placement plan.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +33,9 @@ pub struct ClusterView {
     /// Time since which the view has been up to date, and the last tick. `None` while
     /// resynchronizing.
     current: RwLock<Option<(Mono, Now)>>,
-    running_since: RwLock<Wall>,
+    started: RwLock<Wall>,
+    /// The projects whose instances have outlived the previous daemon.
+    survivors: RwLock<BTreeSet<ProjectName>>,
     boot_fence: RwLock<BootFence>,
     leases: ArcSwap<BTreeMap<ProjectName, Lease>>,
 }
@@ -45,7 +47,8 @@ impl ClusterView {
             status: RwLock::default(),
             placement: ArcSwap::default(),
             current: RwLock::default(),
-            running_since: RwLock::default(),
+            started: RwLock::default(),
+            survivors: RwLock::default(),
             boot_fence: RwLock::default(),
             leases: ArcSwap::default(),
         }
@@ -119,13 +122,17 @@ impl ClusterView {
         *current = is_current.then_some((since, now));
     }
 
-    /// When this daemon started, or zero if instances have outlived the previous one.
-    pub(super) fn running_since(&self) -> Wall {
-        *self.running_since.read()
+    /// Whether this node has been running `project` without a break since `time`.
+    pub(super) fn has_run_since(&self, project: &ProjectName, time: Wall) -> bool {
+        *self.started.read() <= time || self.survivors.read().contains(project)
     }
 
-    pub(super) fn set_running_since(&self, since: Wall) {
-        *self.running_since.write() = since;
+    pub(super) fn set_started(&self, time: Wall) {
+        *self.started.write() = time;
+    }
+
+    pub(super) fn add_survivor(&self, project: ProjectName) {
+        self.survivors.write().insert(project);
     }
 
     /// Whether another node claims a partition of the source.

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use maelstrom_base::id::NodeId;
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
 use maelstrom_base::mutants::{self, Mutant};
 use maelstrom_base::time::{Now, Wall};
 use maelstrom_model::Component;
@@ -114,15 +114,19 @@ impl ProjectNode {
 
         let may_return = !is_project_fixed(members)
             && view.placement().keeps(me, &combined_needs(members)) == Some(true);
-        Some(self.undone(view).filter(|_| may_return).unwrap_or_else(|| {
+        let project = members
+            .iter()
+            .find_map(|member| member.locality().project());
+        let undone = project.and_then(|project| self.undone(project, view));
+        Some(undone.filter(|_| may_return).unwrap_or_else(|| {
             let mut row = self.clone();
             row.lost.retain(|lost| lost.node != me);
             row
         }))
     }
 
-    /// The choice before the project was moved off the view's node, if that has been running since.
-    fn undone(&self, view: &ClusterView) -> Option<Self> {
+    /// The choice before the project was moved off the view's node, if that has run it ever since.
+    fn undone(&self, project: &ProjectName, view: &ClusterView) -> Option<Self> {
         if mutants::is(Mutant::LaterChoiceWins) {
             return None;
         }
@@ -130,7 +134,8 @@ impl ProjectNode {
         let index = self.lost.iter().position(|it| it.node == view.me())?;
         let LostNode { node, name, at } = self.lost[index].clone();
         let lost = self.lost[..index].to_vec();
-        (view.running_since() <= at).then_some(Self { node, name, lost })
+        view.has_run_since(project, at)
+            .then_some(Self { node, name, lost })
     }
 }
 
@@ -145,13 +150,23 @@ impl Node {
 
         // The answer may have been written since the component was read.
         let row = self.definitions.project_node(project)?;
-        let row = row.undone(&self.view).unwrap_or(row);
+        let row = row.undone(project, &self.view).unwrap_or(row);
         (row.node == self.me).then(|| Arc::new(row.binding()))
     }
 
-    /// Notes that instances have outlived the previous daemon, so the host has kept running.
-    pub(crate) fn note_survivors(&mut self, now: Now) {
-        self.view.set_running_since(Wall(0));
+    /// Notes that instances of these components have outlived the previous daemon.
+    pub(crate) fn note_survivors(&mut self, survivors: Vec<ComponentName>, now: Now) {
+        if survivors.is_empty() {
+            return;
+        }
+        for name in &survivors {
+            if let Some((component, _)) = self.definitions.component(name)
+                && let Some(project) = component.locality().project()
+            {
+                self.view.add_survivor(project.clone());
+            }
+        }
+
         let components = self.instances.iter().map(|it| it.component());
         let kept = components.filter(|it| self.kept_binding(it).is_some());
         let kept: Vec<_> = kept.map(|it| it.name.clone()).collect();
@@ -170,8 +185,10 @@ mod tests {
         ProjectNode::new(NodeId(node), format!("n{node}"))
     }
 
-    fn service(doc: serde_json::Value) -> Component {
-        Component::parse(&"web".parse().unwrap(), &doc).unwrap()
+    fn service(mut doc: serde_json::Value) -> Component {
+        doc["project"] = "shop".into();
+        doc["direct"] = true.into();
+        Component::parse_stored(&"shop-web".parse().unwrap(), &doc, &[]).unwrap()
     }
 
     /// The view of node 1, in a cluster whose live nodes are numbered up to `count`.
@@ -196,11 +213,17 @@ mod tests {
         let moved = lose(&lose(&on(1), 2), 3);
         let view = view(3);
 
-        view.set_running_since(Wall(50));
+        view.set_started(Wall(50));
         assert_eq!(moved.answered(&[&web], &view), Some(on(1)));
-        view.set_running_since(Wall(150));
+        view.set_started(Wall(150));
         assert_eq!(moved.answered(&[&web], &view), Some(lose(&on(2), 3)));
         assert_eq!(lose(&on(2), 3).answered(&[&web], &view), None);
+
+        // After a restart of the daemon, only the project's own instances count.
+        view.add_survivor("blog".parse().unwrap());
+        assert_eq!(moved.answered(&[&web], &view), Some(lose(&on(2), 3)));
+        view.add_survivor("shop".parse().unwrap());
+        assert_eq!(moved.answered(&[&web], &view), Some(on(1)));
     }
 
     #[test]
