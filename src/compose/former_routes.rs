@@ -30,7 +30,7 @@ impl Hosts {
             let published = published.filter_map(|entry| PortMapping::parse(entry.as_str()?));
             ports.published.extend(published);
 
-            let sources = self.last_sources.values();
+            let sources = self.last_sources.values().chain(&self.replaced_routes);
             for source in sources.filter(|source| source["component"] == *name) {
                 ports.main = number(&spec.definition["port"]);
                 if let Some(route) = guarded_section(source) {

@@ -267,6 +267,36 @@ fn a_project_returns_to_a_lost_node_that_has_kept_running_it() {
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn a_port_stays_private_however_it_loses_its_route() {
+    let machines = DockerHosts::start("unrouted", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let run = |line: &str| laptop.expect(0, &cluster.nodes[0], line);
+    let write = |routed: &[&str]| {
+        let service = |(name, port): (&str, u16)| {
+            let http = format!("x-maelstrom: {{http: {{host: {name}.test}}}}");
+            let http = if routed.contains(&name) { &http } else { "" };
+            let app = "image: 'sample-web:1', init: true, command: httpd -f -p 8080";
+            format!("  {name}: {{{app}, ports: ['{port}:8080'], {http}}}\n")
+        };
+        let services = [("a", 8000), ("b", 8001)].map(service).concat();
+        laptop.write("compose.yaml", &format!("name: p\nservices:\n{services}"));
+    };
+    write(&["a", "b"]);
+    run("deploy");
+
+    run("es rm p-a");
+    write(&[]);
+    run("deploy --prune");
+    assert_has(&run("deploy"), &["no changes"]);
+
+    let ports = machines.docker(0, "ps --format {{.Ports}}");
+    assert!(!ports.contains("->"), "{ports}");
+    assert_eq!(cluster.nodes[0].instances().len(), 2);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn a_failing_check_or_a_final_exit_is_reported_and_restarts_nothing() {
     let machines = DockerHosts::start("unhealthy", 1);
     let mut cluster = machines.cluster();
