@@ -188,6 +188,7 @@ mod tests {
     fn service(mut doc: serde_json::Value) -> Component {
         doc["project"] = "shop".into();
         doc["direct"] = true.into();
+        (doc["min"], doc["max"]) = (1.into(), 1.into());
         Component::parse_stored(&"shop-web".parse().unwrap(), &doc, &[]).unwrap()
     }
 
