@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::workstation::{Workstation, assert_has};
 use crate::support::{line_count, sample};
@@ -179,6 +180,32 @@ fn encrypting_stored_values_is_no_change_restarts_nothing_and_covers_the_history
     assert!(!plan.contains("HOOK"), "{plan}");
     laptop.expect(0, node, "rollback shop --to 1 --yes");
     assert_has(&environment(node), &["HOOK=hush-old"]);
+    assert_hidden(&laptop, node);
+}
+
+#[test]
+fn stored_values_are_encrypted_only_while_every_node_is_up() {
+    let mut cluster = Cluster::start("encrypt-later", 2);
+    let laptop = Workstation::new();
+    write_project(&laptop, "hush-hook", 1);
+    laptop.expect(0, &cluster.nodes[0], "deploy");
+    write_project(&laptop, "${HOOK}", 1);
+    laptop.write(".env", "HOOK=hush-hook");
+
+    // The node might return with a version that cannot read them.
+    assert_eq!(cluster.nodes[1].terminate(), Some(0));
+    let node = &cluster.nodes[0];
+    node.until("the other node has left", || {
+        laptop.expect(0, node, "node ls").contains("left")
+    });
+    assert_has(&laptop.expect(0, node, "deploy"), &["no changes"]);
+    assert_has(
+        &laptop.expect(0, node, "comp show shop-web"),
+        &["hush-hook"],
+    );
+
+    laptop.expect(0, node, "node rm n1 --yes");
+    laptop.expect(0, node, "deploy");
     assert_hidden(&laptop, node);
 }
 
