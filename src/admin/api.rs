@@ -55,7 +55,8 @@ pub use project::{
 pub use query::{
     CONTEXT_MAX, ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX,
     InvokeQuery, LogQuery, ModeQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery, PutQuery,
-    PutSettingQuery, RedriveQuery, RemoveNodeQuery, TAIL_MAX, VolumeQuery, error_line,
+    PutSettingQuery, RedriveQuery, RemoveNodeQuery, RestartQuery, TAIL_MAX, VolumeQuery,
+    error_line,
 };
 pub use queue::{
     MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse,

@@ -18,8 +18,8 @@ use crate::api::{
     EventQuery, InstanceView, InvokeQuery, InvokeRequest, InvokeTiming, List, LogQuery, ModeQuery,
     MoveQuery, NodeView, PeekQuery, PeekResponse, PlacementPlanView, PurgeQuery, PurgeResponse,
     PutQuery, PutResponse, PutSettingQuery, QueueView, RedriveQuery, RedriveResponse,
-    RemoveNodeQuery, RolloutView, RunView, STATUS_HEADER, SettingView, SourceView, TIMING_HEADER,
-    VersionPrecondition, VersionView, VolumeMoveView, VolumeQuery, VolumeView,
+    RemoveNodeQuery, RestartQuery, RolloutView, RunView, STATUS_HEADER, SettingView, SourceView,
+    TIMING_HEADER, VersionPrecondition, VersionView, VolumeMoveView, VolumeQuery, VolumeView,
 };
 
 mod cluster;
@@ -174,9 +174,13 @@ impl Client {
     }
 
     /// Restarts a component, or starts it if it is stopped.
-    pub async fn restart(&self, name: &str) -> Result<PutResponse, ClientError> {
+    pub async fn restart(
+        &self,
+        name: &str,
+        query: &RestartQuery,
+    ) -> Result<PutResponse, ClientError> {
         let path = ["components", name, "restart"];
-        self.edit(Method::POST, &path, &(), "", &VersionPrecondition::Any)
+        self.edit(Method::POST, &path, query, "", &VersionPrecondition::Any)
             .await
     }
 

@@ -241,12 +241,16 @@ pub(super) fn translate(
         project,
     };
     for (service, mounts) in services.iter_mut().zip(&mounts) {
-        check_volumes_from(service, &nodes);
+        let shared = volumes_from(service, &nodes).into_iter();
+        let names = shared.map(|name| files.component_name(name));
+        translator.project.spec.volumes_from.extend(names);
         translator.read(service, mounts);
     }
 }
 
-fn check_volumes_from(service: &Service<'_>, services: &BTreeMap<&str, Node>) {
+/// The services whose volumes `service` mounts.
+fn volumes_from<'s>(service: &'s Service<'_>, services: &BTreeMap<&str, Node>) -> Vec<&'s str> {
+    let mut names = Vec::new();
     for item in service.node.list("volumes_from") {
         let other = item
             .text()
@@ -258,16 +262,13 @@ fn check_volumes_from(service: &Service<'_>, services: &BTreeMap<&str, Node>) {
                 .is_some()
         };
         if services.get(other).is_some_and(has_mounts) {
-            let text = format!(
-                "`volumes_from` omits anonymous volumes (VOLUME in the Dockerfile) of service {other}; add \
-                 them to that service's `volumes`"
-            );
-            service.diagnostics.warn(item, text);
+            names.push(other);
         } else {
             let text = "`volumes_from` must refer to a service in this project that defines `volumes`; mount the same named volume in both services instead";
             service.diagnostics.error(item, text);
         }
     }
+    names
 }
 
 fn local_volume_name(

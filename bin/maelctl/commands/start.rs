@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use maelstrom_admin::api::Condition;
+use maelstrom_admin::api::{Condition, RestartQuery};
 
 use super::comp;
 use super::lifecycle::{self, BeforeRestart, Request, Services, Wait, Waiting};
@@ -36,6 +36,9 @@ pub(crate) struct Restart {
     services: Services,
     #[command(flatten)]
     confirm: Confirmation,
+    /// Replace replicas although they lose the files in their image's VOLUME
+    #[arg(long)]
+    allow_empty: bool,
     #[command(flatten)]
     waiting: Waiting,
 }
@@ -45,7 +48,7 @@ pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure
     let components = scope.components(&named, context).await?;
     let targets = targets::load(&scope, &components, true, context).await?;
 
-    bring_up(targets, &named, Request::Start, args.waiting, context).await
+    bring_up(targets, &named, None, args.waiting, context).await
 }
 
 pub(crate) async fn restart(args: &Restart, context: &Context) -> Result<(), Failure> {
@@ -56,7 +59,10 @@ pub(crate) async fn restart(args: &Restart, context: &Context) -> Result<(), Fai
 
     args.services
         .confirm("Restart", &scope, args.confirm.yes, context)?;
-    bring_up(targets, &named, Request::Restart, args.waiting, context).await
+    let restart = RestartQuery {
+        allow_empty: args.allow_empty,
+    };
+    bring_up(targets, &named, Some(restart), args.waiting, context).await
 }
 
 /// Adds the running services that ask to restart along with one of `components`.
@@ -95,16 +101,16 @@ async fn with_followers(
 async fn bring_up(
     targets: Vec<Target>,
     named: &[Named],
-    request: Request,
+    restart: Option<RestartQuery>,
     waiting: Waiting,
     context: &Context,
 ) -> Result<(), Failure> {
     // All are looked up first, so that a wrong name changes nothing.
     let targets = targets::sorted(targets, Target::depends_on);
-    let mut requests = Vec::new();
+    let mut restarts = Vec::new();
     for target in &targets {
         let view = context.client.component(&target.name).await?;
-        if request == Request::Restart || target.spec.runs {
+        if restart.is_some() || target.spec.runs {
             lifecycle::check_not_job(&view, named)?;
         }
         let has_instances = view.instances.values().sum::<u32>() > 0;
@@ -121,17 +127,17 @@ async fn bring_up(
 
         let is_completed = view.completed > 0 && !has_instances;
         let is_idle = view.stopped || is_completed || view.definition["kind"] == "job";
-        requests.push(if is_idle { Request::Start } else { request });
+        restarts.push(restart.filter(|_| !is_idle));
     }
 
     let mut waits: Vec<Wait> = Vec::new();
-    for (target, request) in targets.iter().zip(requests) {
+    for (target, restart) in targets.iter().zip(restarts) {
         for wait in waits.iter_mut().filter(|wait| delays(wait, target)) {
             wait.until_settled(Duration::ZERO, waiting.time, context)
                 .await?;
         }
 
-        let mut wait = send(&target.name, request, context).await?;
+        let mut wait = send(&target.name, restart, context).await?;
         wait.is_optional = is_optional(&target.name, &targets, named);
         waits.push(wait);
     }
@@ -154,15 +160,20 @@ fn is_optional(name: &str, targets: &[Target], named: &[Named]) -> bool {
         && entries.all(|entry| entry.optional)
 }
 
-async fn send(name: &str, request: Request, context: &Context) -> Result<Wait, Failure> {
-    if request != Request::Restart {
+async fn send(
+    name: &str,
+    restart: Option<RestartQuery>,
+    context: &Context,
+) -> Result<Wait, Failure> {
+    let Some(query) = restart else {
         let response = context.client.set_stopped(name, false).await?;
-        return Ok(Wait::new(request, response, context));
-    }
+        return Ok(Wait::new(Request::Start, response, context));
+    };
 
     let before = BeforeRestart::look_up(name, context).await?;
-    let response = comp::retry_while_busy(|| context.client.restart(name), context).await??;
-    let mut wait = Wait::new(request, response, context);
+    let response =
+        comp::retry_while_busy(|| context.client.restart(name, &query), context).await??;
+    let mut wait = Wait::new(Request::Restart, response, context);
     wait.before_restart = Some(before);
     Ok(wait)
 }

@@ -31,6 +31,10 @@ pub struct ProjectSpec {
     /// The volumes that must already exist. The release is rejected if one is missing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub external_volumes: BTreeSet<String>,
+    /// The components whose volumes others are meant to mount. The release fails if the image of one
+    /// declares a further volume.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub volumes_from: BTreeSet<String>,
     /// Snapshot settings by volume name. Omitted volumes and fields keep their current settings.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub snapshot_policies: BTreeMap<String, PolicyUpdate>,

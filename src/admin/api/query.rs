@@ -46,6 +46,16 @@ pub struct PutQuery {
     pub allow_empty: bool,
 }
 
+/// Query parameters for restarting a component.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default, deny_unknown_fields)]
+pub struct RestartQuery {
+    /// Replace replicas although they lose the files in their image's `VOLUME`.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
+    pub allow_empty: bool,
+}
+
 /// Query parameters for opening a tunnel to a component.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

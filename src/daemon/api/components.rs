@@ -9,8 +9,8 @@ use axum::response::IntoResponse;
 use http::HeaderMap;
 use maelstrom_admin::api::{
     ApiError, ComponentDefinition, ComponentView, ConflictView, DeleteResponse, ErrorCode, List,
-    NodeBindingView, PlannedVolume, PutQuery, PutResponse, ReleaseQuery, StartFailureView,
-    VersionPrecondition, restore_advice, rfc3339,
+    NodeBindingView, PlannedVolume, PutQuery, PutResponse, ReleaseQuery, RestartQuery,
+    StartFailureView, VersionPrecondition, restore_advice, rfc3339,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query, etag};
 use maelstrom_base::id::ComponentName;
@@ -166,12 +166,13 @@ pub(super) async fn unstop_component(
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/restart",
+    params(RestartQuery),
     responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn restart_component(
     State(context): ApiState,
     Name(name): Name<ComponentName>,
-    _: Query<()>,
+    Query(RestartQuery { allow_empty }): Query<RestartQuery>,
 ) -> Result<PutResponse, ApiError> {
     let current = context.current(&name);
     let current = current.ok_or_else(|| context.unknown_component(&name))?;
@@ -195,7 +196,11 @@ pub(super) async fn restart_component(
     // A rollout replaces the instances without downtime.
     let label = json!({"labels": {RESTART_LABEL: rfc3339(Clock::wall())}});
     let change = ComponentUpdate::Patch(label);
-    let (precondition, query) = (VersionPrecondition::Any, PutQuery::default());
+    let precondition = VersionPrecondition::Any;
+    let query = PutQuery {
+        allow_empty,
+        ..PutQuery::default()
+    };
     put(
         &context,
         name,

@@ -334,7 +334,9 @@ impl ReleaseProgress {
             ReleaseAction::Pull(name) => {
                 // A slow pull must not use up the timeouts of the steps that follow it.
                 self.waiting_since = Some(context.clock.mono());
-                return self.tasks.pull(agent, target, name, pass.is_undo());
+                return self
+                    .tasks
+                    .pull(agent, &observed.name, target, name, pass.is_undo());
             }
             ReleaseAction::Snapshot => {
                 return self.snapshot(context, observed, target, waited).await;

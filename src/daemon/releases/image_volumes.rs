@@ -8,72 +8,121 @@ use std::path::Path;
 use maelstrom_base::id::{ClusterId, NodeId};
 use maelstrom_model::Component;
 use maelstrom_model::component::Volume;
+use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::image_volumes::volume;
+use maelstrom_registry::rows::projects::ReleaseOwner;
+use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::docker::undeclared_volumes;
 
+use super::planner::left_behind::{dropped, mount_advice};
 use crate::agent::rpc::ListImageVolumes;
 use crate::context::Context;
 
-/// Checks the image of `new`, which `node` has pulled.
-pub(super) async fn check(context: &Context, node: NodeId, new: &Component) -> Result<(), String> {
-    if !new.keeps_image_volumes() {
-        return Ok(());
+/// What a release does to one service.
+pub(super) struct Change {
+    old: Option<Component>,
+    new: Component,
+    /// The services that the release drops. A new one may be one of them under another name.
+    dropped: Vec<Component>,
+    /// Whether another service names this one in `volumes_from`.
+    is_shared: bool,
+}
+
+impl Change {
+    pub(super) fn of(
+        definitions: &Definitions,
+        owner: &ReleaseOwner,
+        target: &ProjectState,
+        new: Component,
+    ) -> Self {
+        let old = definitions.component(&new.name);
+        Self {
+            old: old.map(|entry| Component::clone(&entry.value)),
+            dropped: dropped(definitions, owner, target),
+            is_shared: target.volumes_from.contains(&new.name),
+            new,
+        }
     }
 
-    let request = ListImageVolumes(new.name.clone(), new.to_doc());
-    let paths = match context.cluster.call(node, &request).await {
-        Ok(paths) => paths,
-        // An older node cannot answer, and releases must go on during an upgrade.
-        Err(error) => {
-            tracing::info!(component = %new.name, %error, "cannot check the volumes of an image");
+    /// Checks the new image, which `node` has pulled.
+    pub(super) async fn check(&self, context: &Context, node: NodeId) -> Result<(), String> {
+        if !self.new.keeps_image_volumes() {
             return Ok(());
         }
-    };
 
-    let definitions = context.catalog.read();
-    let old = definitions.component(&new.name).map(|entry| &*entry.value);
-    match problem(context.catalog.cluster_key.cluster, old, new, &paths) {
-        Some(problem) => Err(format!(
-            "{problem}; to deploy it as it is, add `--allow-empty`"
-        )),
-        None => Ok(()),
+        let Some(after) = declared(context, node, &self.new).await else {
+            return Ok(());
+        };
+        let before = match &self.old {
+            Some(old) => declared(context, node, old).await.unwrap_or_default(),
+            None => Vec::new(),
+        };
+
+        match self.problem(context.catalog.cluster_key.cluster, &before, &after) {
+            Some(problem) => Err(format!(
+                "{problem}; to go on without that data, add `--allow-empty`"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// What goes wrong, and the remedy. `before` and `after` are the `VOLUME` paths of the two images.
+    fn problem(&self, cluster: ClusterId, before: &[String], after: &[String]) -> Option<String> {
+        let added = undeclared_volumes(cluster, &self.new, after);
+        let added: Vec<_> = added.into_iter().map(volume).collect();
+
+        // A volume lowers the default of the maximum instance count.
+        let all = [&self.new.image_volumes[..], &added].concat();
+        let new = Component::parse_stored(&self.new.name, &self.new.to_doc(), &all).ok()?;
+        let is_declared = |volume: &&Volume| declares(after, volume);
+        if let Some(Volume { target, .. }) = new.per_replica_image_volumes().find(is_declared) {
+            return Some(format!(
+                "its image has `VOLUME {target}`, whose files replicas lose at each update; mount a named volume there to keep them, or a tmpfs if they are disposable"
+            ));
+        }
+        if self.is_shared
+            && let Some(Volume { target, .. }) = new.persistent_image_volumes().find(is_declared)
+        {
+            return Some(format!(
+                "`volumes_from` would not share its image's `VOLUME {target}`; mount a named volume there"
+            ));
+        }
+
+        match &self.old {
+            Some(old) => moved(old, &new, &added, before, after),
+            None => renamed(&self.dropped, &added),
+        }
     }
 }
 
-/// What goes wrong if `new` replaces `old` with an image that declares `paths`, and the remedy.
-fn problem(
-    cluster: ClusterId,
-    old: Option<&Component>,
-    new: &Component,
-    paths: &[String],
-) -> Option<String> {
-    let added = undeclared_volumes(cluster, new, paths);
-    let added: Vec<_> = added.into_iter().map(volume).collect();
-    let is_declared = |volume: &&Volume| {
-        let mut declared = paths.iter();
-        declared.any(|path| Path::new(path) == Path::new(&volume.target))
-    };
-
-    // A volume lowers the default of the maximum instance count.
-    let all = [&new.image_volumes[..], &added].concat();
-    let new = Component::parse_stored(&new.name, &new.to_doc(), &all).ok()?;
-    if let Some(Volume { target, .. }) = new.per_replica_image_volumes().find(is_declared) {
-        return Some(format!(
-            "its image has `VOLUME {target}`, whose files replicas lose at each update; mount a named volume there to keep them, or a tmpfs if they are disposable"
-        ));
+/// The `VOLUME` paths of an image. `None` if `node` lacks it, or is too old to say: releases must go on
+/// during an upgrade.
+async fn declared(context: &Context, node: NodeId, component: &Component) -> Option<Vec<String>> {
+    let request = ListImageVolumes(component.name.clone(), component.to_doc());
+    let paths = context.cluster.call(node, &request).await;
+    if let Err(error) = &paths {
+        tracing::info!(component = %component.name, %error, "cannot check the volumes of an image");
     }
+    paths.ok()
+}
 
-    let old = old?;
-    let is_within =
-        |inner: &Volume, outer: &str| Path::new(&inner.target).starts_with(Path::new(outer));
+/// Finds an `added` volume that would start empty in place of one that has data.
+fn moved(
+    old: &Component,
+    new: &Component,
+    added: &[Volume],
+    before: &[String],
+    after: &[String],
+) -> Option<String> {
+    let is_within = |inner: &Volume, outer: &str| Path::new(&inner.target).starts_with(outer);
     let kept = || {
         let written = old.named_volumes().filter(|volume| !volume.read_only);
         written.filter(|volume| new.named_volumes().any(|it| it.source == volume.source))
     };
     // A `VOLUME` that has moved up still contains the volume with the data.
     let abandoned = kept().find(|volume| {
-        old.persistent_image_volumes().any(|it| it == *volume)
-            && !paths.iter().any(|path| is_within(volume, path))
+        (declares(before, volume) || old.persistent_image_volumes().any(|it| it == *volume))
+            && !after.iter().any(|path| is_within(volume, path))
     });
 
     added.iter().find_map(|empty| {
@@ -87,6 +136,26 @@ fn problem(
             "its new image has `VOLUME {path}`, which would start empty, while the data is in volume {source} at {target}; mount the right volume at {path}"
         ))
     })
+}
+
+/// Finds an `added` volume of a new service at a path where a `dropped` one has its data.
+fn renamed(dropped: &[Component], added: &[Volume]) -> Option<String> {
+    dropped.iter().find_map(|old| {
+        let mut written = old.named_volumes().filter(|volume| !volume.read_only);
+        let mount = written.find(|it| added.iter().any(|empty| empty.target == it.target))?;
+        Some(format!(
+            "if it replaces {}, it would not get the data at {}; {}",
+            old.name,
+            mount.target,
+            mount_advice(mount)
+        ))
+    })
+}
+
+fn declares(paths: &[String], volume: &Volume) -> bool {
+    paths
+        .iter()
+        .any(|path| Path::new(path) == Path::new(&volume.target))
 }
 
 #[cfg(test)]
@@ -110,8 +179,53 @@ mod tests {
 
         let known = undeclared_volumes(ClusterId(1), &parse(&[]), &paths(before.unwrap_or("")));
         let service = parse(&known.into_iter().map(volume).collect::<Vec<_>>());
-        let old = before.map(|_| &service);
-        problem(ClusterId(1), old, &service, &paths(after)).is_none()
+        let change = Change {
+            old: before.map(|_| service.clone()),
+            ..creation(service)
+        };
+        let before = paths(before.unwrap_or(""));
+        change
+            .problem(ClusterId(1), &before, &paths(after))
+            .is_none()
+    }
+
+    fn creation(new: Component) -> Change {
+        Change {
+            old: None,
+            new,
+            dropped: Vec::new(),
+            is_shared: false,
+        }
+    }
+
+    fn service(name: &str, doc: &Value, declared: &[Volume]) -> Component {
+        Component::parse_with(&name.parse().unwrap(), doc, declared).unwrap()
+    }
+
+    #[test]
+    fn a_new_service_succeeds_a_dropped_one_only_if_it_declares_the_path_of_its_data() {
+        let data = volume(("/data".to_owned(), "cache.data".to_owned()));
+        let change = Change {
+            dropped: vec![service("cache", &json!({"image": "redis"}), &[data])],
+            ..creation(service("new", &json!({"image": "valkey"}), &[]))
+        };
+        let problem = |path: &str| change.problem(ClusterId(1), &[], &[path.to_owned()]);
+
+        assert_eq!(problem("/mail"), None);
+        assert!(problem("/data").unwrap().contains("`name: cache.data`"));
+    }
+
+    #[test]
+    fn volumes_from_needs_a_mount_at_each_volume_of_the_image() {
+        let doc = json!({"image": "db", "volumes": ["data:/data"]});
+        let change = Change {
+            is_shared: true,
+            ..creation(service("db", &doc, &[]))
+        };
+        let problem = |path: &str| change.problem(ClusterId(1), &[], &[path.to_owned()]);
+
+        assert_eq!(problem("/data"), None);
+        assert!(problem("/wal").unwrap().contains("`VOLUME /wal`"));
     }
 
     #[test]
@@ -149,6 +263,8 @@ mod tests {
             (&named, Some("/db/data"), "/db/data", true),
             (&named, Some("/db"), "/db/data", false),
             (&named, Some("/db"), "/db /logs", true),
+            (&named, Some("/db"), "/var/db", false),
+            (&named, Some(""), "/logs", true),
         ] {
             let found = is_accepted(more, before, after);
             assert_eq!(found, expected, "{more}: {before:?} to {after}");

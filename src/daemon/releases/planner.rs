@@ -13,7 +13,7 @@ mod facts;
 mod failover;
 mod file_keys;
 mod history;
-mod left_behind;
+pub(super) mod left_behind;
 mod networking;
 mod notes;
 mod placement;

@@ -118,6 +118,9 @@ pub(crate) async fn check_spec(
     content.notes = spec.notes;
     content.policies = spec.snapshot_policies;
     content.external_volumes = spec.external_volumes;
+    for name in &spec.volumes_from {
+        content.volumes_from.insert(parsed("volumes_from", name)?);
+    }
     Ok((content, unresolved.into_iter().collect()))
 }
 

@@ -114,6 +114,12 @@ impl Component {
         uncovered(&self.volumes, &self.image_volumes).filter(move |_| is_replicated)
     }
 
+    /// Whether a service has several instances even if its image declares a volume.
+    pub fn asks_for_replicas(&self) -> bool {
+        let is_explicit = self.is_max_set || self.is_global || self.min_instances > 1;
+        is_explicit && self.keeps_image_volumes() && self.max_instances.get() > 1
+    }
+
     /// Whether image volumes can persist. Jobs and functions are stateless.
     pub fn keeps_image_volumes(&self) -> bool {
         !matches!(self.kind, Kind::Job | Kind::Function)

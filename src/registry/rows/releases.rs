@@ -64,6 +64,9 @@ pub struct ProjectState {
     pub resolutions: BTreeMap<String, Resolution>,
     /// The volumes that must already exist.
     pub external_volumes: BTreeSet<String>,
+    /// See `ProjectSpec::volumes_from` of the admin API.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub volumes_from: BTreeSet<ComponentName>,
     /// The node bindings that the plan chose.
     pub bindings: BTreeMap<ComponentName, NodeBinding>,
     /// The node of the direct services, and its name. A target's is written before the first of them

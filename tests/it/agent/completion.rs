@@ -4,6 +4,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::support::daemon::{Daemon, consistently};
+use crate::support::engine::IMAGE;
 use crate::support::line_count;
 use crate::support::machines::DockerHosts;
 use crate::support::workstation::{assert_has, laptop};
@@ -700,6 +701,59 @@ fn the_data_in_a_volume_of_an_image_outlasts_renames_replicas_and_images() {
     assert_has(&run(1, "comp set p-cache --env A=1"), &["`VOLUME /data`"]);
     write("cache", "/data", "scale: 2, tmpfs: [/data]");
     run(0, "deploy");
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn the_volume_of_an_image_is_checked_on_every_path_before_anything_starts() {
+    let machines = DockerHosts::start("image-check", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let run = |code, line: &str| laptop.expect(code, &cluster.nodes[0], line);
+    machines.docker(0, &format!("create --name base {IMAGE}"));
+    for (image, path) in [
+        ("store:1", "/data"),
+        ("store:2", "/moved"),
+        ("fork:1", "/data"),
+    ] {
+        let commit = format!("/commit?container=base&repo={image}&changes=VOLUME%20{path}");
+        machines.engines[0].call("POST", &commit, None);
+    }
+    let write = |services: &[(&str, &str, &str)]| {
+        let service = |(name, image, more): &(&str, &str, &str)| {
+            format!(
+                "  {name}: {{image: '{image}', pull_policy: never, environment: [BIND=0.0.0.0], {more}}}\n"
+            )
+        };
+        let services: String = services.iter().map(service).collect();
+        laptop.write(
+            "compose.yaml",
+            &format!("name: p\nvolumes: {{v: {{}}}}\nservices:\n{services}"),
+        );
+    };
+
+    let put = "comp put pool --image store:1 --pull never --env BIND=0.0.0.0 --max 2";
+    assert_has(&run(1, put), &["`VOLUME /data`", "--allow-empty"]);
+    run(0, &format!("{put} --min 1 --allow-empty --wait"));
+    assert_has(
+        &run(1, "restart pool"),
+        &["`VOLUME /data`", "--allow-empty"],
+    );
+    run(0, "restart pool --allow-empty --detach");
+
+    let [on_data, elsewhere] = ["volumes: ['v:/data']", "volumes: ['v:/other']"];
+    write(&[
+        ("db", "store:1", elsewhere),
+        ("copy", IMAGE, "volumes_from: [db]"),
+    ]);
+    assert_has(&run(1, "deploy"), &["`volumes_from`", "`VOLUME /data`"]);
+
+    write(&[("db", "store:1", on_data)]);
+    run(0, "deploy");
+    write(&[("db", "store:2", on_data)]);
+    assert_has(&run(1, "deploy"), &["`VOLUME /moved`", "volume p_v"]);
+    write(&[("store", "fork:1", "")]);
+    assert_has(&run(1, "deploy --prune"), &["replaces p-db", "`name: p_v`"]);
 }
 
 #[test]

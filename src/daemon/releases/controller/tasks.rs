@@ -16,7 +16,7 @@ use maelstrom_node::sleep::SleepPhase;
 use maelstrom_placement::scheduler::needs;
 use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::edit::EditError;
-use maelstrom_registry::rows::projects::ObservedRelease;
+use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::delivery::TerminationSignal;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ use crate::agent::rpc::FindJob;
 use crate::agent::rpc::PullImage;
 use crate::cluster::rpc::RpcError;
 use crate::context::Context;
-use crate::releases::image_volumes;
+use crate::releases::image_volumes::Change;
 
 /// Timeout for terminated jobs to exit. Exceeds the ten seconds after which a job is killed.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -153,6 +153,7 @@ impl Tasks {
     pub(super) fn pull(
         &mut self,
         agent: &Agent,
+        owner: &ReleaseOwner,
         target: &ProjectState,
         name: ComponentName,
         is_undo: bool,
@@ -171,13 +172,15 @@ impl Tasks {
 
         let nodes = future_nodes(&context, &new);
         let request = PullImage(name.clone(), new.to_doc());
-        let is_guarded = target.guards_data();
+        let change = target
+            .guards_data()
+            .then(|| Change::of(&context.catalog.read(), owner, target, new));
         let pull = async move {
             let pulls = nodes.iter().map(|node| pull_on(&context, *node, &request));
             try_join_all(pulls).await?;
-            match nodes.first() {
-                Some(node) if is_guarded => image_volumes::check(&context, *node, &new).await,
-                Some(_) | None => Ok(()),
+            match change.zip(nodes.first()) {
+                Some((change, node)) => change.check(&context, *node).await,
+                None => Ok(()),
             }
         };
         self.pulls.insert(name, spawn(pull));

@@ -10,10 +10,11 @@ use maelstrom_base::id::NodeId;
 use maelstrom_deploy::plan::Operation;
 use maelstrom_model::Component;
 use maelstrom_model::component::{ONE_OFF_LABEL, Volume, VolumeKind, Workload};
+use maelstrom_model::image::ImageRef;
 use maelstrom_node::binding::combined_needs;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::ProjectState;
-use maelstrom_registry::rows::volume_restores;
+use maelstrom_registry::rows::{Definitions, volume_restores};
 
 use super::{DataSearch, PlanOptions, Planned, ReleasePlanner};
 
@@ -68,12 +69,20 @@ impl ReleasePlanner<'_> {
             }
         }
 
-        for old in self.dropped(owner, target) {
+        let dropped = dropped(&self.catalog.read(), owner, target);
+        for old in dropped {
             for mount in self.data_of(&old, search) {
                 if !components.iter().any(|new| mounts(new, &mount.source)) {
                     losses.extend(created.iter().find_map(|new| renamed(&old, mount, new)));
                 }
             }
+        }
+
+        if !planned.plan.changes.is_empty() {
+            let shared = components
+                .iter()
+                .filter(|it| target.volumes_from.contains(&it.name));
+            losses.extend(shared.filter_map(unshared));
         }
 
         if target.guards_data() {
@@ -313,26 +322,8 @@ impl ReleasePlanner<'_> {
         losses
     }
 
-    /// The services that leave the project's file with this release, or that it prunes.
-    fn dropped(&self, owner: &ReleaseOwner, target: &ProjectState) -> Vec<Component> {
-        let definitions = self.catalog.read();
-        let ReleaseOwner::Project(project) = owner else {
-            return Vec::new();
-        };
-        let last = definitions.current_content(project);
-        let was_in_file = |name| last.is_some_and(|last| last.components.contains_key(name));
-
-        let row = definitions.projects.get(project);
-        let members = row.into_iter().flat_map(|row| &row.members.components);
-        members
-            .filter(|name| !target.components.contains_key(*name))
-            .filter(|name| target.prune || was_in_file(*name))
-            .filter_map(|name| Some(Component::clone(&definitions.component(name)?.value)))
-            .collect()
-    }
-
-    /// Has the image of each replicated service checked that would get empty volumes for its `VOLUME`
-    /// paths. The recorded paths do not decide that, because they include those of earlier images.
+    /// Has the image of each replicated service checked that may get empty volumes for its `VOLUME` paths.
+    /// The recorded paths do not decide that: they lack those of a new image, and include earlier ones.
     fn recheck_images(&self, target: &mut ProjectState, planned: &Planned) {
         let definitions = self.catalog.read();
         let (_, before) = &planned.base;
@@ -350,20 +341,43 @@ impl ReleasePlanner<'_> {
                     && (&old.cfg, &old.constraints, was) == (&new.cfg, &new.constraints, wanted)
                     && !plan.restarts.contains_key(name)
             });
-            if !keeps_replicas && new.per_replica_image_volumes().next().is_some() {
+            let may_lose = new.per_replica_image_volumes().next().is_some()
+                || (new.asks_for_replicas() && has_new_image(old, new));
+            if !keeps_replicas && may_lose {
                 plan.pulls.insert(name.clone());
             }
         }
     }
 }
 
+/// The services that leave the project's file with this release, or that it prunes.
+pub(in crate::releases) fn dropped(
+    definitions: &Definitions,
+    owner: &ReleaseOwner,
+    target: &ProjectState,
+) -> Vec<Component> {
+    let ReleaseOwner::Project(project) = owner else {
+        return Vec::new();
+    };
+    let last = definitions.current_content(project);
+    let was_in_file = |name| last.is_some_and(|last| last.components.contains_key(name));
+
+    let row = definitions.projects.get(project);
+    let members = row.into_iter().flat_map(|row| &row.members.components);
+    members
+        .filter(|name| !target.components.contains_key(*name))
+        .filter(|name| target.prune || was_in_file(*name))
+        .filter_map(|name| Some(Component::clone(&definitions.component(name)?.value)))
+        .collect()
+}
+
 /// The loss if `new` is `old` under another name. Nothing says so, but it would start empty where `old`
-/// has `mount`. Its image is unknown so far, and may declare that path too.
+/// has `mount`. Whether another image declares that path too is known only after the pull.
 fn renamed(old: &Component, mount: &Volume, new: &Component) -> Option<Loss> {
     let Volume { source, target, .. } = mount;
     let may_declare = !old.volumes.contains(mount)
         && new.keeps_image_volumes()
-        && matches!(new.workload, Workload::Image(_));
+        && repository(old).is_some_and(|it| Some(it) == repository(new));
 
     mount_at(new, target).map_or(may_declare, holds_data).then(|| {
         let problem = format!(
@@ -372,6 +386,31 @@ fn renamed(old: &Component, mount: &Volume, new: &Component) -> Option<Loss> {
         );
         Loss::new(problem, mount_advice(mount))
     })
+}
+
+/// The loss if `volumes_from` names a service with an image volume, which only that service can mount.
+fn unshared(service: &Component) -> Option<Loss> {
+    let mount = service.persistent_image_volumes().next()?;
+    let problem = format!(
+        "`volumes_from` would not share the `VOLUME {}` of {}",
+        mount.target, service.name
+    );
+    Some(Loss::new(problem, mount_advice(mount)))
+}
+
+fn has_new_image(old: Option<&Component>, new: &Component) -> bool {
+    let Workload::Image(image) = &new.workload else {
+        return false;
+    };
+    old.is_none_or(|old| image.may_need_pull_after(&old.workload))
+}
+
+fn repository(component: &Component) -> Option<(Option<String>, String)> {
+    let Workload::Image(image) = &component.workload else {
+        return None;
+    };
+    let ImageRef { registry, name, .. } = ImageRef::parse(&image.reference).ok()?;
+    Some((registry, name))
 }
 
 fn mounts(component: &Component, volume: &str) -> bool {
@@ -388,7 +427,7 @@ fn holds_data(mount: &Volume) -> bool {
     matches!(mount.kind, VolumeKind::Volume | VolumeKind::Bind) && !mount.is_single_file()
 }
 
-fn mount_advice(Volume { source, target, .. }: &Volume) -> String {
+pub(in crate::releases) fn mount_advice(Volume { source, target, .. }: &Volume) -> String {
     format!("mount that volume at {target}, in a Compose file with `name: {source}`")
 }
 
