@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_model::Source;
 use maelstrom_model::component::PortMapping;
 use serde_json::Value as Json;
 
@@ -23,6 +24,9 @@ impl Hosts {
     pub(super) fn deployed_ports(&self) -> BTreeMap<String, DeployedPorts> {
         let number = |port: &Json| u16::try_from(port.as_u64()?).ok();
 
+        let parse = |(name, doc): (&String, _)| Source::parse_stored(&name.parse().ok()?, doc).ok();
+        let sources: Vec<_> = self.last_sources.iter().filter_map(parse).collect();
+
         let mut all = BTreeMap::<String, DeployedPorts>::new();
         for (name, spec) in &self.last_components {
             let ports = all.entry(spec.service.clone()).or_default();
@@ -30,12 +34,9 @@ impl Hosts {
             let published = published.filter_map(|entry| PortMapping::parse(entry.as_str()?));
             ports.published.extend(published);
 
-            let sources = self.last_sources.values().chain(&self.replaced_routes);
-            for source in sources.filter(|source| source["component"] == *name) {
+            for source in sources.iter().filter(|it| it.component.as_str() == name) {
                 ports.main = number(&spec.definition["port"]);
-                if let Some(route) = guarded_section(source) {
-                    ports.routed.extend(number(&route["port"]).or(ports.main));
-                }
+                ports.routed.extend(source.shielded_port(ports.main));
             }
         }
 
@@ -69,15 +70,4 @@ impl ComposeFiles {
             }
         }
     }
-}
-
-/// The trigger of a source that stands between a port and its clients. A TCP source without an allowlist
-/// is as open as a published port.
-fn guarded_section(source: &Json) -> Option<&Json> {
-    if let Some(http) = source.get("http") {
-        return http["redirect"].is_null().then_some(http);
-    }
-    let tcp = source.get("tcp")?;
-    let has_allowlist = tcp["allow"].as_array().is_some_and(|all| !all.is_empty());
-    has_allowlist.then_some(tcp)
 }

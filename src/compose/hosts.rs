@@ -105,8 +105,6 @@ pub struct Hosts {
     pub last_flags: BTreeMap<String, String>,
     /// The `sources` of the last release.
     pub last_sources: BTreeMap<String, Json>,
-    /// The `replaced_routes` of the last release.
-    pub replaced_routes: Vec<Json>,
     /// The `components` of the last release.
     pub last_components: BTreeMap<String, ComponentSpec>,
     /// The `unrouted_ports` of the last release.

@@ -141,6 +141,17 @@ impl Source {
         tcp.listen.map(u16::from)
     }
 
+    /// The container port whose clients this source can restrict, given the component's `main` port. A
+    /// TCP source without an allowlist is as open as a published port.
+    pub fn shielded_port(&self, main: Option<u16>) -> Option<u16> {
+        let port = match &self.trigger {
+            Trigger::Http(http) if http.options.redirect.is_none() => http.port,
+            Trigger::Tcp(tcp) if !tcp.allow.is_empty() => tcp.port,
+            Trigger::Http(_) | Trigger::Tcp(_) | Trigger::Cron(_) | Trigger::Sqs(_) => return None,
+        };
+        port.map(u16::from).or(main)
+    }
+
     /// Returns the forward auth endpoint of an HTTP source.
     pub fn forward_auth(&self) -> Option<&ForwardAuth> {
         let Trigger::Http(http) = &self.trigger else {

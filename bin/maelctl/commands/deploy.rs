@@ -286,7 +286,6 @@ impl DeployArgs {
             last_name,
             last_flags,
             last_sources: spec.sources,
-            replaced_routes: spec.replaced_routes,
             last_components: spec.components,
             last_unrouted: spec.unrouted_ports,
         };

@@ -48,11 +48,6 @@ pub struct ProjectSpec {
     /// `maelctl deploy` does not publish them. The `publish` fields of the components are what takes effect.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unrouted_ports: BTreeMap<String, BTreeSet<u16>>,
-    /// The routes and TCP sources of the last release that have been removed or changed since, as they
-    /// were. Their ports count as routed too. Ignored in requests.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<SourceDefinition>)]
-    pub replaced_routes: Vec<Value>,
     /// The value of `maelctl deploy --idle`, which is remembered for the next release. The `sleep`
     /// fields of the components are what takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]

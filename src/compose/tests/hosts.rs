@@ -22,7 +22,6 @@ fn deploy(file: &Json, flags: &[String], last: &ProjectSpec) -> (Option<ProjectS
         last_name: last.host.clone(),
         last_flags: last.hosts.clone(),
         last_sources: last.sources.clone(),
-        replaced_routes: last.replaced_routes.clone(),
         last_components: last.components.clone(),
         last_unrouted: last.unrouted_ports.clone(),
     };

@@ -117,7 +117,7 @@ pub(super) async fn get_spec(
     _: Query<()>,
 ) -> ApiResult<ProjectSpec> {
     let project = context.project(&name)?;
-    let (now, replaced_routes) = {
+    let now = {
         let definitions = context.catalog.read();
         let known: Vec<_> = definitions
             .current_content(&name)
@@ -137,14 +137,10 @@ pub(super) async fn get_spec(
         for (_, doc) in now.documents_mut() {
             encrypted::mask(doc);
         }
-
-        let applied = known.iter().flat_map(|content| &content.sources);
-        let replaced = applied
-            .filter(|(_, doc)| doc.get("http").or_else(|| doc.get("tcp")).is_some())
-            .filter(|(name, doc)| now.sources.get(*name) != Some(*doc))
-            .map(|(_, doc)| doc.clone())
-            .collect();
-        (now, replaced)
+        if let Some(applied) = known.first() {
+            now.remember_unrouted(applied);
+        }
+        now
     };
 
     let components = now.components.into_iter().map(|(name, mut wanted)| {
@@ -181,7 +177,6 @@ pub(super) async fn get_spec(
         host: now.host,
         hosts: now.hosts,
         unrouted_ports: now.unrouted_ports,
-        replaced_routes,
         idle: now.idle,
         failover: now.failover,
         failover_seconds: now.failover_lease.map(|it| it.as_secs()),

@@ -211,6 +211,20 @@ impl ProjectState {
         before
     }
 
+    /// Adds the ports whose routes in `applied`, the last release, were removed or changed by hand.
+    pub fn remember_unrouted(&mut self, applied: &Self) {
+        for (name, doc) in &applied.sources {
+            if self.sources.get(name) != Some(doc)
+                && let Ok(source) = Source::parse_stored(name, doc)
+                && let Some(wanted) = applied.components.get(&source.component)
+                && let Some(port) = source.shielded_port(u16::deserialize(&wanted.doc["port"]).ok())
+            {
+                let ports = self.unrouted_ports.entry(wanted.service.clone());
+                ports.or_default().insert(port);
+            }
+        }
+    }
+
     /// Iterates over the jobs that this state runs but does not define.
     pub fn external_jobs(&self) -> impl Iterator<Item = &ComponentName> {
         self.plan
