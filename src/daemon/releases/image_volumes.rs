@@ -16,6 +16,7 @@ use maelstrom_runtime::docker::undeclared_volumes;
 
 use super::planner::left_behind::{dropped, mount_advice};
 use crate::agent::rpc::ListImageVolumes;
+use crate::cluster::rpc::RpcError;
 use crate::context::Context;
 
 /// What a release does to one service.
@@ -26,6 +27,8 @@ pub(super) struct Change {
     dropped: Vec<Component>,
     /// Whether another service names this one in `volumes_from`.
     is_shared: bool,
+    /// Whether the user has accepted that its image's volumes are neither kept by replicas nor shared.
+    is_disposable: bool,
 }
 
 impl Change {
@@ -40,6 +43,7 @@ impl Change {
             old: old.map(|entry| Component::clone(&entry.value)),
             dropped: dropped(definitions, owner, target),
             is_shared: target.volumes_from.contains(&new.name),
+            is_disposable: target.disposable.contains(&new.name),
             new,
         }
     }
@@ -50,11 +54,19 @@ impl Change {
             return Ok(());
         }
 
-        let Some(after) = declared(context, node, &self.new).await else {
-            return Ok(());
+        let declared = async |component: &Component| {
+            let request = ListImageVolumes(component.name.clone(), component.to_doc());
+            context.cluster.call(node, &request).await
         };
+        let after = match declared(&self.new).await {
+            Ok(paths) => paths,
+            // Releases must go on during an upgrade.
+            Err(RpcError::UnknownMethod(_)) => return Ok(()),
+            Err(error) => return Err(format!("cannot check the volumes of its image: {error}")),
+        };
+        // The node need not have the old image.
         let before = match &self.old {
-            Some(old) => declared(context, node, old).await.unwrap_or_default(),
+            Some(old) => declared(old).await.unwrap_or_default(),
             None => Vec::new(),
         };
 
@@ -75,12 +87,15 @@ impl Change {
         let all = [&self.new.image_volumes[..], &added].concat();
         let new = Component::parse_stored(&self.new.name, &self.new.to_doc(), &all).ok()?;
         let is_declared = |volume: &&Volume| declares(after, volume);
-        if let Some(Volume { target, .. }) = new.per_replica_image_volumes().find(is_declared) {
+        if !self.is_disposable
+            && let Some(Volume { target, .. }) = new.per_replica_image_volumes().find(is_declared)
+        {
             return Some(format!(
                 "its image has `VOLUME {target}`, whose files replicas lose at each update; mount a named volume there to keep them, or a tmpfs if they are disposable"
             ));
         }
         if self.is_shared
+            && !self.is_disposable
             && let Some(Volume { target, .. }) = new.persistent_image_volumes().find(is_declared)
         {
             return Some(format!(
@@ -89,21 +104,28 @@ impl Change {
         }
 
         match &self.old {
-            Some(old) => moved(old, &new, &added, before, after),
+            Some(old) => {
+                uncovered(old, &new, after).or_else(|| moved(old, &new, &added, before, after))
+            }
             None => renamed(&self.dropped, &added),
         }
     }
 }
 
-/// The `VOLUME` paths of an image. `None` if `node` lacks it, or is too old to say: releases must go on
-/// during an upgrade.
-async fn declared(context: &Context, node: NodeId, component: &Component) -> Option<Vec<String>> {
-    let request = ListImageVolumes(component.name.clone(), component.to_doc());
-    let paths = context.cluster.call(node, &request).await;
-    if let Err(error) = &paths {
-        tracing::info!(component = %component.name, %error, "cannot check the volumes of an image");
-    }
-    paths.ok()
+/// Finds a `VOLUME` that would start empty, because the volume with its data is no longer mounted there.
+fn uncovered(old: &Component, new: &Component, after: &[String]) -> Option<String> {
+    let mut empty = new
+        .persistent_image_volumes()
+        .filter(|it| declares(after, it));
+    empty.find_map(|empty| {
+        let mut written = old.named_volumes().filter(|volume| !volume.read_only);
+        let mount = written.find(|it| it.target == empty.target && it.source != empty.source)?;
+        Some(format!(
+            "its image has `VOLUME {}`, which would start empty; {}",
+            mount.target,
+            mount_advice(mount)
+        ))
+    })
 }
 
 /// Finds an `added` volume that would start empty in place of one that has data.
@@ -195,6 +217,7 @@ mod tests {
             new,
             dropped: Vec::new(),
             is_shared: false,
+            is_disposable: false,
         }
     }
 
@@ -213,6 +236,23 @@ mod tests {
 
         assert_eq!(problem("/mail"), None);
         assert!(problem("/data").unwrap().contains("`name: cache.data`"));
+    }
+
+    #[test]
+    fn a_volume_may_leave_only_a_path_that_the_image_does_not_declare() {
+        let mounting =
+            |mounts: &[&str]| service("db", &json!({"image": "db", "volumes": mounts}), &[]);
+        for mounts in [&["data:/other"][..], &[]] {
+            let change = Change {
+                old: Some(mounting(&["data:/db"])),
+                ..creation(mounting(mounts))
+            };
+            let paths = ["/db".to_owned()];
+
+            assert_eq!(change.problem(ClusterId(1), &[], &[]), None);
+            let problem = change.problem(ClusterId(1), &paths, &paths);
+            assert!(problem.unwrap().contains("`name: data`"), "{mounts:?}");
+        }
     }
 
     #[test]

@@ -13,8 +13,8 @@ impl Component {
 
         if self.has_shared_writes() && !is_single && !self.is_global {
             warnings.push(format!(
-                "up to {} instances may write to the volumes at the same time; for a database, \
-                 set `instances.max: 1` to prevent data corruption",
+                "up to {} instances may write to the volumes at the same time; unless the program \
+                 can share its files, set `instances.max: 1`",
                 self.max_instances
             ));
         }

@@ -67,6 +67,10 @@ pub struct ProjectState {
     /// See `ProjectSpec::volumes_from` of the admin API.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes_from: BTreeSet<ComponentName>,
+    /// The services with replicas, or in `volumes_from`, that an `allow_empty` has let rely on their
+    /// image's volumes. Remembered, so that no script needs that flag for good.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub disposable: BTreeSet<ComponentName>,
     /// The node bindings that the plan chose.
     pub bindings: BTreeMap<ComponentName, NodeBinding>,
     /// The node of the direct services, and its name. A target's is written before the first of them

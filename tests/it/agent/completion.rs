@@ -693,14 +693,15 @@ fn the_data_in_a_volume_of_an_image_outlasts_renames_replicas_and_images() {
     run(0, "deploy --prune");
     run(0, "exec store -- busybox cat /data/row");
 
-    // Replicas that were allowed keep running, until a change would empty them again.
+    // The project remembers that it has allowed these replicas.
     write("cache", "/data", "scale: 2");
     run(0, "deploy --prune --allow-empty");
-    run(0, "deploy");
     run(0, "scale cache=3");
-    assert_has(&run(1, "comp set p-cache --env A=1"), &["`VOLUME /data`"]);
-    write("cache", "/data", "scale: 2, tmpfs: [/data]");
+    run(0, "comp set p-cache --env A=1");
+    write("cache", "/data", "scale: 2, environment: [A=2]");
     run(0, "deploy");
+    write("other", "/data", "scale: 2");
+    assert_has(&run(1, "deploy --prune"), &["`VOLUME /data`"]);
 }
 
 #[test]
@@ -735,11 +736,7 @@ fn the_volume_of_an_image_is_checked_on_every_path_before_anything_starts() {
     let put = "comp put pool --image store:1 --pull never --env BIND=0.0.0.0 --max 2";
     assert_has(&run(1, put), &["`VOLUME /data`", "--allow-empty"]);
     run(0, &format!("{put} --min 1 --allow-empty --wait"));
-    assert_has(
-        &run(1, "restart pool"),
-        &["`VOLUME /data`", "--allow-empty"],
-    );
-    run(0, "restart pool --allow-empty --detach");
+    run(0, "restart pool --detach");
 
     let [on_data, elsewhere] = ["volumes: ['v:/data']", "volumes: ['v:/other']"];
     write(&[
@@ -752,6 +749,13 @@ fn the_volume_of_an_image_is_checked_on_every_path_before_anything_starts() {
     run(0, "deploy");
     write(&[("db", "store:2", on_data)]);
     assert_has(&run(1, "deploy"), &["`VOLUME /moved`", "volume p_v"]);
+    write(&[("db", "store:1", elsewhere)]);
+    assert_has(&run(1, "deploy"), &["`VOLUME /data`", "`name: p_v`"]);
+    run(0, "stop db");
+    assert_has(
+        &run(1, "comp set p-db --image store:2"),
+        &["`VOLUME /moved`"],
+    );
     write(&[("store", "fork:1", "")]);
     assert_has(&run(1, "deploy --prune"), &["replaces p-db", "`name: p_v`"]);
 }

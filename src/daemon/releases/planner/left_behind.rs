@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 
 use maelstrom_admin::api::{ApiError, ErrorCode};
-use maelstrom_base::id::NodeId;
+use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_deploy::plan::Operation;
 use maelstrom_model::Component;
 use maelstrom_model::component::{ONE_OFF_LABEL, Volume, VolumeKind, Workload};
 use maelstrom_model::image::ImageRef;
 use maelstrom_node::binding::combined_needs;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::ProjectState;
+use maelstrom_registry::rows::releases::{ProjectState, ReleaseSide};
 use maelstrom_registry::rows::{Definitions, volume_restores};
 
 use super::{DataSearch, PlanOptions, Planned, ReleasePlanner};
@@ -63,6 +63,7 @@ impl ReleasePlanner<'_> {
             let entry = self.catalog.read().component(&new.name).cloned();
             let old = entry.as_ref().map(|entry| &*entry.value);
             losses.extend(self.on_other_node(old, new, search, options));
+            losses.extend(second_server(old, new).filter(|_| !options.is_undo));
             match old {
                 Some(old) => losses.extend(self.in_other_volume(old, new, search)),
                 None => created.push(new),
@@ -78,19 +79,48 @@ impl ReleasePlanner<'_> {
             }
         }
 
+        target.disposable = self.disposable(owner, target, components);
         if !planned.plan.changes.is_empty() {
-            let shared = components
-                .iter()
-                .filter(|it| target.volumes_from.contains(&it.name));
+            let mut shared = &target.volumes_from - &target.disposable;
+            let shared = components.iter().filter(|it| shared.remove(&it.name));
             losses.extend(shared.filter_map(unshared));
         }
 
-        if target.guards_data() {
+        if target.preview.is_none() {
             self.recheck_images(target, planned);
-        } else {
+        }
+        if !target.guards_data() {
             losses.retain(|loss| !loss.is_optional);
         }
         refuse(&losses)
+    }
+
+    /// See [`ProjectState::disposable`].
+    fn disposable(
+        &self,
+        owner: &ReleaseOwner,
+        target: &ProjectState,
+        components: &[Component],
+    ) -> BTreeSet<ComponentName> {
+        let definitions = self.catalog.read();
+        let own = definitions.projects.of(owner).and_then(|it| it.in_place());
+        let own = own.and_then(|it| definitions.releases.get(owner, it.id, ReleaseSide::Target));
+        let was_accepted = |name| {
+            let project = definitions.projects.containing(name);
+            let file = project.and_then(|(project, _)| definitions.current_content(project));
+            own.into_iter()
+                .chain(file)
+                .any(|it| it.disposable.contains(name))
+        };
+
+        let relying = components
+            .iter()
+            .filter(|it| it.asks_for_replicas() || target.volumes_from.contains(&it.name));
+        relying
+            .map(|it| &it.name)
+            .filter(|name| target.allow_empty || was_accepted(name))
+            .cloned()
+            .collect()
     }
 
     /// Says how to take a service's volumes to a node that its constraints allow, if theirs is none.
@@ -322,7 +352,7 @@ impl ReleasePlanner<'_> {
         losses
     }
 
-    /// Has the image of each replicated service checked that may get empty volumes for its `VOLUME` paths.
+    /// Has the image of each service pulled and checked that may get empty volumes for its `VOLUME` paths.
     /// The recorded paths do not decide that: they lack those of a new image, and include earlier ones.
     fn recheck_images(&self, target: &mut ProjectState, planned: &Planned) {
         let definitions = self.catalog.read();
@@ -341,9 +371,19 @@ impl ReleasePlanner<'_> {
                     && (&old.cfg, &old.constraints, was) == (&new.cfg, &new.constraints, wanted)
                     && !plan.restarts.contains_key(name)
             });
-            let may_lose = new.per_replica_image_volumes().next().is_some()
-                || (new.asks_for_replicas() && has_new_image(old, new));
-            if !keeps_replicas && may_lose {
+            let has_own_volumes = new.per_replica_image_volumes().next().is_some();
+            let has_data = old.is_some_and(Component::is_stateful);
+            let is_remounted = old.is_some_and(|old| {
+                let mut kept = old
+                    .volumes
+                    .iter()
+                    .filter(|it| old.kept_volumes().contains(&*it.source));
+                kept.any(|it| mount_at(new, &it.target).is_none_or(|now| now.source != it.source))
+            });
+            if (has_own_volumes && !keeps_replicas)
+                || (has_new_image(old, new) && (has_data || new.asks_for_replicas()))
+                || is_remounted
+            {
                 plan.pulls.insert(name.clone());
             }
         }
@@ -396,6 +436,25 @@ fn unshared(service: &Component) -> Option<Loss> {
         mount.target, service.name
     );
     Some(Loss::new(problem, mount_advice(mount)))
+}
+
+/// The loss if a well-known database would begin to run several servers on the same files.
+fn second_server(old: Option<&Component>, new: &Component) -> Option<Loss> {
+    let shares_files = |it: &Component| {
+        it.has_database_image()
+            && it.keeps_image_volumes()
+            && it.has_shared_writes()
+            && it.max_instances.get().min(it.max_per_node.get()) > 1
+    };
+    (shares_files(new) && !old.is_some_and(shares_files)).then(|| Loss {
+        problem: format!(
+            "{} is a database, whose replicas would corrupt the files that they share",
+            new.name
+        ),
+        remedy: "run one instance, or give each node its own data with `instances.per_node: 1`"
+            .to_owned(),
+        is_optional: false,
+    })
 }
 
 fn has_new_image(old: Option<&Component>, new: &Component) -> bool {

@@ -198,6 +198,28 @@ fn a_change_that_keeps_the_data_is_planned_on_its_node() {
 }
 
 #[test]
+fn a_database_gets_no_second_server_on_its_files() {
+    let deployed = Deployed::new(&with("data:/data", &[]));
+    for (image, instances, is_refused) in [
+        ("postgres:17", json!({"max": 2}), true),
+        ("postgres:17", json!({"max": 2, "per_node": 1}), false),
+        ("db:1", json!({"max": 2}), false),
+    ] {
+        let mut doc = with("data:/data", &[]);
+        (doc["image"], doc["instances"]) = (image.into(), instances);
+        let mut target = target(&json!({"db": doc}));
+        target.allow_empty = true;
+
+        let refusal = deployed.plan(target, false).err();
+        assert_eq!(
+            refusal.is_some_and(|it| it.contains("corrupt")),
+            is_refused,
+            "{doc}"
+        );
+    }
+}
+
+#[test]
 fn a_rename_without_pruning_is_refused_too() {
     let renamed = target(&json!({"new": service(&json!({}))}));
     let refusal = Deployed::new(&json!({})).plan(renamed, false).unwrap_err();
