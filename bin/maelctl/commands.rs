@@ -99,7 +99,7 @@ pub(crate) enum Command {
     Doctor(doctor::Args),
     /// List instances
     Ps(ps::Args),
-    /// Restart services or projects by replacing their instances
+    /// Restart services or projects
     Restart(start::Restart),
     /// Set a component's instance count or autoscaling range
     Scale(scale::Args),

@@ -108,7 +108,7 @@ pub(super) fn check_queues_empty(
     }
     let message = format!("nothing was changed: {}", problems.join("; "));
     Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
-        "try again once they are delivered, which `maelctl queue ls` shows, or delete them with {}",
+        "try again once `maelctl queue ls` shows none; an admin can deliver dead letters again with `maelctl queue redrive`, or delete them all with {}",
         purges.join(" and ")
     )))
 }
