@@ -713,9 +713,9 @@ fn the_volume_of_an_image_is_checked_on_every_path_before_anything_starts() {
     let run = |code, line: &str| laptop.expect(code, &cluster.nodes[0], line);
     machines.docker(0, &format!("create --name base {IMAGE}"));
     for (image, path) in [
-        ("store:1", "/data"),
-        ("store:2", "/moved"),
-        ("fork:1", "/data"),
+        ("checked:1", "/data"),
+        ("checked:2", "/moved"),
+        ("checked-fork:1", "/data"),
     ] {
         let commit = format!("/commit?container=base&repo={image}&changes=VOLUME%20{path}");
         machines.engines[0].call("POST", &commit, None);
@@ -733,30 +733,30 @@ fn the_volume_of_an_image_is_checked_on_every_path_before_anything_starts() {
         );
     };
 
-    let put = "comp put pool --image store:1 --pull never --env BIND=0.0.0.0 --max 2";
+    let put = "comp put pool --image checked:1 --pull never --env BIND=0.0.0.0 --max 2";
     assert_has(&run(1, put), &["`VOLUME /data`", "--allow-empty"]);
     run(0, &format!("{put} --min 1 --allow-empty --wait"));
     run(0, "restart pool --detach");
 
     let [on_data, elsewhere] = ["volumes: ['v:/data']", "volumes: ['v:/other']"];
     write(&[
-        ("db", "store:1", elsewhere),
+        ("db", "checked:1", elsewhere),
         ("copy", IMAGE, "volumes_from: [db]"),
     ]);
     assert_has(&run(1, "deploy"), &["`volumes_from`", "`VOLUME /data`"]);
 
-    write(&[("db", "store:1", on_data)]);
+    write(&[("db", "checked:1", on_data)]);
     run(0, "deploy");
-    write(&[("db", "store:2", on_data)]);
+    write(&[("db", "checked:2", on_data)]);
     assert_has(&run(1, "deploy"), &["`VOLUME /moved`", "volume p_v"]);
-    write(&[("db", "store:1", elsewhere)]);
+    write(&[("db", "checked:1", elsewhere)]);
     assert_has(&run(1, "deploy"), &["`VOLUME /data`", "`name: p_v`"]);
     run(0, "stop db");
     assert_has(
-        &run(1, "comp set p-db --image store:2"),
+        &run(1, "comp set p-db --image checked:2"),
         &["`VOLUME /moved`"],
     );
-    write(&[("store", "fork:1", "")]);
+    write(&[("store", "checked-fork:1", "")]);
     assert_has(&run(1, "deploy --prune"), &["replaces p-db", "`name: p_v`"]);
 }
 
