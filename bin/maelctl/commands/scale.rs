@@ -1,6 +1,6 @@
 //! `maelctl scale`: sets the number of instances of a component.
 
-use maelstrom_admin::api::{PutQuery, PutResponse, VersionPrecondition};
+use maelstrom_admin::api::{PutOutcome, PutQuery, PutResponse, VersionPrecondition};
 use serde_json::{Value, json};
 
 use super::lifecycle::{self, Request, Wait, Waiting};
@@ -89,8 +89,11 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             ending.extend(instances.items);
         }
 
+        let before = context.client.component(name).await?;
         let response = patch(name, changes, false, &args, context).await?;
-        if !is_to_zero && context.client.component(name).await?.stopped {
+        // A new count runs a completed service again by itself, and that run may be over by now.
+        let has_run_again = before.completed > 0 && response.changed != PutOutcome::Unchanged;
+        if !is_to_zero && before.stopped && !has_run_again {
             context.client.set_stopped(name, false).await?;
         }
         waits.push(Wait::new(Request::Scale, response, context));

@@ -706,6 +706,25 @@ fn the_data_in_a_volume_of_an_image_outlasts_renames_replicas_and_images() {
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn scaling_a_completed_service_runs_each_replica_once() {
+    let machines = DockerHosts::start("scale-completed", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let run = |line: &str| laptop.expect(0, &cluster.nodes[0], line);
+    let runs = || run("logs mail --tail all").matches("MAILED").count();
+    let file = "name: p\nservices: {mail: {image: 'sample-web:1', command: sh -c 'echo MAILED'}}";
+    laptop.write("compose.yaml", file);
+    run("deploy");
+
+    run("scale mail=2");
+    cluster.until("both have completed", || {
+        completed(&cluster.nodes[0], "mail") == 2 && cluster.nodes[0].instances().is_empty()
+    });
+    assert_eq!(runs(), 3);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn the_volume_of_an_image_is_checked_on_every_path_before_anything_starts() {
     let machines = DockerHosts::start("image-check", 1);
     let cluster = machines.cluster();
