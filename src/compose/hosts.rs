@@ -196,6 +196,17 @@ impl Hosts {
         }
     }
 
+    /// Whether a deployed route of `component` has `path` on all hosts.
+    pub(super) fn serves_all_hosts(&self, component: &str, path: &str) -> bool {
+        let own = self
+            .last_sources
+            .values()
+            .filter(|doc| doc["component"] == component);
+        own.filter_map(parse_route).any(|http| {
+            http.host.is_none() && http.path.trim_end_matches('/') == path.trim_end_matches('/')
+        })
+    }
+
     fn last_target(&self, name: &str) -> Option<Target> {
         let mut all = self.last_flags.iter();
         let (_, target) = all.find(|(flag, _)| flag.split('=').next() == Some(name))?;

@@ -186,6 +186,16 @@ pub struct Consent {
 }
 
 impl Consent {
+    /// Whether a rule covers every request of this kind.
+    pub fn covers_all(&self, kind: PermissionKind) -> bool {
+        let matches = |rule: &AllowRule| match rule {
+            AllowRule::All => true,
+            AllowRule::Kind(allowed) => *allowed == kind,
+            AllowRule::Exact(..) => false,
+        };
+        self.rules.iter().any(matches)
+    }
+
     pub fn covers(&self, permission: &Permission) -> bool {
         let matches = |rule: &AllowRule| match rule {
             AllowRule::All => true,

@@ -212,7 +212,7 @@ impl ComposeFiles {
 
         let mut is_application = Vec::new();
         for service in &services {
-            service.add_sources(project, &self.name, &host, &services);
+            service.add_sources(project, self, &host, &services);
             is_application.push(topology.is_application(service));
         }
 
@@ -573,7 +573,7 @@ impl Service<'_> {
     fn add_sources(
         &self,
         project: &mut Project,
-        project_name: &str,
+        files: &ComposeFiles,
         host: &str,
         services: &[Self],
     ) {
@@ -588,11 +588,14 @@ impl Service<'_> {
         }
 
         for (name, node) in self.own_sources() {
-            // A route with only a path is for all hosts, unless it is in a list.
+            // A route with only a path is for all hosts, if it is in no list and the project has no name.
             let has_host = listed.contains(&name)
-                || node
-                    .get("http")
-                    .is_some_and(|http| http.get("path").is_none());
+                || node.get("http").is_some_and(|http| {
+                    http.get_text("path").is_none_or(|path| {
+                        project.spec.host.is_some()
+                            && !files.hosts.serves_all_hosts(&self.component, path)
+                    })
+                });
             let mut doc = if has_host {
                 json!({"http": {"host": host}})
             } else {
@@ -604,7 +607,7 @@ impl Service<'_> {
             let name = match &*name {
                 "" if node.get("http.redirect").is_some() => format!("{}-redirect", self.component),
                 "" => self.component.clone(),
-                name if name.starts_with(&format!("{project_name}-")) => name.to_owned(),
+                name if name.starts_with(&format!("{}-", files.name)) => name.to_owned(),
                 name => format!("{}-{name}", self.component),
             };
 

@@ -10,8 +10,8 @@ use maelstrom_admin::ErrorCode;
 use maelstrom_admin::api::{ProjectPlan, ProjectSpec, ReleaseQuery};
 use maelstrom_admin::client::ClientError;
 use maelstrom_compose::{
-    AllowRule, ComposeFiles, Consent, Diagnostics, HostFlag, Hosts, Project, check_inputs,
-    unset_name,
+    AllowRule, ComposeFiles, Consent, Diagnostics, HostFlag, Hosts, PermissionKind, Project,
+    check_inputs, unset_name,
 };
 use maelstrom_model::seed::OnConflict;
 use strum::VariantNames as _;
@@ -185,6 +185,7 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
             .map(|dir| dir.display().to_string()),
         no_snapshot: args.no_snapshot,
         allow_empty: args.allow_empty,
+        open_routes: files.consent.covers_all(PermissionKind::OpenRoutes),
         ..ReleaseQuery::default()
     };
     // A deployment from a script needs no --yes, because it can be rolled back.

@@ -156,6 +156,9 @@ pub struct ReleaseQuery {
     /// Let services start on empty or outdated volumes. By default, such a release is refused.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub allow_empty: bool,
+    /// Let a new entry of `hosts` lead to a service without the protection that another hostname gives it.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
+    pub open_routes: bool,
     /// What happens to mounted files that have changed both locally and in their volume. By default,
     /// a release fails with 409, and an undo keeps the volume's version.
     #[param(inline)]

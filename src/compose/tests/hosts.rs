@@ -355,3 +355,24 @@ fn removing_a_route_or_an_allowlist_from_the_file_publishes_no_port() {
         assert_eq!(published(&second, "p-web"), &expected, "{source}");
     }
 }
+
+#[test]
+fn a_route_with_only_a_path_gets_the_hostname_unless_it_is_deployed_for_all() {
+    let file = json!({"services": {
+        "web": {"image": "x", "ports": ["80:80"]},
+        "hooks": {"image": "x", "expose": [80], "x-maelstrom": {"http": {"path": "/hook"}}},
+    }});
+    let host_of = |spec: &ProjectSpec| spec.sources["p-hooks"]["http"]["host"].clone();
+    let deploy = |flags, last| deploy_with(&file, flags, last).expect("a project");
+
+    let first = ProjectSpec::default();
+    assert_eq!(host_of(&deploy("shop.test=web", &first)), "shop.test");
+    let nameless = deploy("", &first);
+    assert_eq!(host_of(&nameless), Json::Null);
+    assert_eq!(host_of(&deploy("shop.test=web", &nameless)), Json::Null);
+
+    let mut file = file.clone();
+    file["services"]["hooks"]["x-maelstrom"]["http"]["host"] = Json::Null;
+    let explicit = deploy_with(&file, "shop.test=web", &first).expect("a project");
+    assert_eq!(host_of(&explicit), Json::Null);
+}

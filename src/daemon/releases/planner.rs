@@ -87,6 +87,7 @@ pub(crate) struct PlanOptions {
     pub(crate) is_undo: bool,
     pub(crate) is_dry_run: bool,
     pub(crate) no_snapshot: bool,
+    pub(crate) open_routes: bool,
     pub(crate) https_port: Option<u16>,
 }
 

@@ -109,6 +109,7 @@ pub(crate) async fn plan_release(
         is_undo: undo_to.is_some(),
         is_dry_run: query.dry_run,
         no_snapshot: query.no_snapshot,
+        open_routes: query.open_routes,
         https_port: api.https_port(),
     };
     let events_of = |component: &ComponentName| api.recent_events(component);

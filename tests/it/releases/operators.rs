@@ -212,6 +212,52 @@ fn a_pause_and_a_protection_outlast_renames_and_rollbacks() {
 }
 
 #[test]
+fn a_second_hostname_bypasses_a_protection_only_with_consent() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let web =
+        json!({"command": [sample::testapp()], "x-maelstrom": {"rollout": {"bake_time": "0s"}}});
+    laptop.write(
+        "compose.yaml",
+        &json!({"name": "shop", "services": {"web": web}}).to_string(),
+    );
+    laptop.expect(0, node, "deploy --host shop.test=web");
+    let protect = "es put shop-web --component shop-web --http-host shop.test --allow 192.0.2.0/24";
+    laptop.expect(0, node, protect);
+
+    let both = "deploy --host shop.test=web --host www.test=web";
+    assert_has(&laptop.expect(6, node, both), &["`--allow open-routes`"]);
+    laptop.expect(0, node, &format!("{both} --allow open-routes"));
+    assert_has(&laptop.expect(0, node, "deploy"), &["no changes"]);
+}
+
+#[test]
+fn a_renamed_job_does_not_run_under_both_names() {
+    let node = &Daemon::start("process");
+    let laptop = Workstation::new();
+    let write = |name: &str| {
+        let job = json!({"command": ["true"], "x-maelstrom": {"kind": "job", "cron": {"schedule": "@yearly"}}});
+        laptop.write(
+            "compose.yaml",
+            &json!({"name": "shop", "services": {name: job}}).to_string(),
+        );
+    };
+    write("report");
+    laptop.expect(0, node, "deploy");
+
+    write("nightly");
+    assert_has(
+        &laptop.expect(6, node, "deploy"),
+        &["shop-report", "`--prune`"],
+    );
+    laptop.expect(0, node, "deploy --prune");
+    assert_eq!(
+        laptop.expect(0, node, "es ls -o name").trim(),
+        "shop-nightly-cron"
+    );
+}
+
+#[test]
 fn the_file_removes_its_own_protection_but_drops_a_hostname_only_with_prune() {
     let (node, laptop) = &deployed_site();
     laptop.edit(

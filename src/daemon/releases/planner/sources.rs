@@ -75,11 +75,17 @@ pub(super) fn plan(
         }
 
         let deployed = own.clone().find(|old| old.name == source.name);
-        if let Some(bypass) = Bypass::find(source, &future, &target.hosts) {
-            if bypass.is_guess && deployed.is_none() && !options.is_undo {
+        if deployed.is_none() && !options.is_undo {
+            if let Some(bypass) = Bypass::find(source, &future, &target.hosts)
+                && !options.open_routes
+            {
                 return Err(bypass.refusal());
             }
-            plan.warnings.push(bypass.describe());
+            refuse_doubled_schedule(
+                source,
+                own.clone().filter(|old| future.contains(old)),
+                target,
+            )?;
         }
 
         match deployed {
@@ -159,10 +165,6 @@ pub(super) fn plan(
 #[derive(Debug)]
 struct Bypass<'a> {
     host: &'a str,
-    /// The flag's `SERVICE:PORT`.
-    target: &'a str,
-    /// Whether the flag does not name its service.
-    is_guess: bool,
     protected: &'a Source,
 }
 
@@ -176,7 +178,7 @@ impl<'a> Bypass<'a> {
         let http = route(source).filter(|it| it.path == "/" && !it.guards.restricts_access())?;
         let host = http.host.as_deref()?;
         // A flag has no target if a route of the file replaces it.
-        let (flag, target) = hosts
+        hosts
             .iter()
             .find(|(flag, target)| flag.split('=').next() == Some(host) && !target.is_empty())?;
 
@@ -194,28 +196,44 @@ impl<'a> Bypass<'a> {
             .iter()
             .find(|(_, it)| !is_restricted_here(&it.path))?;
 
-        Some(Self {
-            host,
-            target,
-            is_guess: flag == host,
-            protected,
-        })
-    }
-
-    fn describe(&self) -> String {
-        format!(
-            "the protection of route {} does not cover {}, which `--host` leads to the same service",
-            self.protected.name, self.host
-        )
+        Some(Self { host, protected })
     }
 
     fn refusal(&self) -> ApiError {
-        let Self { host, target, .. } = self;
-        let message = format!("nothing was changed: {}", self.describe());
+        let Self { host, protected } = self;
+        let message = format!(
+            "nothing was changed: the protection of route {} does not cover {host}, which `--host` leads to the same service",
+            protected.name
+        );
         ApiError::new(ErrorCode::Conflict, message).hint(format!(
-            "add a protected route for {host} to the Compose file; to leave it open, pass `--host {host}={target}`"
+            "add a protected route for {host} to the Compose file; to leave it open, add `--allow open-routes`"
         ))
     }
+}
+
+/// Refuses a `new` schedule that repeats one of the project's `remaining` sources which has left its
+/// file, as when a job is renamed.
+fn refuse_doubled_schedule<'a>(
+    new: &Source,
+    mut remaining: impl Iterator<Item = &'a Source>,
+    target: &ProjectState,
+) -> Result<(), ApiError> {
+    let is_doubled = |old: &&Source| {
+        matches!(old.trigger, Trigger::Cron(_))
+            && old.enabled
+            && old.trigger == new.trigger
+            && !target.sources.contains_key(&old.name)
+    };
+    let Some(old) = remaining.find(is_doubled) else {
+        return Ok(());
+    };
+
+    let message = format!(
+        "nothing was changed: {} has the schedule of {}, which is no longer in the project but would go on running",
+        new.component, old.component
+    );
+    Err(ApiError::new(ErrorCode::Conflict, message)
+        .hint("remove it with `--prune`; to run both, put it back into the Compose file"))
 }
 
 /// The public hostname of `old`, or its `/`, if no source of the `future` serves that.
@@ -296,8 +314,8 @@ mod tests {
 
     use super::*;
 
-    /// Whether `flag` is a guess, if it bypasses one of `routes`, which lead to the same service.
-    fn bypasses(flag: &str, routes: &[Value]) -> Option<bool> {
+    /// Whether `flag` bypasses one of `routes`, which lead to the same service.
+    fn bypasses(flag: &str, routes: &[Value]) -> bool {
         let source = |http: &Value| {
             let doc = json!({"component": "web", "http": http});
             Source::parse(&"route".parse().expect("a name"), &doc).expect("valid")
@@ -307,19 +325,16 @@ mod tests {
         let future: Vec<_> = others.iter().chain([&www]).collect();
         let hosts = [(flag.to_owned(), "web:80".to_owned())].into();
 
-        Bypass::find(&www, &future, &hosts).map(|bypass| bypass.is_guess)
+        Bypass::find(&www, &future, &hosts).is_some()
     }
 
     #[test]
     fn a_hostname_bypasses_a_protection_until_it_has_one_for_the_same_path() {
         let admin = |host| json!({"host": host, "path": "/admin", "basic_auth": "USERS"});
 
-        assert_eq!(bypasses("www.test", &[json!({"host": "a.test"})]), None);
-        assert_eq!(bypasses("www.test", &[admin("a.test")]), Some(true));
-        assert_eq!(bypasses("www.test=web", &[admin("a.test")]), Some(false));
-        assert_eq!(
-            bypasses("www.test", &[admin("a.test"), admin("www.test")]),
-            None
-        );
+        assert!(!bypasses("www.test", &[json!({"host": "a.test"})]));
+        assert!(bypasses("www.test", &[admin("a.test")]));
+        assert!(bypasses("www.test=web", &[admin("a.test")]));
+        assert!(!bypasses("www.test", &[admin("a.test"), admin("www.test")]));
     }
 }
