@@ -183,7 +183,7 @@ fn lost_protection(name: &SourceName, fields: &[&str]) -> ApiError {
         .filter_map(|it| it.rsplit('/').next())
         .collect();
     let message = format!(
-        "nothing was changed: {name} would lose its {}",
+        "nothing was changed: {name} would lose the protection of {}",
         fields.join(", ")
     );
     ApiError::new(ErrorCode::Conflict, message).hint(format!(

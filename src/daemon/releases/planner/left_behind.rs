@@ -274,7 +274,9 @@ impl ReleasePlanner<'_> {
             Some(name) if is_removed || !is_live => format!(
                 "if node {from} is lost, run `maelctl volume restore {volume} --on {name}` first"
             ),
-            Some(name) if is_movable => self.move_command(volume, to.node, name),
+            Some(name) if is_movable && to.node.is_some() => {
+                self.move_command(volume, to.node, name)
+            }
             Some(_) | None => format!("use the constraint `node={from}`"),
         };
         let place = to.name.as_ref();
@@ -487,7 +489,9 @@ fn holds_data(mount: &Volume) -> bool {
 }
 
 pub(in crate::releases) fn mount_advice(Volume { source, target, .. }: &Volume) -> String {
-    format!("mount that volume at {target}, in a Compose file with `name: {source}`")
+    format!(
+        "mount that volume at {target}; under a Compose file's `volumes`, its entry needs `name: {source}`"
+    )
 }
 
 fn refuse(losses: &[Loss]) -> Result<(), ApiError> {
