@@ -14,6 +14,7 @@ pub const FIXTURES: &[(&str, u64)] = &[
     ("5f670722", 0x3b64_c832_ba28_b213),
     ("22225e85", 0x785e_40f5_2af8_afc0),
     ("adfbb4a8", 0x4c55_d69f_64c5_91b6),
+    ("60e580ae", 0xa32e_668e_f5d6_ad31),
 ];
 
 /// The oldest fixture whose nodes can share a cluster with today's.
