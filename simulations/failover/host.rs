@@ -128,7 +128,6 @@ impl Host {
         let doc = json!({"image": "db", "volumes": ["shop_data:/data", "shop_uploads:/uploads"]});
         let put = PutComponent {
             component: Component::parse(&component(), &doc).expect("a component"),
-            has_explicit_kind: true,
             precondition: WritePrecondition::Any,
             ends_instances: false,
             node_binding: Some(NodeBinding {

@@ -105,7 +105,6 @@ mod tests {
         let doc = serde_json::json!({ "command": command });
         Edit::from(components::PutComponent {
             component: Component::parse(&name.expect("a name"), &doc).expect("valid"),
-            has_explicit_kind: false,
             precondition: WritePrecondition::Any,
             ends_instances: false,
             node_binding: None,

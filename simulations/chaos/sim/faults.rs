@@ -53,7 +53,6 @@ const LEAVE_DELAY: Duration = Duration::from_millis(50);
 fn put_component(component: Component) -> PutComponent {
     PutComponent {
         component,
-        has_explicit_kind: true,
         precondition: Any,
         ends_instances: false,
         node_binding: None,

@@ -270,8 +270,6 @@ enum ComponentUpdate {
 /// A validated definition.
 struct ValidatedComponent {
     new: Component,
-    /// The canonical document, with `kind` if that was set explicitly.
-    doc: Value,
     notes: Vec<String>,
     /// Whether no registry has the image.
     unresolved: bool,
@@ -290,7 +288,6 @@ async fn put(
 ) -> Result<PutResponse, ApiError> {
     let ValidatedComponent {
         new,
-        doc,
         mut notes,
         unresolved,
         old,
@@ -305,7 +302,7 @@ async fn put(
     }
 
     let wanted = DesiredComponent {
-        doc,
+        doc: new.to_doc_with_kind(),
         ..DesiredComponent::default()
     };
     let target = ProjectState {
@@ -488,8 +485,16 @@ impl ApiContext {
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
 
         self.complete(&mut new)?;
-        let has_explicit_kind = workers::has_explicit_kind(&doc);
-        let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)?;
+        workers::check_sources(&self.catalog.read(), &new)?;
+        let was_worker = old
+            .as_ref()
+            .is_some_and(|old| old.value.kind == Kind::Worker);
+        // Its instances would keep running, and then fail a service's health checks.
+        if was_worker && new.may_be_worker() && doc["kind"].is_null() {
+            return Err(ApiError::invalid(format!(
+                "component {name} is a worker, but the new definition has no `kind`; set it to `worker` or `service`"
+            )));
+        }
         let (mut new, _) = self.node_bindings().bind(new, &[], None)?;
         new.overrides = self.catalog.read().overrides.of(name);
 
@@ -499,13 +504,8 @@ impl ApiContext {
         notes.extend(planner.notes(&new, dry_run));
         notes.extend(describe_ports(&new).map(|text| format!("{name} {text}")));
 
-        let mut doc = new.to_doc();
-        if has_explicit_kind {
-            doc["kind"] = json!(new.kind);
-        }
         Ok(ValidatedComponent {
             new,
-            doc,
             notes,
             unresolved,
             old,

@@ -529,7 +529,6 @@ pub(crate) fn put_component(
             .flatten()
             .map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
         component,
-        has_explicit_kind: true,
         precondition: WritePrecondition::Any,
         ends_instances: content.ends_instances && !content.plan.restarts.contains_key(name),
         node_binding: binding,

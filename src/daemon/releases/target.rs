@@ -22,7 +22,6 @@ use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState, ReleaseSide, SettingRow};
 use maelstrom_registry::rows::settings::{Setting, SettingRows};
 use maelstrom_registry::rows::{Definitions, Rows as _};
-use maelstrom_registry::workers;
 
 use crate::context::Context;
 
@@ -163,13 +162,9 @@ async fn check_component(
         )));
     }
 
-    let mut canonical = component.to_doc();
-    if workers::has_explicit_kind(&doc) {
-        canonical["kind"] = serde_json::json!(component.kind);
-    }
     let mut wanted = DesiredComponent {
         service: spec.service,
-        doc: canonical,
+        doc: component.to_doc_with_kind(),
         depends_on: spec
             .depends_on
             .into_iter()

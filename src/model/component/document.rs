@@ -156,6 +156,13 @@ impl Component {
         Value::Object(doc)
     }
 
+    /// The document as a release stores it, which names the `kind` even if that is the default.
+    pub fn to_doc_with_kind(&self) -> Value {
+        let mut doc = self.to_doc();
+        doc["kind"] = self.kind.written();
+        doc
+    }
+
     /// Returns the document with all defaults, for display. The password is masked as `***`, which
     /// parsing rejects. Encrypted variables are masked too.
     pub fn redacted(&self) -> Value {
@@ -290,8 +297,7 @@ impl Component {
         }
 
         if self.kind == Kind::Worker {
-            // Hash workers like services, because a running service may be reclassified as a
-            // worker.
+            // Both run alike, so a service that gains or loses its route keeps its instances.
             doc.remove("kind");
         }
         if self.health.policy == HealthPolicy::Report && self.health.has_command() {
@@ -332,21 +338,11 @@ impl Component {
         removed.is_empty() && changed == [format!("labels.{RESTART_LABEL}")]
     }
 
-    /// Converts a service to a worker with the same fingerprint. Returns `None` if it is explicitly
-    /// defined as a server.
-    pub fn as_worker(&self) -> Option<Self> {
+    /// Whether this is a service whose definition says nothing of a port.
+    pub fn may_be_worker(&self) -> bool {
         let is_callee = self.protocol.is_some() || !self.expose.is_empty();
         let is_server = self.port.is_some() || self.health.path.is_some() || is_callee;
-        if self.kind != Kind::Service || is_server {
-            return None;
-        }
-
-        let mut doc = self.to_doc();
-        doc["kind"] = Kind::Worker.written();
-        let worker = reader::read(&doc, |top, e| {
-            Some(Self::checked(&self.name, &self.image_volumes, top, e))
-        });
-        worker.ok()
+        self.kind == Kind::Service && !is_server
     }
 
     /// The document of this component after a merge patch (RFC 7396): objects are merged, `null`

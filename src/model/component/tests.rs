@@ -162,15 +162,12 @@ fn worker_always_runs_and_has_the_fingerprint_of_a_service() {
             "{field}"
         );
     }
-    for grace in ["10s", "1m"] {
-        let doc = json!({"command": "celery worker", "min": 2, "stop": {"grace": grace}});
-        let service = good(doc);
-        let worker = service.as_worker().expect("no port is set");
-        assert_eq!(worker.min_instances, 2);
-        assert_eq!(worker.fingerprint(None), service.fingerprint(None));
-    }
-    let server = good(json!({"command": "serve", "port": 80}));
-    assert_eq!(server.as_worker(), None);
+    let service = good(json!({"command": "celery worker", "min": 1, "stop": {"grace": "1m"}}));
+    assert!(service.may_be_worker());
+    assert!(!good(json!({"command": "serve", "port": 80})).may_be_worker());
+    let mut doc = service.to_doc();
+    doc["kind"] = json!("worker");
+    assert_eq!(good(doc).fingerprint(None), service.fingerprint(None));
 }
 
 #[test]

@@ -58,7 +58,6 @@ fn with_image(mut doc: Value) -> Value {
 fn put(component: &str, doc: Value) -> Edit {
     Edit::from(components::PutComponent {
         component: Component::parse(&name(component), &with_image(doc)).unwrap(),
-        has_explicit_kind: false,
         precondition: Any,
         ends_instances: false,
         node_binding: None,
@@ -75,7 +74,6 @@ fn undo(component: &str) -> Edit {
         let doc = all.get(1).and_then(|first| first.doc.clone());
         let put = components::PutComponent {
             component: Component::parse(&name, &doc.ok_or(EditError::Conflict)?).unwrap(),
-            has_explicit_kind: true,
             precondition: Any,
             ends_instances: false,
             node_binding: None,

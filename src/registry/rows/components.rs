@@ -25,7 +25,7 @@ mod edits;
 #[cfg(test)]
 mod tests;
 
-pub use edits::{PutComponent, reclassify_as_worker, record_outcome, remove};
+pub use edits::{PutComponent, record_outcome, remove};
 
 #[derive(Debug, Default)]
 pub struct ComponentRows(

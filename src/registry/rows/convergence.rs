@@ -142,7 +142,6 @@ impl Cluster {
         let is_bound = self.view(node).node_bindings.own(name) == Some(&binding);
         let put = PutComponent {
             component,
-            has_explicit_kind: true,
             precondition: Any,
             ends_instances: false,
             node_binding: (!is_bound).then_some(binding),

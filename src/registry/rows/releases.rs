@@ -320,10 +320,7 @@ impl Definitions {
         let Some(old) = self.component(name).map(|entry| &entry.value) else {
             return Ok(new);
         };
-        let was_worker = old.kind == maelstrom_model::component::Kind::Worker;
-        let stays_worker = was_worker && wanted.doc.get("kind").is_none();
-        let worker = if stays_worker { new.as_worker() } else { None };
-        Ok(worker.unwrap_or(new).bound_like(old))
+        Ok(new.bound_like(old))
     }
 
     /// Returns a component's current project-owned settings by name.
@@ -380,10 +377,7 @@ impl Definitions {
                 .find_map(|content| content.components.get(name))
                 .cloned()
                 .unwrap_or_default();
-            let component = &self.component(name)?.value;
-            let mut doc = component.to_doc();
-            // Include `kind` so that the state round-trips.
-            doc["kind"] = serde_json::json!(component.kind);
+            let doc = self.component(name)?.value.to_doc_with_kind();
             let settings = self.member_settings(name, members);
             Some((
                 name.clone(),

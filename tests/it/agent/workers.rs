@@ -41,38 +41,31 @@ fn a_worker_always_runs_and_gets_no_events() {
 }
 
 #[test]
-fn process_without_a_port_is_detected_as_a_worker() {
+fn only_the_user_changes_the_kind_of_a_component() {
     let daemon = Daemon::start("process");
-    let file = daemon.dir.join("begins");
-    let args = [
-        "comp",
-        "put",
-        "mails",
-        "--min",
-        "1",
-        "--start-timeout",
-        "2s",
-    ];
-    let program = format!("sh -c '{}'", script(&file));
-    let more = ["--wait", "--command", &program];
-    let (code, text) = maelctl(&daemon, &[&args[..], &more].concat());
+    let program = format!("sh -c '{}'", script(&daemon.dir.join("begins")));
+    let put = |flags: &str| {
+        let line = format!("comp put mails --min 1 --start-timeout 1s --wait {flags}");
+        let mut args: Vec<_> = line.split_whitespace().collect();
+        args.extend(["--command", &program]);
+        maelctl(&daemon, &args)
+    };
+    let kind = || daemon.get_json("/v1/components/mails")["definition"]["kind"].clone();
+
+    let (code, text) = put("");
     assert!(
-        code == 0 && text.contains("it is a worker"),
+        code == 1 && text.contains("set its `kind` to `worker`"),
         "{code} {text}"
     );
-    // Put the same definition without `kind`, then again with a change to a field that applies
-    // without a restart.
-    for live in [&[][..], &["--health-interval", "1s"]] {
-        let (code, text) = maelctl(&daemon, &[&args[..], &more, live].concat());
-        assert!(
-            code == 0 && !text.contains("removed fields"),
-            "{code} {text}"
-        );
-    }
-    assert_eq!(daemon.states(), ["ready"]);
-    assert_eq!(begins(&file), 1, "it was never ended");
-    let (_, events) = maelctl(&daemon, &["events"]);
-    assert!(events.contains("reclassified as a worker"), "{events}");
+    assert_eq!(kind(), "service");
+
+    assert_eq!(maelctl(&daemon, &["comp", "rm", "mails", "--yes"]).0, 0);
+    let (code, text) = put("--kind worker");
+    assert_eq!(code, 0, "{text}");
+
+    let (code, text) = put("");
+    assert!(code != 0 && text.contains("has no `kind`"), "{code} {text}");
+    assert_eq!(kind(), "worker");
 }
 
 #[test]

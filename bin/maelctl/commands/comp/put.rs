@@ -118,7 +118,6 @@ pub(crate) async fn run(
 
     let kind = DefinitionKind::Component;
     let mut document = document.into_value();
-    let is_kind_omitted = document.get("kind").is_none_or(Value::is_null);
     let client = &context.client;
     let check = PutQuery {
         dry_run: true,
@@ -129,23 +128,7 @@ pub(crate) async fn run(
 
     let put = || client.put_with(kind, &name, &document, &expect, &query);
     let response = retry_while_busy(put, context).await?;
-    finish(&name, response, dry_run, wait, context).await?;
-
-    // Without a `kind`, port detection decides it, and the result may surprise the user.
-    if wait.is_some() && is_kind_omitted && !dry_run {
-        let current = context.client.component(&name).await?;
-        if current
-            .definition
-            .get("kind")
-            .is_some_and(|kind| kind == "worker")
-        {
-            context.print_status(&format!(
-                "note: component {name} does not listen on a port, so it is a worker and \
-                 receives no requests; if this is intended, use `--kind worker` to skip port detection"
-            ));
-        }
-    }
-    Ok(())
+    finish(&name, response, dry_run, wait, context).await
 }
 
 /// `maelctl comp set`: changes the given values and keeps the others.

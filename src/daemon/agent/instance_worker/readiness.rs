@@ -18,8 +18,6 @@ use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::units::format_duration;
 use maelstrom_node::start_order::WORKER_READY_UPTIME;
-use maelstrom_registry::edit::EditError;
-use maelstrom_registry::rows::components;
 use maelstrom_registry::rows::releases::ReleaseSide;
 use maelstrom_runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
 use maelstrom_runtime::probe;
@@ -28,7 +26,7 @@ use tokio::time::timeout;
 
 use super::health::HealthError;
 use super::ports::{ANY_PORT, IDLE_AFTER};
-use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, STOP_RETRY, WAKE_POLL_INTERVAL};
+use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, WAKE_POLL_INTERVAL};
 use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
 use crate::agent::task::Message;
 use crate::agent::{Agent, host_ports};
@@ -63,6 +61,8 @@ const PORT_FALLBACK_DELAY: Duration = Duration::from_secs(3);
 /// first.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
+const WORKER_HINT: &str = "if it is not meant to listen on a port, set its `kind` to `worker`";
+
 impl Agent {
     /// Whether an instance of a component is ready on any node.
     fn has_ready_instance(&self, name: &ComponentName) -> bool {
@@ -93,12 +93,6 @@ impl Agent {
         let (project, row) = definitions.projects.containing(&component.name)?;
         row.in_place()?.good_answer(&component.name)?;
         RouteProbe::of(component, definitions.current_content(project)?)
-    }
-
-    /// The kind of a component according to its current definition.
-    fn kind(&self, name: &ComponentName) -> Option<Kind> {
-        let definitions = self.context.catalog.read();
-        Some(definitions.component(name)?.value.kind)
     }
 }
 
@@ -135,7 +129,7 @@ impl InstanceTask {
             None => {
                 // A worker may be mid-task even before it is ready, so give it the full stop grace
                 // period.
-                let may_work = component.kind == Kind::Worker || component.as_worker().is_some();
+                let may_work = component.kind == Kind::Worker;
                 let grace = if may_work {
                     component.stop_grace()
                 } else {
@@ -236,13 +230,9 @@ impl InstanceTask {
             awaited.retain(|port| *port != address.port() && component.sleeps_with_project());
             let has_served = ports.recorded().contains(&address.port());
             let patience = (has_served && !ports.is_new_revision()).then(port_patience);
-            match self
+            address = self
                 .until_serving(component, address, patience, &left)
-                .await?
-            {
-                Some(found) => address = found,
-                None => return Ok(()),
-            }
+                .await?;
         } else if awaited.is_empty() {
             self.until_steady(component, address, limit).await;
         }
@@ -277,15 +267,15 @@ impl InstanceTask {
         Ok(())
     }
 
-    /// Waits until a server passes its probe, and returns the address at which it did, or `None` if
-    /// it has turned out to be a worker. No other port stands in for its main one during `patience`.
+    /// Waits until a server passes its probe, and returns the address at which it did. No other port
+    /// stands in for its main one during `patience`.
     async fn until_serving(
         &self,
         component: &Arc<Component>,
         mut address: SocketAddr,
         patience: Option<Duration>,
         left: &impl Fn() -> Duration,
-    ) -> Result<Option<SocketAddr>, HealthError> {
+    ) -> Result<SocketAddr, HealthError> {
         let ports = self.agent.ports(&self.id, component);
         let fallback_delay = patience.unwrap_or(PORT_FALLBACK_DELAY);
         let idle_delay = patience
@@ -318,7 +308,6 @@ impl InstanceTask {
                     address = other;
                     break Ok(());
                 }
-                () = self.until_worker(component) => return Ok(None),
             };
 
             let text = format!(
@@ -332,11 +321,8 @@ impl InstanceTask {
         };
 
         let Err(error) = readiness else {
-            return Ok(Some(address));
+            return Ok(address);
         };
-        if self.is_worker(component).await {
-            return Ok(None);
-        }
 
         let advice = timeout(FINAL_PROBE_TIMEOUT, self.advise(component, address)).await;
         Err(match advice {
@@ -348,6 +334,9 @@ impl InstanceTask {
             }
             Ok(PortDiagnosis::Use(found)) => {
                 HealthError::WrongPort(error, other_port(component, found, address))
+            }
+            Ok(PortDiagnosis::Wait) if self.looks_like_worker(component).await => {
+                HealthError::WrongPort(error, WORKER_HINT.to_owned())
             }
             Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
         })
@@ -609,38 +598,10 @@ impl InstanceTask {
         }
     }
 
-    /// Waits until the component's kind changes to worker.
-    async fn until_worker(&self, component: &Component) {
-        loop {
-            tokio::time::sleep(PORT_POLL_INTERVAL).await;
-            if self.agent.kind(&component.name) == Some(Kind::Worker) {
-                return;
-            }
-        }
-    }
-
-    /// Whether a service that missed its start timeout is really a worker. If nothing suggests a
-    /// server, reclassifies it in the definition.
-    async fn is_worker(&self, component: &Component) -> bool {
-        let agent = &self.agent;
-        // Reclassify only a service that is confirmed to have no listening sockets. Otherwise it
-        // may be a slow server or listen on another port.
-        if component.kind != Kind::Service || self.listening().await != Some(Vec::new()) {
-            return false;
-        }
-
-        for failures in 1.. {
-            let edit = components::reclassify_as_worker(component.name.clone());
-            match agent.context.audited_edit(edit).await {
-                Ok(_) => break,
-                // Retry transient errors instead of killing a process that may be mid-task.
-                Err(EditError::Disk(_) | EditError::Busy) => {}
-                Err(_) => return false,
-            }
-            tokio::time::sleep(STOP_RETRY.pause(failures, fastrand::u64(..))).await;
-        }
-
-        agent.kind(&component.name) == Some(Kind::Worker)
+    /// Whether a service has neither a port in its definition nor an open one.
+    async fn looks_like_worker(&self, component: &Component) -> bool {
+        let listening = timeout(FINAL_PROBE_TIMEOUT, self.listening());
+        component.may_be_worker() && listening.await == Ok(Some(Vec::new()))
     }
 
     /// Waits until the instance accepts connections. Prefork servers such as gunicorn listen before

@@ -3,8 +3,6 @@
 use maelstrom_deploy::release::ProjectResources;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, ServiceDependency};
-use maelstrom_model::units::format_duration;
-use maelstrom_registry::workers;
 
 use super::ReleasePlanner;
 
@@ -56,18 +54,8 @@ impl ReleasePlanner<'_> {
 
     fn notes_on_change(&self, new: &Component, is_dry_run: bool) -> Vec<String> {
         let definitions = self.catalog.read();
-        let may_be_worker =
-            new.min_instances > 0 && workers::infer_worker(&definitions, new).is_some();
-        let worker = may_be_worker.then(|| {
-            format!(
-                "if the command does not listen on a port, use --kind worker; without that flag, \
-                 the component is detected as a worker only after the start timeout ({})",
-                format_duration(new.start_timeout)
-            )
-        });
-
         let Some(old) = definitions.component(&new.name).map(|entry| &*entry.value) else {
-            return worker.into_iter().chain(new.notes()).collect();
+            return new.notes();
         };
         if old == new {
             return new.unchanged_warnings();
@@ -96,7 +84,6 @@ impl ReleasePlanner<'_> {
             notes.push(effect.to_owned());
         }
 
-        notes.extend(worker);
         notes.extend(new.notes());
         notes
     }

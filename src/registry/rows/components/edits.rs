@@ -24,8 +24,6 @@ use crate::workers;
 #[derive(Debug)]
 pub struct PutComponent {
     pub component: Component,
-    /// Whether `kind` was set explicitly.
-    pub has_explicit_kind: bool,
     pub precondition: WritePrecondition,
     /// Whether to terminate the running instances.
     pub ends_instances: bool,
@@ -39,7 +37,8 @@ pub struct PutComponent {
 impl From<PutComponent> for Edit {
     fn from(new: PutComponent) -> Self {
         Self::new(move |definitions, now| {
-            let component = workers::checked(definitions, new.component, new.has_explicit_kind)?;
+            let component = new.component;
+            workers::check_sources(definitions, &component)?;
             let name = &component.name;
             if let Some(project) = &component.project
                 && !definitions
@@ -169,21 +168,6 @@ fn outcome_event(
             problem.reworded(format!("{label} failed: {problem}")),
         ),
     }
-}
-
-/// Reclassifies a service that never listened on a port as a worker, unless there is evidence that
-/// it is a server.
-pub fn reclassify_as_worker(name: ComponentName) -> Edit {
-    Edit::new(move |definitions, _| {
-        let Some(worker) =
-            workers::infer_worker(definitions, definitions.require_component(&name)?)
-        else {
-            return Ok(EditOutcome::default());
-        };
-        let write = ComponentRows::write(&name, Some(json_row(&worker.to_doc())))?;
-        let text = "reclassified as a worker because the component does not listen on a port";
-        Ok(EditOutcome::of([write]).logged(AuditEntry::put(definitions, &name, text)))
-    })
 }
 
 /// Removes a component with its sources, revisions and own settings. Its events stay as dead letters,
@@ -384,7 +368,6 @@ mod tests {
             let warnings = old.and_then(|old| component.orphaned_data_warning(&old.value));
             let put = PutComponent {
                 component,
-                has_explicit_kind: false,
                 precondition: WritePrecondition::Any,
                 ends_instances: false,
                 node_binding: None,
