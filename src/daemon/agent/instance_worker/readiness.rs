@@ -1,25 +1,25 @@
 //! Decides when a started instance is ready, and explains why it is not.
 
+mod serving;
+mod upstream;
+
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_activation::{ActivationInput, START_SLOT_DURATION};
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Backoff, Mono};
-use maelstrom_deploy::release::Stage;
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
-use maelstrom_model::component::{HealthPolicy, Kind, PORT_VARIABLE, Workload};
+use maelstrom_model::component::{HealthPolicy, Kind};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::units::format_duration;
 use maelstrom_node::start_order::WORKER_READY_UPTIME;
-use maelstrom_registry::rows::releases::ReleaseSide;
-use maelstrom_runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
 use maelstrom_runtime::probe;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -27,8 +27,6 @@ use tokio::time::timeout;
 use super::health::HealthError;
 use super::ports::{ANY_PORT, IDLE_AFTER};
 use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, WAKE_POLL_INTERVAL};
-use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
-use crate::agent::task::Message;
 use crate::agent::{Agent, host_ports};
 
 /// Time without CPU usage after which a start counts as waiting: more than two of the kernel's
@@ -42,26 +40,9 @@ const CHECK_REPORT_DELAY: Duration = Duration::from_secs(5);
 const HEALTH_CHECK_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// Backoff between checks that an instance is accepting connections.
-const ACCEPT_CHECK_BACKOFF: Backoff =
-    Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
-
-/// Timeout for the final readiness probe after the start timeout, and again for the port diagnosis
-/// that follows.
-const FINAL_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Time for which 502 and 503 responses keep a routed service without a health check from being
-/// ready.
-const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Delay before falling back to a different port, if it is the only one the instance listens on.
-const PORT_FALLBACK_DELAY: Duration = Duration::from_secs(3);
-
 /// Delay before warning the user about an unreachable port. Some processes open a debugger port
 /// first.
 const WARN_AFTER: Duration = Duration::from_secs(10);
-
-const WORKER_HINT: &str = "if it is not meant to listen on a port, set its `kind` to `worker`";
 
 impl Agent {
     /// Whether an instance of a component is ready on any node.
@@ -70,29 +51,6 @@ impl Agent {
         status
             .instance_reports(name)
             .any(|it| it.state == InstanceState::Ready)
-    }
-
-    /// The probe of a service that a release is changing, with the good answer that it had before.
-    fn expected_answer(&self, component: &Component) -> Option<(RouteProbe, u16)> {
-        let definitions = self.context.catalog.read();
-        let (project, row) = definitions.projects.containing(&component.name)?;
-        let release = &row.release;
-        if release.stage != Stage::Rolling || !release.put.contains(&component.name) {
-            return None;
-        }
-
-        let target = definitions
-            .releases
-            .get(project, release.id, ReleaseSide::Target)?;
-        RouteProbe::of(component, target).zip(release.good_answer(&component.name))
-    }
-
-    /// The probe that a service has passed in the release that is in place.
-    fn passed_probe(&self, component: &Component) -> Option<RouteProbe> {
-        let definitions = self.context.catalog.read();
-        let (project, row) = definitions.projects.containing(&component.name)?;
-        row.in_place()?.good_answer(&component.name)?;
-        RouteProbe::of(component, definitions.current_content(project)?)
     }
 }
 
@@ -265,133 +223,6 @@ impl InstanceTask {
             self.until_upstream_answers(component, address, &left).await;
         }
         Ok(())
-    }
-
-    /// Waits until a server passes its probe, and returns the address at which it did. No other port
-    /// stands in for its main one during `patience`.
-    async fn until_serving(
-        &self,
-        component: &Arc<Component>,
-        mut address: SocketAddr,
-        patience: Option<Duration>,
-        left: &impl Fn() -> Duration,
-    ) -> Result<SocketAddr, HealthError> {
-        let ports = self.agent.ports(&self.id, component);
-        let fallback_delay = patience.unwrap_or(PORT_FALLBACK_DELAY);
-        let idle_delay = patience
-            .or_else(|| ports.is_new_revision().then_some(IDLE_AFTER))
-            .unwrap_or_default();
-        let may_be_idle = component.named_port().is_some() && !ports.takes_over_url();
-
-        let readiness = loop {
-            let target = || self.agent.probe_target(component, address);
-            let report_not_ready = |error: &probe::ProbeError| {
-                // Report the probe error only for HTTP health checks; `detect_listen_address` gives
-                // a better diagnosis for a closed port.
-                if component.health.path.is_some() {
-                    let input =
-                        ActivationInput::NotReady(self.id.clone(), error.to_string().into());
-                    // The report is informational, so dropping it is harmless.
-                    let message = Message::Input(self.id.component(), input);
-                    let _ = self.agent.messages.try_send(message);
-                }
-            };
-            let left = left().max(FINAL_PROBE_TIMEOUT.min(component.start_timeout));
-
-            let found = tokio::select! {
-                biased;
-                readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
-                found = self.detect_listen_address(component, address, fallback_delay) => found,
-                other = ports.until_idle(address, idle_delay), if may_be_idle => {
-                    let text = format!("nothing is listening on port {}; using port {} for the readiness check instead", address.port(), other.port());
-                    self.agent.note(&component.name, Some(&self.id), &text);
-                    address = other;
-                    break Ok(());
-                }
-            };
-
-            let text = format!(
-                "the process is listening on {found}, not on {address}; routing requests to the detected address"
-            );
-            tracing::warn!(instance = %self.id, "{text}");
-            self.agent.logs.system(Clock::wall(), &self.id, &text);
-            self.report(ActivationInput::AddressChanged(self.id.clone(), found))
-                .await;
-            address = found;
-        };
-
-        let Err(error) = readiness else {
-            return Ok(address);
-        };
-
-        let advice = timeout(FINAL_PROBE_TIMEOUT, self.advise(component, address)).await;
-        Err(match advice {
-            Ok(PortDiagnosis::Warn(text)) if component.kind == Kind::Function => {
-                HealthError::FunctionPort(text)
-            }
-            Ok(PortDiagnosis::Warn(text) | PortDiagnosis::Unreachable(text)) => {
-                HealthError::WrongPort(error, text)
-            }
-            Ok(PortDiagnosis::Use(found)) => {
-                HealthError::WrongPort(error, other_port(component, found, address))
-            }
-            Ok(PortDiagnosis::Wait) if self.looks_like_worker(component).await => {
-                HealthError::WrongPort(error, WORKER_HINT.to_owned())
-            }
-            Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
-        })
-    }
-
-    /// Waits while a routed service answers 502 or 503. If its previous version did not, the wait has
-    /// no end, but fails the release at the start timeout.
-    async fn until_upstream_answers(
-        &self,
-        component: &Component,
-        address: SocketAddr,
-        left: &impl Fn() -> Duration,
-    ) {
-        let agent = &self.agent;
-        if let Some((probe, before)) = agent.expected_answer(component) {
-            // It must not replace a version that works, even after the release has failed.
-            while (agent.expected_answer(component).is_some()
-                || agent.has_ready_instance(&component.name))
-                && let Some(status @ (502 | 503)) = probe.send_to(address).await
-            {
-                let mut pause = PROBE_INTERVAL;
-                if left().is_zero() {
-                    let problem = probe.regression(status, before);
-                    self.report(ActivationInput::Unhealthy(self.id.clone(), problem.into()))
-                        .await;
-                    pause = component.health.interval;
-                }
-                tokio::time::sleep(pause).await;
-            }
-        } else if agent
-            .context
-            .catalog
-            .read()
-            .sources
-            .is_routed(&component.name)
-        {
-            let target = agent.probe_target(component, address);
-            let answers = async {
-                let is_up = probe::wait_for_upstream(&target, left().min(UPSTREAM_TIMEOUT)).await;
-                // A lasting 503 may be a maintenance page, but a 502 is not.
-                if !is_up
-                    && !self.is_adopted
-                    && let Some(probe) = agent.passed_probe(component)
-                {
-                    while !left().is_zero() && probe.send_to(address).await == Some(502) {
-                        tokio::time::sleep(PROBE_INTERVAL).await;
-                    }
-                }
-            };
-
-            tokio::select! {
-                () = answers => {}
-                () = agent.until_dependency_is_down(&component.name) => {}
-            }
-        }
     }
 
     /// Repeats a check for up to `limit`, and meanwhile reports why it fails.
@@ -597,154 +428,6 @@ impl InstanceTask {
             self.runtime().check_interval(&self.id)
         }
     }
-
-    /// Whether a service has neither a port in its definition nor an open one.
-    async fn looks_like_worker(&self, component: &Component) -> bool {
-        let listening = timeout(FINAL_PROBE_TIMEOUT, self.listening());
-        component.may_be_worker() && listening.await == Ok(Some(Vec::new()))
-    }
-
-    /// Waits until the instance accepts connections. Prefork servers such as gunicorn listen before
-    /// loading the application, leaving connections in the backlog.
-    async fn until_accepting(
-        &self,
-        address: SocketAddr,
-        left: &impl Fn() -> Duration,
-    ) -> Result<(), HealthError> {
-        let mut connection = TcpStream::connect(address).await;
-        let mut is_held = false;
-        let mut checks = 0;
-
-        loop {
-            tokio::time::sleep(ACCEPT_CHECK_BACKOFF.pause(checks, fastrand::u64(..))).await;
-            checks += 1;
-            match self.runtime().queued(&self.id, address.port()).await {
-                Some(0) if connection.is_ok() => return Ok(()),
-                Some(1..) => is_held = true,
-                // The port has closed since the probe, or the runtime cannot inspect the sockets. Only
-                // the latter counts as ready. An exit is reported separately.
-                queued => {
-                    connection = TcpStream::connect(address).await;
-                    if queued.is_none() && !is_held && connection.is_ok() {
-                        return Ok(());
-                    }
-                }
-            }
-
-            if left().is_zero() {
-                return Err(HealthError::NotAccepting(address));
-            }
-        }
-    }
-
-    /// Resolves once the instance is confirmed to listen on a different address, and returns it. A
-    /// different port counts only after `fallback_delay`.
-    async fn detect_listen_address(
-        &self,
-        component: &Component,
-        address: SocketAddr,
-        fallback_delay: Duration,
-    ) -> SocketAddr {
-        let mut waited = Duration::ZERO;
-        let mut has_warned = component.kind != Kind::Service;
-        let mut has_reported_unreachable = false;
-
-        loop {
-            tokio::time::sleep(PORT_POLL_INTERVAL).await;
-            waited += PORT_POLL_INTERVAL;
-
-            let is_free = !component.port_variable && component.named_port().is_none();
-            if is_free && waited >= fallback_delay {
-                let listening = self.listening().await;
-                if let Some(found) = first_port(address, &listening.unwrap_or_default()) {
-                    return found;
-                }
-            }
-
-            match self.advise(component, address).await {
-                PortDiagnosis::Use(found) if found.port() == address.port() => return found,
-                // Switch ports only after a delay and an HTTP probe, because the process may open a
-                // debugger or metrics port first.
-                PortDiagnosis::Use(found)
-                    if waited >= fallback_delay && probe::speaks_http(found).await =>
-                {
-                    return found;
-                }
-                PortDiagnosis::Wait
-                    if waited >= PORT_FALLBACK_DELAY
-                        && self.is_only_on_ipv6(component, address).await =>
-                {
-                    return (Ipv6Addr::LOCALHOST, address.port()).into();
-                }
-                PortDiagnosis::Warn(text) if waited >= WARN_AFTER && !has_warned => {
-                    has_warned = true;
-                    self.report(ActivationInput::NotReady(self.id.clone(), text.into()))
-                        .await;
-                }
-                // The detected port does not speak HTTP and may belong to a database, so warn
-                // instead of switching to it.
-                PortDiagnosis::Use(found) if waited >= WARN_AFTER && !has_warned => {
-                    has_warned = true;
-                    let text = other_port(component, found, address);
-                    self.report(ActivationInput::NotReady(self.id.clone(), text.into()))
-                        .await;
-                }
-                PortDiagnosis::Unreachable(text)
-                    if waited >= PORT_FALLBACK_DELAY && !has_reported_unreachable =>
-                {
-                    has_reported_unreachable = true;
-                    self.report(ActivationInput::Unreachable(self.id.clone(), text))
-                        .await;
-                }
-                PortDiagnosis::Use(_)
-                | PortDiagnosis::Wait
-                | PortDiagnosis::Warn(_)
-                | PortDiagnosis::Unreachable(_) => {}
-            }
-        }
-    }
-
-    /// Whether the process listens on the IPv6 wildcard address without the usual dual-stack IPv4
-    /// support.
-    async fn is_only_on_ipv6(&self, component: &Component, address: SocketAddr) -> bool {
-        let [any, local] =
-            [Ipv6Addr::UNSPECIFIED, Ipv6Addr::LOCALHOST].map(|ip| (ip, address.port()).into());
-        matches!(component.workload, Workload::Command(_))
-            && self
-                .listening()
-                .await
-                .is_some_and(|listening| listening.contains(&any))
-            && !probe::speaks_http(address).await
-            && probe::speaks_http(local).await
-    }
-
-    async fn advise(&self, component: &Component, address: SocketAddr) -> PortDiagnosis {
-        if component.kind == Kind::Function {
-            // For a function, a closed port means that it has not polled for an event, since its
-            // supervisor listens only after the first poll.
-            return PortDiagnosis::Warn(
-                "the function is running but has not polled for an event from the Lambda Runtime API; use a Lambda runtime \
-                 client as the entrypoint, or remove `kind: function`"
-                    .to_owned(),
-            );
-        }
-
-        let listening = self.listening().await.unwrap_or_default();
-        let is_container = matches!(component.workload, Workload::Image(_));
-        // Treat the configured port as authoritative only if the `PORT` variable is not also set.
-        let is_chosen = component.port.is_some() && !component.env.contains_key(PORT_VARIABLE);
-        advise(
-            address,
-            &listening,
-            is_chosen,
-            is_container,
-            !component.port_variable,
-        )
-    }
-
-    async fn listening(&self) -> Option<Vec<SocketAddr>> {
-        self.runtime().listening(&self.id).await
-    }
 }
 
 /// Names ports, as in `port 80, 443`.
@@ -754,12 +437,4 @@ fn port_list(ports: &BTreeSet<u16>) -> String {
     }
     let numbers: Vec<_> = ports.iter().map(u16::to_string).collect();
     format!("port {}", numbers.join(", "))
-}
-
-/// Formats the hint for a process that listens on an unexpected port.
-fn other_port(component: &Component, found: SocketAddr, expected: SocketAddr) -> String {
-    let found = found.port();
-    let expected = expected.port();
-    let hint = port_hint(found, !component.port_variable);
-    format!("the process is listening on port {found}, not on {expected}: {hint}")
 }
