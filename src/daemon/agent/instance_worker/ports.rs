@@ -20,11 +20,31 @@ use crate::agent::Agent;
 use crate::agent::kept_routes::KeptRoute;
 use crate::context::Context;
 
-/// How long a starting service may take to open a port, before that counts as idle.
-pub(super) const IDLE_AFTER: Duration = Duration::from_secs(8);
-
 /// Stands for the undeclared ports in a record, because they may differ from run to run.
 pub(super) const ANY_PORT: u16 = 0;
+
+/// The ports in `port` and `expose`.
+pub(super) fn declared(component: &Component) -> BTreeSet<u16> {
+    let exposed = component.expose.iter().copied();
+    let ports = exposed.chain(component.named_port());
+    ports.map(u16::from).collect()
+}
+
+/// Whether an instance is broken unless it listens. An entry of `ports` or `expose` alone does not say
+/// so.
+pub(super) fn must_listen(component: &Component, gets_requests: bool) -> bool {
+    let has_only_entries = !component.port_variable
+        && !component.expose.is_empty()
+        && component.port.is_none()
+        && component.health.path.is_none()
+        && !gets_requests;
+    let starts_for_calls = component.min_instances == 0;
+    match component.kind {
+        Kind::Service => !has_only_entries || starts_for_calls || component.has_database_image(),
+        Kind::Job | Kind::Function => true,
+        Kind::Worker => false,
+    }
+}
 
 /// The ports of one instance.
 pub(super) struct InstancePorts<'a> {
@@ -48,26 +68,15 @@ impl Agent {
 }
 
 impl InstancePorts<'_> {
-    /// Whether the instance is broken unless it listens. An entry of `ports` or `expose` alone does
-    /// not say so, and nor does the TCP source that keeps such an entry open.
     pub(super) fn must_listen(&self) -> bool {
-        let component = self.component;
-        let definitions = self.context.catalog.read();
-        let mut triggers = definitions.sources.triggers(&component.name);
+        must_listen(self.component, self.gets_requests())
+    }
 
-        let has_only_entries = !component.port_variable
-            && !component.expose.is_empty()
-            && component.port.is_none()
-            && component.health.path.is_none()
-            && triggers.all(|trigger| matches!(trigger, Trigger::Tcp(_)));
-        let starts_for_calls = component.min_instances == 0;
-        match component.kind {
-            Kind::Service => {
-                !has_only_entries || starts_for_calls || component.has_database_image()
-            }
-            Kind::Job | Kind::Function => true,
-            Kind::Worker => false,
-        }
+    /// Whether the component has an event source, other than one that only keeps a TCP port open.
+    pub(super) fn gets_requests(&self) -> bool {
+        let definitions = self.context.catalog.read();
+        let mut triggers = definitions.sources.triggers(&self.component.name);
+        triggers.any(|trigger| !matches!(trigger, Trigger::Tcp(_)))
     }
 
     /// Whether the instance listens on a declared port, or on any if it declares none.
@@ -166,11 +175,6 @@ impl InstancePorts<'_> {
         ports
     }
 
-    /// The ports that the file declares, and that were open in the last run.
-    pub(super) fn served(&self) -> BTreeSet<u16> {
-        &self.recorded() & &self.declared()
-    }
-
     /// The ports that were open in the last run: the declared ones, or else [`ANY_PORT`].
     pub(super) fn recorded(&self) -> BTreeSet<u16> {
         if !self.is_recorded() {
@@ -233,11 +237,8 @@ impl InstancePorts<'_> {
         }
     }
 
-    /// The ports in `port` and `expose`.
     pub(super) fn declared(&self) -> BTreeSet<u16> {
-        let exposed = self.component.expose.iter().copied();
-        let ports = exposed.chain(self.component.named_port());
-        ports.map(u16::from).collect()
+        declared(self.component)
     }
 
     /// The ports on which others can reach the instance. `None` if its sockets cannot be listed.

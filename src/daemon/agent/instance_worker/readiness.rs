@@ -1,5 +1,6 @@
-//! Decides when a started instance is ready, and explains why it is not.
+//! Runs the [`checks`] of a started instance, and reports whether it is ready, or why not.
 
+mod checks;
 mod serving;
 mod upstream;
 
@@ -19,13 +20,13 @@ use maelstrom_model::component::{HealthPolicy, Kind};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::units::format_duration;
-use maelstrom_node::start_order::WORKER_READY_UPTIME;
 use maelstrom_runtime::probe;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use self::checks::{Check, Facts, checks};
 use super::health::HealthError;
-use super::ports::{ANY_PORT, IDLE_AFTER};
+use super::ports::ANY_PORT;
 use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, WAKE_POLL_INTERVAL};
 use crate::agent::{Agent, host_ports};
 
@@ -61,7 +62,7 @@ impl InstanceTask {
         let ready = async {
             tokio::select! {
                 biased;
-                ready = self.until_ready(component, address, component.start_timeout) => ready,
+                ready = self.until_ready(component, address) => ready,
                 never = self.report_unhealthy(component, address) => match never {},
                 never = self.report_idle() => match never {},
             }
@@ -167,60 +168,83 @@ impl InstanceTask {
         self.agent.run_check(&self.id, component, &target).await
     }
 
-    /// Waits for readiness, for up to `limit` plus one final probe. The error gives the cause and a
-    /// suggested fix.
+    /// Gathers what decides the checks of this start. A new version forgets which ports open on demand.
+    fn facts(&self, component: &Component, address: SocketAddr) -> Facts {
+        let agent = &self.agent;
+        let name = &component.name;
+        let ports = agent.ports(&self.id, component);
+        let is_new_revision = ports.is_new_revision();
+        let is_new_version = is_new_revision || self.is_changed_by_release();
+        let is_health_awaited = agent.context.catalog.read().is_health_awaited(name);
+
+        if is_new_version {
+            agent.on_demand_ports.lock().remove(name);
+        }
+        let on_demand = agent.on_demand_ports.lock().get(name).cloned();
+
+        Facts {
+            main_port: address.port(),
+            gets_requests: ports.gets_requests(),
+            is_new_revision,
+            is_new_version,
+            takes_over_url: ports.takes_over_url(),
+            is_health_awaited,
+            recorded: ports.recorded(),
+            on_demand: on_demand.unwrap_or_default(),
+            image_interval: self.runtime().check_interval(&self.id),
+        }
+    }
+
+    /// Runs the checks in order. The error gives the cause and a suggested fix.
     async fn until_ready(
         &self,
         component: &Arc<Component>,
         mut address: SocketAddr,
-        limit: Duration,
     ) -> Result<(), HealthError> {
         let clock = Clock::new();
+        let limit = component.start_timeout;
         let left = || limit.saturating_sub(clock.mono().since(Mono(0)));
-        // Half of the time is left for the request that waits.
-        let port_patience = || left().saturating_sub(limit / 2);
-        let mut awaited = self.awaited_ports(component);
+        let mut has_served = false;
 
-        let ports = self.agent.ports(&self.id, component);
-        let must_listen = ports.must_listen();
-        if must_listen {
-            // Except at a wake, a port that serves must not wait for one that opens on demand.
-            awaited.retain(|port| *port != address.port() && component.sleeps_with_project());
-            let has_served = ports.recorded().contains(&address.port());
-            let patience = (has_served && !ports.is_new_revision()).then(port_patience);
-            address = self
-                .until_serving(component, address, patience, &left)
-                .await?;
-        } else if awaited.is_empty() {
-            self.until_steady(component, address, limit).await;
-        }
-        self.until_reopened(component, &awaited, port_patience())
-            .await;
-
-        // Check the accept backlog only for services: jobs and functions run behind the supervisor,
-        // which accepts connections immediately.
-        let is_server = component.kind == Kind::Service && component.health.path.is_none();
-        if is_server
-            && self.agent.has_ready_instance(&component.name)
-            && (must_listen || TcpStream::connect(address).await.is_ok())
-        {
-            self.until_accepting(address, &left).await?;
-        }
-
-        // Docker checks only after each interval, and so misses the server without TCP that a new
-        // database runs for its init scripts.
-        let interval = self.check_interval(component).min(limit / 2);
-        let check = || async {
-            if !must_listen && !interval.is_zero() {
-                self.until_listening(component, address, interval).await;
+        for check in checks(component, &self.facts(component, address)) {
+            tracing::debug!(instance = %self.id, ?check, "waiting for a readiness check");
+            match check {
+                Check::Serves(substitutes) => {
+                    let serving = self.until_serving(component, address, substitutes, &left);
+                    address = serving.await?;
+                    has_served = true;
+                }
+                Check::Reopens(ports) => {
+                    let patience = left().saturating_sub(limit / 2);
+                    self.until_reopened(component, &ports, patience).await;
+                }
+                Check::Listens(patience) => {
+                    self.until_listening(component, address, patience).await
+                }
+                Check::StaysUp(time) => tokio::time::sleep(time).await,
+                Check::Runs => _ = timeout(limit, self.until_running()).await,
+                Check::Accepts => {
+                    if self.agent.has_ready_instance(&component.name)
+                        && (has_served || TcpStream::connect(address).await.is_ok())
+                    {
+                        self.until_accepting(address, &left).await?;
+                    }
+                }
+                Check::Passes { interval } => {
+                    let attempt = || async {
+                        if !interval.is_zero() {
+                            self.until_listening(component, address, interval).await;
+                        }
+                        self.last_checks(component, address).await
+                    };
+                    // A wait for a port that may stay closed does not count against the check.
+                    let time = if has_served { left() } else { limit };
+                    self.until_passing(component, time, attempt).await?;
+                }
+                Check::UpstreamAnswers => {
+                    self.until_upstream_answers(component, address, &left).await
+                }
             }
-            self.last_checks(component, address).await
-        };
-        let time = if must_listen { left() } else { limit };
-        self.until_passing(component, time, check).await?;
-
-        if is_server && !component.health.has_command() {
-            self.until_upstream_answers(component, address, &left).await;
         }
         Ok(())
     }
@@ -301,27 +325,6 @@ impl InstanceTask {
         self.check_command(component, address).await
     }
 
-    /// Whether this start is the first of a version, so that the last run was that of another.
-    fn is_new_version(&self, component: &Component) -> bool {
-        self.agent.ports(&self.id, component).is_new_revision() || self.is_changed_by_release()
-    }
-
-    /// The ports of the last run that this start waits for.
-    fn awaited_ports(&self, component: &Component) -> BTreeSet<u16> {
-        let is_new = self.is_new_version(component);
-        let recorded = self.agent.ports(&self.id, component).recorded();
-
-        let mut on_demand = self.agent.on_demand_ports.lock();
-        if is_new {
-            on_demand.remove(&component.name);
-            return BTreeSet::new();
-        }
-        match on_demand.get(&component.name) {
-            Some(skipped) => &recorded - skipped,
-            None => recorded,
-        }
-    }
-
     /// Waits for up to `limit` until `awaited` are open. Later starts skip those that stay closed.
     async fn until_reopened(
         &self,
@@ -347,31 +350,11 @@ impl InstanceTask {
         skipped.extend(closed);
     }
 
-    /// Lets an instance that has neither a health command nor a port to reopen prove itself, by
-    /// listening on a declared port or else by staying up. A wake does not wait for that.
-    async fn until_steady(&self, component: &Component, address: SocketAddr, limit: Duration) {
-        let is_wake = component.sleeps_with_project() && !self.is_new_version(component);
-        if component.health.has_command() || is_wake {
-            return;
+    /// The report of an exit ends this wait too.
+    async fn until_running(&self) {
+        while !self.runtime().is_running(&self.id).await {
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
         }
-
-        if component.kind == Kind::Worker {
-            tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
-        } else {
-            // A server may take long to start, but so far this one may be no server.
-            let has_served = !self.agent.ports(&self.id, component).served().is_empty();
-            let patience = if has_served { limit } else { IDLE_AFTER };
-            self.until_listening(component, address, patience.min(limit / 2))
-                .await;
-        }
-
-        // A busy engine reports an exit seconds late. That report ends this wait.
-        let is_confirmed = async {
-            while !self.runtime().is_running(&self.id).await {
-                tokio::time::sleep(PORT_POLL_INTERVAL).await;
-            }
-        };
-        _ = timeout(limit, is_confirmed).await;
     }
 
     /// Waits for up to `limit` until the instance listens.
@@ -410,23 +393,6 @@ impl InstanceTask {
             tokio::time::sleep(WAKE_POLL_INTERVAL.max(waited / 100)).await;
         }
         true
-    }
-
-    /// The time that Docker would let pass before each health check of a new version, if others rely on
-    /// the result. Otherwise zero.
-    fn check_interval(&self, component: &Component) -> Duration {
-        let is_awaited = {
-            let definitions = self.agent.context.catalog.read();
-            component.kind == Kind::Service || definitions.is_health_awaited(&component.name)
-        };
-
-        if !is_awaited || !self.is_new_version(component) {
-            Duration::ZERO
-        } else if component.health.has_command() {
-            component.health.interval
-        } else {
-            self.runtime().check_interval(&self.id)
-        }
     }
 }
 

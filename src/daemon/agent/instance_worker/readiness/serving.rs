@@ -14,8 +14,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::WARN_AFTER;
+use super::checks::{PORT_FALLBACK_DELAY, Substitutes};
 use crate::agent::instance_worker::health::HealthError;
-use crate::agent::instance_worker::ports::IDLE_AFTER;
 use crate::agent::instance_worker::{InstanceTask, PORT_POLL_INTERVAL};
 use crate::agent::task::Message;
 
@@ -27,27 +27,20 @@ const ACCEPT_CHECK_BACKOFF: Backoff =
 /// that follows.
 const FINAL_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Delay before falling back to a different port, if it is the only one the instance listens on.
-const PORT_FALLBACK_DELAY: Duration = Duration::from_secs(3);
-
 const WORKER_HINT: &str = "if it is not meant to listen on a port, set its `kind` to `worker`";
 
 impl InstanceTask {
-    /// Waits until a server passes its probe, and returns the address at which it did. No other port
-    /// stands in for its main one during `patience`.
+    /// Waits until a server passes its probe, and returns the address at which it did.
     pub(super) async fn until_serving(
         &self,
         component: &Component,
         mut address: SocketAddr,
-        patience: Option<Duration>,
+        substitutes: Substitutes,
         left: &impl Fn() -> Duration,
     ) -> Result<SocketAddr, HealthError> {
         let ports = self.agent.ports(&self.id, component);
-        let fallback_delay = patience.unwrap_or(PORT_FALLBACK_DELAY);
-        let idle_delay = patience
-            .or_else(|| ports.is_new_revision().then_some(IDLE_AFTER))
-            .unwrap_or_default();
-        let may_be_idle = component.named_port().is_some() && !ports.takes_over_url();
+        let fallback_delay = substitutes.undeclared_after;
+        let idle_delay = substitutes.declared_after;
 
         let readiness = loop {
             let target = || self.agent.probe_target(component, address);
@@ -68,7 +61,7 @@ impl InstanceTask {
                 biased;
                 readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
                 found = self.detect_listen_address(component, address, fallback_delay) => found,
-                other = ports.until_idle(address, idle_delay), if may_be_idle => {
+                other = ports.until_idle(address, idle_delay.unwrap_or_default()), if idle_delay.is_some() => {
                     let text = format!("nothing is listening on port {}; using port {} for the readiness check instead", address.port(), other.port());
                     self.agent.note(&component.name, Some(&self.id), &text);
                     address = other;
