@@ -4,6 +4,7 @@ mod completion;
 mod containers;
 mod exec;
 mod functions;
+mod health;
 mod invocations;
 mod jobs;
 mod parking;

@@ -20,7 +20,7 @@ use maelstrom_model::component::{HealthPolicy, Kind};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::units::format_duration;
-use maelstrom_runtime::probe;
+use maelstrom_runtime::probe::{self, AttemptError};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -121,34 +121,84 @@ impl InstanceTask {
         std::future::pending().await
     }
 
-    /// Fails the release of a new revision from the time at which Docker would call the instance
-    /// unhealthy, if its check cannot run or a dependent waits for it. Any other check may belong to a
-    /// slow start, and has until the start timeout.
+    /// Fails the release of a new revision once Docker would call the instance unhealthy. One that does
+    /// not listen yet may only be slow, and has until the start timeout, unless its check cannot run or
+    /// a dependent waits for it.
     async fn report_unhealthy(
         &self,
         component: &Arc<Component>,
         address: SocketAddr,
     ) -> Infallible {
         let agent = &self.agent;
-        let patience = self.runtime().check_patience(&self.id);
-        tokio::time::sleep(patience.max(component.health.patience())).await;
+        let health = &component.health;
+        let clock = Clock::new();
+        let patience = self
+            .runtime()
+            .check_patience(&self.id)
+            .max(health.patience());
+        let mut listening_since = None;
 
         while agent.ports(&self.id, component).is_new_revision() {
-            if let Err(HealthError::Check(problem)) = self.check_command(component, address).await
-                && (problem.cannot_run()
-                    || agent
-                        .context
-                        .catalog
-                        .read()
-                        .is_health_awaited(&component.name))
-            {
-                let input =
-                    ActivationInput::Unhealthy(self.id.clone(), HealthError::Check(problem).into());
-                self.report(input).await;
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
+            let now = clock.mono();
+            if listening_since.is_none() && self.has_opened_port(component, address).await {
+                listening_since = Some(now);
             }
-            tokio::time::sleep(component.health.interval.max(PORT_POLL_INTERVAL)).await;
+            if now.since(Mono(0)) < patience {
+                continue;
+            }
+
+            // A server that listens late still gets all of its retries.
+            let retries = health.interval * health.failures.get();
+            let has_listened = listening_since.is_some_and(|since| now.since(since) >= retries);
+            if let Some(problem) = self.lasting_failure(component, address, has_listened).await {
+                self.report(ActivationInput::Unhealthy(self.id.clone(), problem.into()))
+                    .await;
+            }
+            tokio::time::sleep(health.interval).await;
         }
         std::future::pending().await
+    }
+
+    /// Whether the instance listens on the port that it must open, or else on one that it declares.
+    async fn has_opened_port(&self, component: &Component, address: SocketAddr) -> bool {
+        let ports = self.agent.ports(&self.id, component);
+        let is_fixed = component.port_variable || component.named_port().is_some();
+        if component.kind.is_supervised() {
+            false
+        } else if is_fixed && ports.must_listen() {
+            TcpStream::connect(address).await.is_ok()
+        } else {
+            ports.listens(address).await
+        }
+    }
+
+    /// Runs the health check, and returns a failure that a slow start does not explain.
+    async fn lasting_failure(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+        has_listened: bool,
+    ) -> Option<HealthError> {
+        let agent = &self.agent;
+        // 503 is how a health path says that the application is still starting.
+        if has_listened
+            && component.health.path.is_some()
+            && let Err(error) = probe::check(agent.probe_target(component, address)).await
+            && matches!(error.seen, AttemptError::Status(status) if status != 503)
+        {
+            return Some(error.into());
+        }
+
+        let Err(HealthError::Check(problem)) = self.check_command(component, address).await else {
+            return None;
+        };
+        let is_awaited = agent
+            .context
+            .catalog
+            .read()
+            .is_health_awaited(&component.name);
+        (has_listened || is_awaited || problem.cannot_run()).then(|| problem.into())
     }
 
     /// Runs the definition's health check command, or else that of the image where it applies.

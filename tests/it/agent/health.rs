@@ -1,0 +1,68 @@
+//! What releases and commands make of a failing health check.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::support::daemon::{Daemon, consistently};
+use crate::support::machines::DockerHosts;
+use crate::support::maelctl::code_and_text as maelctl;
+use crate::support::sample::testapp;
+use crate::support::workstation::{assert_has, laptop};
+
+/// A site with a volume, and so replaced stop-first. It listens after `DELAY` seconds.
+const SITE: &str = "name: p
+volumes: {data: {}}
+services:
+  web:
+    image: sample-web:1
+    init: true
+    entrypoint: [sh, -c, 'busybox sleep $$DELAY; exec httpd -f -p 8080 -h /etc']
+    environment: {DELAY: 0}
+    ports: ['8080:8080']
+    volumes: ['data:/data']
+    healthcheck: {test: 'wget -qO- http://127.0.0.1:8080/passwd || exit 1', interval: 1s, retries: 2}
+";
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_failing_check_fails_the_release_of_a_service_only_once_it_listens() {
+    let machines = DockerHosts::start("unhealthy", 1);
+    let cluster = machines.cluster();
+    let node = &cluster.nodes[0];
+    let laptop = laptop();
+    let deploy = "deploy --host p.test --no-snapshot";
+    laptop.write("compose.yaml", &SITE.replace("DELAY: 0", "DELAY: 5"));
+    laptop.expect(0, node, deploy);
+
+    let broken = SITE.replace("wget -qO-", "no-such-program");
+    laptop.write("compose.yaml", &broken);
+    assert_has(
+        &laptop.expect(1, node, deploy),
+        &["rolled back", "unhealthy", "exited with code 1"],
+    );
+
+    let halting = "    deploy: {update_config: {failure_action: pause}}\n";
+    laptop.write("compose.yaml", &(broken + halting));
+    assert_has(&laptop.expect(1, node, deploy), &["left in place"]);
+    assert_eq!(node.ask("p.test", "/passwd").0, 200);
+}
+
+#[test]
+fn a_health_path_fails_a_rollout_unless_it_says_that_the_server_is_starting() {
+    let daemon = Daemon::start("process");
+    let state = |name: &str| {
+        let rollout = daemon.get_json(&format!("/v1/components/{name}/rollout"));
+        rollout["state"].clone()
+    };
+    for (name, path) in [("starting", "/status/503"), ("missing", "/status/404")] {
+        let health = json!({"path": path, "interval": "100ms"});
+        let server = json!({"command": [testapp()], "min": 1, "health": health});
+        daemon.put("components", name, &server);
+    }
+
+    daemon.until("the rollout fails", || state("missing") == "failed");
+    consistently(Duration::from_secs(2), "the other goes on", || {
+        state("starting") != "failed"
+    });
+}
