@@ -485,6 +485,9 @@ impl Activation {
             }
             ActivationInput::Unreachable(id, reason) => self.unreachable(id, reason, now, out),
             ActivationInput::Ready(id) => self.ready(&id, now, out),
+            ActivationInput::ReadyButFailing(id, reason) => {
+                self.ready_but_failing(id, reason, now, out)
+            }
 
             // Failed starts, and their backoff.
             ActivationInput::DependencyUnready(id, dependency) => {

@@ -147,6 +147,26 @@ impl Activation {
         out.push(Effect::Log(Some(id.clone()), event, text.into()));
     }
 
+    pub(super) fn ready_but_failing(
+        &mut self,
+        id: InstanceId,
+        reason: Reason,
+        now: Now,
+        out: &mut Vec<Effect>,
+    ) {
+        self.ready(&id, now, out);
+
+        if let Some(instance) = self.instances.get_mut(&id)
+            && instance.state == State::Ready
+        {
+            let text =
+                reason.reworded(format!("health check has failed since the start: {reason}"));
+            instance.failures = instance.component.health.failures.get();
+            instance.check_failure = reason;
+            out.push(Effect::Log(Some(id), Some(EventKind::Unhealthy), text));
+        }
+    }
+
     /// Logs an oversized request, rate-limited.
     pub(super) fn too_large(&mut self, now: Mono, out: &mut Vec<Effect>) {
         let is_known = |at: Mono| now.since(at) < TOO_LARGE_LOG_INTERVAL;

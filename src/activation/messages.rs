@@ -54,6 +54,8 @@ pub enum ActivationInput {
     AddressChanged(InstanceId, SocketAddr),
     /// The instance can take events.
     Ready(InstanceId),
+    /// The instance gets events although it has failed its health check ever since its start.
+    ReadyButFailing(InstanceId, Reason),
     /// The start failed. In [`Phase::Ready`] the instance is still running; in other phases there
     /// is nothing to clean up.
     StartFailed {

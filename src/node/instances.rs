@@ -235,6 +235,7 @@ impl InstanceManager {
         if let ActivationInput::Pulling(id)
         | ActivationInput::StartIdle(id)
         | ActivationInput::Ready(id)
+        | ActivationInput::ReadyButFailing(id, _)
         | ActivationInput::StartFailed { id, .. }
         | ActivationInput::NoRuntime(id, ..)
         | ActivationInput::Exited { id, .. }

@@ -183,17 +183,40 @@ impl Wait {
         let problem = format!("{} is not as requested yet", self.name());
         let hint = "what has begun continues in the background; check it with `maelctl ps`";
         let wait = time.until(&problem, hint, async || {
-            let state = match self.poll(context).await {
+            match self.watch(period, context).await {
                 Err(failure) if self.is_optional && failure.exit == Exit::Failure => {
-                    return Ok(Some(format!("not required, and {}", failure.message)));
+                    Ok(Some(format!("not required, and {}", failure.message)))
                 }
-                state => state?,
-            };
-
-            let is_watched = matches!(&self.settled, Some((at, _)) if at.elapsed() >= period);
-            Ok(state.filter(|_| is_watched || !self.has_new_instances()))
+                state => state,
+            }
         });
         crate::interrupt::detach_on_interrupt(wait, hint).await
+    }
+
+    /// Polls once, and describes the requested state if it has held for `period`.
+    async fn watch(
+        &mut self,
+        period: Duration,
+        context: &Context,
+    ) -> Result<Option<String>, Failure> {
+        let state = self.poll(context).await?;
+        let is_watched = matches!(&self.settled, Some((at, _)) if at.elapsed() >= period);
+        if state.is_none() || (self.has_new_instances() && !is_watched) {
+            return Ok(None);
+        }
+
+        let name = self.name();
+        if instances(name, context)
+            .await?
+            .iter()
+            .any(InstanceView::serves_unhealthy)
+        {
+            return Err(
+                Failure::other(format!("{name} runs, but fails its health check"))
+                    .hint(format!("see `maelctl logs {name}`")),
+            );
+        }
+        Ok(state)
     }
 
     fn has_new_instances(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_model::component::HealthPolicy;
 use maelstrom_model::reason::{ProgramOutput, Reason};
 
 use super::*;
@@ -310,6 +311,26 @@ fn an_early_crash_counts_once_whether_its_checks_or_its_exit_are_seen_first() {
         log: Vec::new(),
     });
     assert_eq!(harness.activation.failures(), 1);
+}
+
+#[test]
+fn an_instance_that_never_passed_its_check_serves_as_unhealthy_until_it_does() {
+    let mut harness = Harness::new(|c| c.health.policy = HealthPolicy::Report);
+    harness.wait(1);
+    let id = harness.starts().pop().expect("a start");
+    let address = ([127, 0, 0, 1], 8000).into();
+    harness.handle_input(ActivationInput::Started(id.clone(), address, String::new()));
+    let is_failing = |harness: &Harness| harness.activation.instances[&id].is_failing();
+
+    harness.handle_input(ActivationInput::ReadyButFailing(
+        id.clone(),
+        "no login".into(),
+    ));
+    assert_eq!(harness.activation.instances[&id].state, State::Ready);
+    assert!(is_failing(&harness));
+
+    harness.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
+    assert!(!is_failing(&harness));
 }
 
 #[test]

@@ -370,6 +370,13 @@ pub struct InstanceView {
     pub last_used_ms_ago: Option<u64>,
 }
 
+impl InstanceView {
+    /// Whether the instance gets events although it is failing its health checks.
+    pub fn serves_unhealthy(&self) -> bool {
+        self.unhealthy && self.state == InstanceState::Ready
+    }
+}
+
 /// A node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {

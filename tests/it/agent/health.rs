@@ -66,3 +66,22 @@ fn a_health_path_fails_a_rollout_unless_it_says_that_the_server_is_starting() {
         state("starting") != "failed"
     });
 }
+
+#[test]
+fn a_command_fails_if_its_service_runs_but_fails_its_check() {
+    let daemon = Daemon::start("process");
+    let broken = daemon.dir.join("broken");
+    // Later checks are too rare to find the failure in time.
+    let health = json!({"command": ["test", "!", "-e", broken], "policy": "report", "interval": "1h"});
+    let server = json!({"command": [testapp()], "min": 1, "health": health, "start_timeout": "3s"});
+    daemon.deploy("web", &server);
+    daemon.until("it is rolled out", || {
+        daemon.get_json("/v1/components/web/rollout")["state"] == "done"
+    });
+    assert_eq!(maelctl(&daemon, &["stop", "web"]).0, 0);
+
+    std::fs::write(&broken, "").expect("written");
+    let (code, text) = maelctl(&daemon, &["start", "web"]);
+    assert!(code == 1 && text.contains("fails its health check"), "{code} {text}");
+    assert_eq!(daemon.get("web.localhost"), 200);
+}

@@ -353,6 +353,13 @@ async fn wait_for_component(
         if status.ready > 0 {
             // The replicated status may still describe the stopped instance, so ask the node too.
             let instances = context.client.instances(component.as_ref()).await?;
+            if instances.items.iter().any(InstanceView::serves_unhealthy) {
+                let text = format!("the volume data was restored, but component {name} fails its health check");
+                return Err(Failure::other(text).hint(format!(
+                    "check `maelctl logs {name}`; if a password has changed since the snapshot, the data has the old one"
+                )));
+            }
+
             let is_ready = |instance: &InstanceView| {
                 instance.node == step.node
                     && matches!(

@@ -69,11 +69,16 @@ impl InstanceTask {
         };
 
         match self.abandoned.run_until_cancelled(ready).await {
-            Some(Ok(())) => {
+            Some(Ok(failure)) => {
                 self.agent
                     .recently_used
                     .record_ready(component.name.clone());
-                self.report(ActivationInput::Ready(self.id.clone())).await;
+                let id = self.id.clone();
+                self.report(match failure {
+                    Some(failure) => ActivationInput::ReadyButFailing(id, failure.into()),
+                    None => ActivationInput::Ready(id),
+                })
+                .await;
 
                 let agent = Arc::clone(&self.agent);
                 let id = self.id.clone();
@@ -245,16 +250,18 @@ impl InstanceTask {
         }
     }
 
-    /// Runs the checks in order. The error gives the cause and a suggested fix.
+    /// Runs the checks in order. Returns the failure of a health check that is only reported. An error
+    /// gives the cause and a suggested fix.
     async fn until_ready(
         &self,
         component: &Arc<Component>,
         mut address: SocketAddr,
-    ) -> Result<(), HealthError> {
+    ) -> Result<Option<HealthError>, HealthError> {
         let clock = Clock::new();
         let limit = component.start_timeout;
         let left = || limit.saturating_sub(clock.mono().since(Mono(0)));
         let mut has_served = false;
+        let mut failure = None;
 
         for check in checks(component, &self.facts(component, address)) {
             tracing::debug!(instance = %self.id, ?check, "waiting for a readiness check");
@@ -289,26 +296,27 @@ impl InstanceTask {
                     };
                     // A wait for a port that may stay closed does not count against the check.
                     let time = if has_served { left() } else { limit };
-                    self.until_passing(component, time, attempt).await?;
+                    failure = self.until_passing(component, time, attempt).await?;
                 }
                 Check::UpstreamAnswers => {
                     self.until_upstream_answers(component, address, &left).await
                 }
             }
         }
-        Ok(())
+        Ok(failure)
     }
 
     /// Repeats a check for up to `limit`, and meanwhile reports why it fails.
     ///
     /// A check that is only reported holds up only its release. A later start, such as after a reboot,
-    /// waits as long as Docker takes to report it unhealthy, unless another instance serves.
+    /// waits as long as Docker takes to report it unhealthy, unless another instance serves, and then
+    /// returns the failure.
     async fn until_passing<F>(
         &self,
         component: &Component,
         limit: Duration,
         check: impl Fn() -> F,
-    ) -> Result<(), HealthError>
+    ) -> Result<Option<HealthError>, HealthError>
     where
         F: Future<Output = Result<(), HealthError>>,
     {
@@ -326,7 +334,8 @@ impl InstanceTask {
                 && (self.is_adopted || is_overdue || elapsed >= limit)
                 && !agent.ports(&self.id, component).is_new_revision()
             {
-                return Ok(());
+                // An adopted instance has failed only once.
+                return Ok((!self.is_adopted).then_some(problem));
             }
             if elapsed >= limit {
                 return Err(problem);
@@ -341,7 +350,7 @@ impl InstanceTask {
             failures += 1;
             tokio::time::sleep(HEALTH_CHECK_BACKOFF.pause(failures, fastrand::u64(..))).await;
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Runs the readiness checks that follow an open port: the definition's health command, or else
