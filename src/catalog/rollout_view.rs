@@ -88,6 +88,7 @@ pub fn status(
             problem.as_deref(),
         ),
         release: revisions::release_number(&definitions, name),
+        version: revision.fingerprint.clone(),
         ready,
         coming: starting,
         old,

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use maelstrom_admin::api::{
-    CertificateState, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView, ReleaseQuery,
-    ReleaseState, restore_advice,
+    CertificateState, EventQuery, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView,
+    ReleaseQuery, ReleaseState, restore_advice,
 };
 use maelstrom_admin::client::ClientError;
-use maelstrom_model::instance::InstanceState;
+use maelstrom_base::time::Wall;
+use maelstrom_model::event_kind::EventKind;
 use maelstrom_router::pattern::is_localhost;
 
 use super::volume::operation;
@@ -337,7 +338,7 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
     let mut hint = "check `maelctl events` for details".to_owned();
     if let Some(component) = &view.failed {
         // The outcome matters more than an error from fetching its logs.
-        let log = failure_log(component, &view.began_at, context).await;
+        let log = failure_log(component, view, context).await;
         for line in log.unwrap_or_default() {
             let mark = if line.stream == "system" { '*' } else { '|' };
             context.print_status(&format!("{} {mark} {}", line.instance, line.text));
@@ -406,33 +407,56 @@ pub(super) fn with_restore_advice(hint: String, commands: &[String]) -> String {
         .join("\n")
 }
 
-/// The last lines of the instance that failed. Instances that still serve belong to the earlier
-/// release, and their output would bury the cause.
+/// The instances of the version that failed: those that have started since the release began, except
+/// for its rollback.
+async fn failed_instances(
+    component: &str,
+    view: &ProjectView,
+    context: &Context,
+) -> Result<BTreeSet<String>, ClientError> {
+    let client = &context.client;
+    let query = EventQuery {
+        component: component.parse().ok(),
+        since: Wall::parse(&view.began_at),
+        ..EventQuery::default()
+    };
+    let mut events = client.events(&query).await?;
+    let mut started = BTreeSet::new();
+    while let Ok(Some(event)) = events.next().await {
+        if event.kind == EventKind::Starting.to_string() {
+            started.insert(event.subject);
+        }
+    }
+
+    // The rollback removes a new component, but not its logs.
+    if !view.halted
+        && let Ok(restored) = client.rollout(component).await
+    {
+        for instance in client.instances(query.component.as_ref()).await?.items {
+            if instance.version == restored.version {
+                started.remove(&instance.id);
+            }
+        }
+    }
+    Ok(started)
+}
+
+/// The last lines of the instance that failed.
 async fn failure_log(
     component: &str,
-    began_at: &str,
+    view: &ProjectView,
     context: &Context,
 ) -> Result<Vec<LogLine>, ClientError> {
-    let name = component.parse().ok();
-    // The rollback removes a new component, but not its logs.
-    let mut serving = context
-        .client
-        .instances(name.as_ref())
-        .await
-        .map(|list| list.items)
-        .unwrap_or_default();
-    serving.retain(|instance| instance.state == InstanceState::Ready);
-
+    let failed = failed_instances(component, view, context).await?;
     let query = LogQuery {
+        since: Wall::parse(&view.began_at),
         tail: Some(SEARCHED_LOG_LINES),
         ..LogQuery::default()
     };
     let mut stream = context.client.logs(component, &query).await?;
     let mut lines = Vec::new();
     while let Ok(Some(line)) = stream.next().await {
-        // Compare at second precision; both timestamps are UTC.
-        let is_recent = line.at.get(..19) >= began_at.get(..19);
-        if is_recent && serving.iter().all(|instance| instance.id != line.instance) {
+        if failed.contains(&line.instance) {
             lines.push(line);
         }
     }

@@ -17,6 +17,9 @@ pub struct RolloutView {
     /// project's release, and is present only while that is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<u32>,
+    /// The `version` that the instances of this definition have.
+    #[serde(default)]
+    pub version: String,
     /// Instances of this definition that are ready or frozen.
     pub ready: u32,
     /// Instances of this definition that are starting.

@@ -551,7 +551,7 @@ fn write_site(laptop: &Workstation, status: u16, workers: &[&str]) {
     let mut services = serde_json::json!({
         "migrate": {"command": ["true"], "x-maelstrom": {"kind": "job"}},
         "web": {
-            "command": [sample::testapp()],
+            "command": ["sh", "-c", "echo output of $$STATUS; exec $$0", sample::testapp()],
             "environment": environment,
             "x-maelstrom": {"before": "shop-migrate", "update_order": "stop-first", "http": {"host": "api.localhost"}},
         },
@@ -607,7 +607,9 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
             node.ask("api.localhost", "/release");
             std::thread::sleep(maelstrom_deploy::release::MIN_READY_TIME / 30);
         }
-        assert_has(&apply.join().expect("it fails"), &["failed (5xx"]);
+        let text = apply.join().expect("it fails");
+        assert_has(&text, &["failed (5xx", "output of 500"]);
+        assert!(!text.contains("output of 200"), "{text}");
     });
     let versions = ["shop-web", "shop-worker", "shop-pruned"].map(|name| version(node, name));
     assert_eq!(versions, ["200"; 3]);
