@@ -164,7 +164,11 @@ async fn restart_or_create(
             .and_then(|it| it.labels?.remove(create::LABEL_RETAINED));
         let mut body = plan.body.clone();
         create::keep_supervisor(&mut body, found.host_config.unwrap_or_default());
-        if attachments == Some(retention::attachments(&body, &plan.endpoints)) {
+        // Docker 29.0 to 29.9 drops a network from a container whose start fails, as on a taken port.
+        let networks = found.network_settings.and_then(|it| it.networks);
+        let has_networks =
+            networks.unwrap_or_default().len() >= plan.endpoints.network_ids().count();
+        if has_networks && attachments == Some(retention::attachments(&body, &plan.endpoints)) {
             progress(Progress::Creating);
             // A release that was rolled back has taken the name.
             if found

@@ -72,7 +72,8 @@ fn a_command_fails_if_its_service_runs_but_fails_its_check() {
     let daemon = Daemon::start("process");
     let broken = daemon.dir.join("broken");
     // Later checks are too rare to find the failure in time.
-    let health = json!({"command": ["test", "!", "-e", broken], "policy": "report", "interval": "1h"});
+    let health =
+        json!({"command": ["test", "!", "-e", broken], "policy": "report", "interval": "1h"});
     let server = json!({"command": [testapp()], "min": 1, "health": health, "start_timeout": "3s"});
     daemon.deploy("web", &server);
     daemon.until("it is rolled out", || {
@@ -82,6 +83,38 @@ fn a_command_fails_if_its_service_runs_but_fails_its_check() {
 
     std::fs::write(&broken, "").expect("written");
     let (code, text) = maelctl(&daemon, &["start", "web"]);
-    assert!(code == 1 && text.contains("fails its health check"), "{code} {text}");
+    assert!(
+        code == 1 && text.contains("fails its health check"),
+        "{code} {text}"
+    );
     assert_eq!(daemon.get("web.localhost"), 200);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_stopped_container_that_has_lost_a_network_is_replaced() {
+    let machines = DockerHosts::start("no-network", 1);
+    let cluster = machines.cluster();
+    let node = &cluster.nodes[0];
+    let laptop = laptop();
+    laptop.write("compose.yaml", SITE);
+    laptop.expect(0, node, "deploy --host p.test");
+    let container = || {
+        node.instances()[0]["handle"]
+            .as_str()
+            .expect("an ID")
+            .to_owned()
+    };
+    let first = container();
+
+    laptop.expect(0, node, "restart p");
+    assert_eq!(container(), first);
+
+    laptop.expect(0, node, "stop p");
+    let format = "{{range$name,$_:=.NetworkSettings.Networks}}{{$name}}{{end}}";
+    let network = machines.docker(0, &format!("inspect --format {format} {first}"));
+    machines.docker(0, &format!("network disconnect {} {first}", network.trim()));
+    laptop.expect(0, node, "start p");
+    assert_ne!(container(), first);
+    assert_eq!(node.ask("p.test", "/passwd").0, 200);
 }
