@@ -100,21 +100,7 @@ pub(super) fn plan(
         if let Ok(in_file) = Source::parse(&source.name, &target.sources[&source.name])
             && in_file != *source
         {
-            let name = &source.name;
-            let (pauses, protections): (Vec<_>, Vec<_>) = changed_fields(&in_file, source)
-                .into_iter()
-                .partition(|field| field.starts_with("enabled") || field.starts_with("http.hold"));
-            if !pauses.is_empty() {
-                let text =
-                    format!("{name} is still paused; resume it with `maelctl es resume {name}`");
-                plan.notes.push(text);
-            }
-            if !protections.is_empty() {
-                let fields = protections.join(", ");
-                plan.notes.push(format!(
-                    "{name} keeps the protection that `maelctl es put` gave it: {fields}"
-                ));
-            }
+            note_manual_changes(plan, &in_file, source);
         }
     }
 
@@ -159,6 +145,25 @@ pub(super) fn plan(
         plan.warnings.push(problem);
     }
     Ok(())
+}
+
+/// Says in what a source will differ from its file, because of earlier commands.
+fn note_manual_changes(plan: &mut ProjectPlan, in_file: &Source, source: &Source) {
+    let name = &source.name;
+    let (pauses, protections): (Vec<_>, Vec<_>) = changed_fields(in_file, source)
+        .into_iter()
+        .partition(|field| field.starts_with("enabled") || field.starts_with("http.hold"));
+
+    if !pauses.is_empty() {
+        let text = format!("{name} is still paused; resume it with `maelctl es resume {name}`");
+        plan.notes.push(text);
+    }
+    if !protections.is_empty() {
+        let fields = protections.join(", ");
+        plan.notes.push(format!(
+            "{name} keeps the protection that `maelctl es put` gave it: {fields}"
+        ));
+    }
 }
 
 /// A `--host` through which clients avoid the protection that another hostname gives the same service.
