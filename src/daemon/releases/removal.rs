@@ -108,7 +108,7 @@ pub(super) fn check_queues_empty(
     }
     let message = format!("nothing was changed: {}", problems.join("; "));
     Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
-        "let the service run until `maelctl queue ls` shows none; an admin can deliver dead letters again with `maelctl queue redrive`, or delete them all with {}",
+        "let the service run until `maelctl queue ls` shows none; an admin can deliver dead letters again (see `maelctl queue redrive --help`), or delete them all with {}",
         purges.join(" and ")
     )))
 }
