@@ -221,5 +221,6 @@ fn volume_that_a_token_named_is_checked_when_the_container_is_created() {
         image::json("DELETE", &format!("/volumes/{volume}"), None);
         assert_ne!(code, 0, "{text}");
         assert_has(&text, &["only a token asked for it"]);
+        assert_eq!(code_and_text(node, &["comp", "rm", "shop", "--yes"]).0, 0);
     }
 }
