@@ -1,8 +1,9 @@
 //! What releases and commands make of a failing health check.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::daemon::{Daemon, consistently};
 use crate::support::machines::DockerHosts;
@@ -77,7 +78,7 @@ fn a_command_fails_if_its_service_runs_but_fails_its_check() {
     let server = json!({"command": [testapp()], "min": 1, "health": health, "start_timeout": "3s"});
     daemon.deploy("web", &server);
     daemon.until("it is rolled out", || {
-        daemon.get_json("/v1/components/web/rollout")["state"] == "done"
+        daemon.get_json("/v1/components/web/rollout")["healthy"] == true
     });
     assert_eq!(maelctl(&daemon, &["stop", "web"]).0, 0);
 
@@ -111,9 +112,15 @@ fn a_stopped_container_that_has_lost_a_network_is_replaced() {
     assert_eq!(container(), first);
 
     laptop.expect(0, node, "stop p");
-    let format = "{{range$name,$_:=.NetworkSettings.Networks}}{{$name}}{{end}}";
-    let network = machines.docker(0, &format!("inspect --format {format} {first}"));
-    machines.docker(0, &format!("network disconnect {} {first}", network.trim()));
+    let networks = || {
+        let line = format!("inspect --format {{{{.NetworkSettings.Networks|json}}}} {first}");
+        let text = machines.docker(0, &line);
+        serde_json::from_str::<BTreeMap<String, Value>>(&text).expect(&text)
+    };
+    for network in networks().keys() {
+        machines.docker(0, &format!("network disconnect {network} {first}"));
+    }
+    assert_eq!(networks(), BTreeMap::new());
     laptop.expect(0, node, "start p");
     assert_ne!(container(), first);
     assert_eq!(node.ask("p.test", "/passwd").0, 200);
