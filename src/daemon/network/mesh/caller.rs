@@ -34,6 +34,10 @@ use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshState};
 /// Interval for polling instance exit and replicas, and for retrying failures.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A release changes the definitions many times, and every instance then reads all of its names. The
+/// more it has, the more changes it therefore takes in one refresh.
+const REFRESH_PAUSE_PER_NAME: Duration = Duration::from_millis(5);
+
 /// Marker file in the instance directory: the [`redirect`] rules are installed in its network
 /// namespace.
 const REDIRECTED: &str = "redirected";
@@ -131,6 +135,12 @@ impl CallerSockets {
 
         while self.is_running() {
             self.update_names();
+            let names = self.directory.as_ref().map_or(0, Directory::name_count);
+            let next_change = async {
+                tokio::time::sleep((REFRESH_PAUSE_PER_NAME * names).min(POLL_INTERVAL / 2)).await;
+                // This cannot fail: the watch senders live as long as the daemon.
+                _ = changes.changed().await;
+            };
             let next_holder = async {
                 match &mut self.holder {
                     Some(holder) => holder.ended().await,
@@ -158,8 +168,7 @@ impl CallerSockets {
                     }
                     continue;
                 }
-                // `changed` cannot fail: the watch senders live as long as the daemon.
-                _ = changes.changed() => {}
+                () = next_change => {}
                 _ = yielded.changed(), if self.names.is_on_host => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => if !self.is_incomplete {
                     continue;

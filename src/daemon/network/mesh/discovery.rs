@@ -93,6 +93,10 @@ impl Directory {
         }
     }
 
+    pub(super) fn name_count(&self) -> u32 {
+        u32::try_from(self.names.len()).unwrap_or(u32::MAX)
+    }
+
     /// Updates `table` and returns the matching routes. A name keeps its address, because clients
     /// cache addresses regardless of the TTL.
     pub(super) fn assign(
