@@ -251,7 +251,7 @@ def _(reader):
     reader.run(protect, site=403)
     reader.deploy(site=403)
     reader.expect_page(SITE, '', *from_office)
-    reader.run(protect.partition(' --allow')[0])
+    reader.run(protect.partition(' --allow')[0] + ' --unset allow')
 
 
 @section('ingress: Forward auth (Authelia, oauth2-proxy)')
