@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use maelstrom_admin::api::{
-    ComponentView, InstanceView, PutOutcome, PutResponse, RolloutState, RolloutView,
+    ComponentSpec, ComponentView, InstanceView, PutOutcome, PutResponse, RolloutState, RolloutView,
 };
 use maelstrom_model::instance::InstanceState;
+use maelstrom_model::units::parse_duration;
 
 use super::targets::{self, Kind, Named, Scope};
 use crate::context::Context;
@@ -183,40 +184,17 @@ impl Wait {
         let problem = format!("{} is not as requested yet", self.name());
         let hint = "what has begun continues in the background; check it with `maelctl ps`";
         let wait = time.until(&problem, hint, async || {
-            match self.watch(period, context).await {
+            let state = match self.poll(context).await {
                 Err(failure) if self.is_optional && failure.exit == Exit::Failure => {
-                    Ok(Some(format!("not required, and {}", failure.message)))
+                    return Ok(Some(format!("not required, and {}", failure.message)));
                 }
-                state => state,
-            }
+                state => state?,
+            };
+
+            let is_watched = matches!(&self.settled, Some((at, _)) if at.elapsed() >= period);
+            Ok(state.filter(|_| is_watched || !self.has_new_instances()))
         });
         crate::interrupt::detach_on_interrupt(wait, hint).await
-    }
-
-    /// Polls once, and describes the requested state if it has held for `period`.
-    async fn watch(
-        &mut self,
-        period: Duration,
-        context: &Context,
-    ) -> Result<Option<String>, Failure> {
-        let state = self.poll(context).await?;
-        let is_watched = matches!(&self.settled, Some((at, _)) if at.elapsed() >= period);
-        if state.is_none() || (self.has_new_instances() && !is_watched) {
-            return Ok(None);
-        }
-
-        let name = self.name();
-        if instances(name, context)
-            .await?
-            .iter()
-            .any(InstanceView::serves_unhealthy)
-        {
-            return Err(
-                Failure::other(format!("{name} runs, but fails its health check"))
-                    .hint(format!("see `maelctl logs {name}`")),
-            );
-        }
-        Ok(state)
     }
 
     fn has_new_instances(&self) -> bool {
@@ -306,7 +284,7 @@ pub(super) async fn finish(
             wait.until_settled(WATCH_PERIOD, waiting.time, context)
                 .await?
         });
-        Ok(())
+        Ok::<_, Failure>(())
     };
     let mut states = vec![None; waits.len()];
     let result = try_join_all(waits.iter_mut().zip(&mut states).map(settle)).await;
@@ -318,7 +296,64 @@ pub(super) async fn finish(
             context.show(&wait.response, name, format!("{name}: {state}"))?;
         }
     }
-    result.map(drop)
+    result?;
+
+    // Only now, because a check may need a service that has started later.
+    let required = waits
+        .iter()
+        .filter(|wait| !wait.is_optional && !waiting.detach);
+    for name in required.map(Wait::name) {
+        if !passes_health_check(name, waiting.time, context).await? {
+            return Err(
+                Failure::other(format!("{name} runs, but fails its health check"))
+                    .hint(format!("see `maelctl logs {name}`")),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Whether no instance of a component is unhealthy. One that is gets the time of its next check, because
+/// the command may have removed the cause.
+pub(super) async fn passes_health_check(
+    name: &str,
+    time: WaitOptions,
+    context: &Context,
+) -> Result<bool, Failure> {
+    let is_healthy = async || {
+        let instances = instances(name, context).await?;
+        Ok::<_, Failure>(!instances.iter().any(InstanceView::serves_unhealthy))
+    };
+    if is_healthy().await? {
+        return Ok(true);
+    }
+
+    let definition = context.client.component(name).await?.definition;
+    let next_check = ["interval", "timeout"]
+        .iter()
+        .filter_map(|field| parse_duration(definition["health"][field].as_str()?).ok())
+        .sum();
+    context.print_status(&format!(
+        "waiting: {name} is unhealthy; it gets one more health check"
+    ));
+
+    let problem = format!("{name} fails its health check");
+    let hint = format!("see `maelctl logs {name}`");
+    let recovery = time.until(&problem, &hint, async || {
+        Ok(is_healthy().await?.then_some(true))
+    });
+    tokio::time::timeout(next_check, recovery)
+        .await
+        .unwrap_or(Ok(false))
+}
+
+/// Whether some of `services` depend on `name`, and all of those say `required: false`.
+pub(super) fn is_optional<'a>(
+    name: &str,
+    services: impl Iterator<Item = &'a ComponentSpec>,
+) -> bool {
+    let mut entries = services.filter_map(|it| it.depends_on.get(name)).peekable();
+    entries.peek().is_some() && entries.all(|entry| entry.optional)
 }
 
 /// Describes the state of a component, if it is the requested one.

@@ -138,7 +138,8 @@ async fn bring_up(
         }
 
         let mut wait = send(&target.name, restart, context).await?;
-        wait.is_optional = is_optional(&target.name, &targets, named);
+        wait.is_optional = named.iter().all(|it| it.name != target.name)
+            && lifecycle::is_optional(&target.name, targets.iter().map(|it| &it.spec));
         waits.push(wait);
     }
     lifecycle::finish(waits, waiting, context).await
@@ -149,15 +150,6 @@ fn delays(wait: &Wait, target: &Target) -> bool {
     // A restart is an outage, in which a new instance of the dependent could fail.
     let entry = target.spec.depends_on.get(wait.name());
     entry.is_some_and(|it| it.condition != Condition::Started || wait.request == Request::Restart)
-}
-
-/// Whether a target is not named, and all that depend on it say `required: false`.
-fn is_optional(name: &str, targets: &[Target], named: &[Named]) -> bool {
-    let entries = targets.iter().filter_map(|it| it.spec.depends_on.get(name));
-    let mut entries = entries.peekable();
-    named.iter().all(|it| it.name != name)
-        && entries.peek().is_some()
-        && entries.all(|entry| entry.optional)
 }
 
 async fn send(

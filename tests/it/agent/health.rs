@@ -72,9 +72,11 @@ fn a_health_path_fails_a_rollout_unless_it_says_that_the_server_is_starting() {
 fn a_command_fails_if_its_service_runs_but_fails_its_check() {
     let daemon = Daemon::start("process");
     let broken = daemon.dir.join("broken");
-    // Later checks are too rare to find the failure in time.
-    let health =
-        json!({"command": ["test", "!", "-e", broken], "policy": "report", "interval": "1h"});
+    // Later checks would never reach the threshold in time.
+    let health = json!({
+        "command": ["test", "!", "-e", broken], "policy": "report",
+        "interval": "2s", "timeout": "3s", "failures": 1000,
+    });
     let server = json!({"command": [testapp()], "min": 1, "health": health, "start_timeout": "3s"});
     daemon.deploy("web", &server);
     daemon.until("it is rolled out", || {
@@ -89,6 +91,10 @@ fn a_command_fails_if_its_service_runs_but_fails_its_check() {
         "{code} {text}"
     );
     assert_eq!(daemon.get("web.localhost"), 200);
+
+    std::fs::remove_file(&broken).expect("removed");
+    let (code, text) = maelctl(&daemon, &["start", "web"]);
+    assert_eq!(code, 0, "{text}");
 }
 
 #[test]

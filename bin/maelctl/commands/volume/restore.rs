@@ -8,6 +8,7 @@ use maelstrom_model::instance::InstanceState;
 
 use super::operation;
 use crate::cli::Confirmation;
+use crate::commands::lifecycle;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::time_spec::{self, TimeSpec};
@@ -302,6 +303,37 @@ async fn wait_until_ready(
             interrupt::detach_on_interrupt(ready, "data restored; components are starting").await?;
         }
     }
+
+    for step in &plan.steps {
+        check_health(step, wait, context).await?;
+    }
+    Ok(())
+}
+
+/// Fails if a required service runs on the restored data, but is unhealthy.
+async fn check_health(
+    step: &RestoreStep,
+    wait: WaitOptions,
+    context: &Context,
+) -> Result<(), Failure> {
+    for name in &step.restarted {
+        if lifecycle::passes_health_check(name, wait, context).await? {
+            continue;
+        }
+
+        let text =
+            format!("the volume data was restored, but component {name} fails its health check");
+        if let Some(project) = &step.project
+            && let spec = context.client.project_spec(project).await?
+            && lifecycle::is_optional(name, spec.components.values())
+        {
+            context.print_status(&format!("warning: {text}"));
+            continue;
+        }
+        return Err(Failure::other(text).hint(format!(
+            "check `maelctl logs {name}`; if a password has changed since the snapshot, the data has the old one"
+        )));
+    }
     Ok(())
 }
 
@@ -353,13 +385,6 @@ async fn wait_for_component(
         if status.ready > 0 {
             // The replicated status may still describe the stopped instance, so ask the node too.
             let instances = context.client.instances(component.as_ref()).await?;
-            if instances.items.iter().any(InstanceView::serves_unhealthy) {
-                let text = format!("the volume data was restored, but component {name} fails its health check");
-                return Err(Failure::other(text).hint(format!(
-                    "check `maelctl logs {name}`; if a password has changed since the snapshot, the data has the old one"
-                )));
-            }
-
             let is_ready = |instance: &InstanceView| {
                 instance.node == step.node
                     && matches!(
