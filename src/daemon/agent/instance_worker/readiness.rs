@@ -137,10 +137,10 @@ impl InstanceTask {
         let agent = &self.agent;
         let health = &component.health;
         let clock = Clock::new();
-        let patience = self
-            .runtime()
-            .check_patience(&self.id)
-            .max(health.patience());
+        let image_patience = self.runtime().check_patience(&self.id);
+        let patience = image_patience.max(health.patience());
+        // A server that listens late still gets all of its retries.
+        let retries = image_patience.max(health.interval * health.failures.get());
         let mut listening_since = None;
 
         while agent.ports(&self.id, component).is_new_revision() {
@@ -153,8 +153,6 @@ impl InstanceTask {
                 continue;
             }
 
-            // A server that listens late still gets all of its retries.
-            let retries = health.interval * health.failures.get();
             let has_listened = listening_since.is_some_and(|since| now.since(since) >= retries);
             if let Some(problem) = self.lasting_failure(component, address, has_listened).await {
                 self.report(ActivationInput::Unhealthy(self.id.clone(), problem.into()))
@@ -186,11 +184,11 @@ impl InstanceTask {
         has_listened: bool,
     ) -> Option<HealthError> {
         let agent = &self.agent;
-        // 503 is how a health path says that the application is still starting.
+        // With 502 to 504, an application or the proxy in front of it says that it is still starting.
         if has_listened
             && component.health.path.is_some()
             && let Err(error) = probe::check(agent.probe_target(component, address)).await
-            && matches!(error.seen, AttemptError::Status(status) if status != 503)
+            && matches!(error.seen, AttemptError::Status(status) if !(502..=504).contains(&status))
         {
             return Some(error.into());
         }
