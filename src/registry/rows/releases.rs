@@ -13,7 +13,7 @@ use maelstrom_deploy::release::ProjectResources;
 use maelstrom_model::Source;
 use maelstrom_model::blob::Artifact;
 use maelstrom_model::cfg::CfgKey;
-use maelstrom_model::component::{NodeBinding, Volume};
+use maelstrom_model::component::{self, NodeBinding, Volume};
 use maelstrom_model::seed::{Resolution, Seed};
 use maelstrom_model::snapshot::PolicyUpdate;
 use maelstrom_model::{Component, ValidationErrors};
@@ -127,7 +127,7 @@ pub struct ProjectState {
 #[serde(default)]
 pub struct DesiredComponent {
     pub service: String,
-    /// The canonical document; includes `kind` if set explicitly.
+    /// The canonical document, with its `kind`.
     pub doc: Value,
     pub depends_on: BTreeMap<ComponentName, Dependency>,
     pub runs: bool,
@@ -320,6 +320,18 @@ impl Definitions {
         let Some(old) = self.component(name).map(|entry| &entry.value) else {
             return Ok(new);
         };
+
+        // Earlier versions stored no `kind` for a worker that they had inferred.
+        if old.kind == component::Kind::Worker
+            && wanted.doc.get("kind").is_none()
+            && new.may_be_worker()
+        {
+            let mut doc = wanted.doc.clone();
+            doc["kind"] = serde_json::json!(component::Kind::Worker);
+            if let Ok(worker) = Component::parse_stored(name, &doc, self.image_volumes.of(name)) {
+                return Ok(worker.bound_like(old));
+            }
+        }
         Ok(new.bound_like(old))
     }
 

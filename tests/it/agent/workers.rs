@@ -69,6 +69,22 @@ fn only_the_user_changes_the_kind_of_a_component() {
 }
 
 #[test]
+fn a_start_ends_when_its_service_becomes_a_worker() {
+    let daemon = Daemon::start("process");
+    let file = daemon.dir.join("begins");
+    let service = json!({"command": ["sh", "-c", script(&file)], "min": 1});
+    daemon.put("components", "mails", &service);
+    daemon.until("it runs", || begins(&file) == 1);
+
+    assert_eq!(
+        maelctl(&daemon, &["comp", "set", "mails", "--kind", "worker"]).0,
+        0
+    );
+    daemon.until("it is ready", || daemon.states() == ["ready"]);
+    assert_eq!(begins(&file), 1);
+}
+
+#[test]
 fn a_server_that_opens_no_port_is_no_worker() {
     let daemon = Daemon::start("process");
     let file = daemon.dir.join("begins");

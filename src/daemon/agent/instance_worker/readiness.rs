@@ -63,6 +63,7 @@ impl InstanceTask {
             tokio::select! {
                 biased;
                 ready = self.until_ready(component, address) => ready,
+                () = self.until_redefined_as_worker(component) => Ok(None),
                 never = self.report_unhealthy(component, address) => match never {},
                 never = self.report_idle() => match never {},
             }
@@ -100,6 +101,20 @@ impl InstanceTask {
                     SHORT_GRACE
                 };
                 self.abort_start(grace, may_work).await;
+            }
+        }
+    }
+
+    /// Resolves once the user has made a worker of this service. That keeps its instances.
+    async fn until_redefined_as_worker(&self, component: &Component) {
+        loop {
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
+            let definitions = self.agent.context.catalog.read();
+            let kind = definitions
+                .component(&component.name)
+                .map(|it| it.value.kind);
+            if component.kind == Kind::Service && kind == Some(Kind::Worker) {
+                return;
             }
         }
     }
