@@ -421,9 +421,10 @@ async fn failed_instances(
         ..EventQuery::default()
     };
     let mut events = client.events(&query).await?;
+    let starts = [EventKind::Starting, EventKind::Moved].map(|kind| kind.to_string());
     let mut started = BTreeSet::new();
     while let Ok(Some(event)) = events.next().await {
-        if event.kind == EventKind::Starting.to_string() {
+        if starts.contains(&event.kind) {
             started.insert(event.subject);
         }
     }
