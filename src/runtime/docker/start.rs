@@ -182,7 +182,7 @@ async fn restart_or_create(
             shared.capture(instance, &inspected, false);
             return Ok(create::address(&inspected, plan.port));
         }
-        tracing::info!(instance = %spec.id, "replacing a stopped container, because its networks, host entries or mounts have changed");
+        tracing::info!(instance = %spec.id, "replacing a stopped container, because it has lost a network, or its networks, host entries or mounts have changed");
         remove(shared, &container).await.map_err(failed)?;
     }
 
