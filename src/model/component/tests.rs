@@ -162,7 +162,7 @@ fn worker_always_runs_and_has_the_fingerprint_of_a_service() {
             "{field}"
         );
     }
-    let service = good(json!({"command": "celery worker", "min": 1, "stop": {"grace": "1m"}}));
+    let service = good(json!({"command": "celery worker", "min": 1}));
     assert!(service.may_be_worker());
     assert!(!good(json!({"command": "serve", "port": 80})).may_be_worker());
     let mut doc = service.to_doc();
