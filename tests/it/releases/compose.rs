@@ -135,8 +135,10 @@ fn healthy_first(sample: &SampleProject<'_>) {
 }
 
 fn workers(sample: &SampleProject<'_>) {
+    let named = "--host chat.localhost=web:8080";
+    assert_has(&sample.apply(1, ""), &["loopback port", named]);
     assert_has(
-        &sample.apply(0, ""),
+        &sample.run(0, &format!("deploy -f {} -p chat {named}", sample.file)),
         &["starts 1 instance", "maelctl port-forward chat-db 5432"],
     );
     let done = || {

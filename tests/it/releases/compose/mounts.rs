@@ -93,7 +93,11 @@ fn local_edits_and_writes_of_containers_are_both_kept() {
     assert_has(&m.apply(0, ""), &["no changes"]);
 
     laptop.edit(m.file, "./data:/data", "./renamed:/data");
-    assert_has(&m.apply(6, ""), &["unmounting volume", "/data/upload"]);
+    assert_has(&m.apply(6, ""), &["its data is in volume m_data"]);
+    assert_has(
+        &m.apply(6, "--allow-empty"),
+        &["unmounting volume", "/data/upload"],
+    );
     laptop.write(m.file, FILE);
 
     // A planted link is replaced, not followed.
