@@ -271,9 +271,11 @@ fn check(test: &str, count: usize) {
     cluster.until("the others have made up for it", || {
         places(&cluster).len() == 2
     });
+    let now = running(&image);
     assert!(
-        running(&image).len() == 3 && running(&image).is_superset(&before),
-        "its container still runs"
+        now.len() == 3 && now.is_superset(&before),
+        "its container still runs: {before:?} became {now:?}\n{}",
+        cluster.logs()
     );
     let responses = under_load(&others, "/", || {
         cluster.start_again(node_index, home);
