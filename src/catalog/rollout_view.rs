@@ -30,6 +30,8 @@ pub fn status(
     let definitions = catalog.read();
     let revision = revisions::current_revision(&definitions, name)?;
     let component = Arc::clone(&definitions.component(name)?.value);
+    // From the same state as the revision, or a new release would look as done as the one before.
+    let release = revisions::release_number(&definitions, name);
     let age = Clock::wall().since(revision.at());
     let restore_commands = restore_commands(&definitions, name, &revision)?;
     drop(definitions);
@@ -87,7 +89,7 @@ pub fn status(
             (ready, starting, old),
             problem.as_deref(),
         ),
-        release: revisions::release_number(&definitions, name),
+        release,
         version: revision.fingerprint.clone(),
         ready,
         coming: starting,
