@@ -88,7 +88,7 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Lines below the message, such as one for each invalid field.
     details: Vec<String>,
-    hint: Option<String>,
+    pub(crate) hint: Option<String>,
     /// The node's API error, for JSON output.
     api_error: Option<Box<ApiError>>,
     /// Exit code of a remote process, overriding `exit`.

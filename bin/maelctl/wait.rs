@@ -5,6 +5,9 @@ use std::time::Duration;
 use crate::cli;
 use crate::exit::{Exit, Failure};
 
+pub(crate) mod progress;
+pub(crate) mod services;
+
 /// Poll interval: responsive for the user, yet only five small requests per second.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -22,8 +25,17 @@ impl WaitOptions {
         self,
         problem: &str,
         hint: &str,
-        mut poll: impl AsyncFnMut() -> Result<Option<T>, Failure>,
+        poll: impl AsyncFnMut() -> Result<Option<T>, Failure>,
     ) -> Result<T, Failure> {
+        let value = self.poll(poll).await?;
+        value.ok_or_else(|| self.timed_out(problem, hint))
+    }
+
+    /// Like [`Self::until`], but returns `None` on timeout.
+    async fn poll<T>(
+        self,
+        mut poll: impl AsyncFnMut() -> Result<Option<T>, Failure>,
+    ) -> Result<Option<T>, Failure> {
         let polling = async {
             loop {
                 if let Some(value) = poll().await? {
@@ -32,13 +44,19 @@ impl WaitOptions {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-
-        let timed_out = || {
-            let text = maelstrom_model::units::format_duration(self.timeout);
-            Failure::new(Exit::Timeout, format!("timed out after {text}: {problem}")).hint(hint)
-        };
         tokio::time::timeout(self.timeout, polling)
             .await
-            .unwrap_or_else(|_| Err(timed_out()))
+            .ok()
+            .transpose()
+    }
+
+    fn at_most(self, limit: Duration) -> Self {
+        let timeout = self.timeout.min(limit);
+        Self { timeout }
+    }
+
+    fn timed_out(self, problem: &str, hint: &str) -> Failure {
+        let text = maelstrom_model::units::format_duration(self.timeout);
+        Failure::new(Exit::Timeout, format!("timed out after {text}: {problem}")).hint(hint)
     }
 }

@@ -64,7 +64,9 @@ pub use queue::{
 pub use restore::{
     RestorePlan, RestoreQuery, RestoreSelector, RestoreStep, RestoredVolume, VolumeContent,
 };
-pub use rollout::{BakeView, NodePlacementView, PlacementPlanView, RolloutNode, RolloutView};
+pub use rollout::{
+    BakeView, NodePlacementView, PlacementPlanView, RolloutNode, RolloutView, ServiceStatus,
+};
 pub use schedule::RunView;
 pub use snapshot::{
     NodeOutage, OperationState, OperationView, ProtectionView, SnapshotPolicyView, SnapshotQuery,
@@ -77,7 +79,8 @@ pub use view::{
 };
 pub use volume_move::{MoveQuery, MoveState, ProposedMove, VolumeMoveView};
 
-pub use maelstrom_deploy::State as RolloutState;
+pub use maelstrom_deploy::release::MIN_READY_TIME;
+pub use maelstrom_deploy::{FAILED_STARTS_MAX, ServicePhase, State as RolloutState};
 pub use maelstrom_gossip::State as NodeState;
 
 /// The largest request body in bytes. A definition may have 256 KiB as JSON; 1 MiB leaves room for

@@ -8,7 +8,6 @@ mod cluster_key;
 mod encrypted_values;
 mod image_credentials;
 pub mod image_digest;
-pub mod rollout_view;
 mod run_grants;
 pub mod store;
 pub mod tls_keys;

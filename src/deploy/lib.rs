@@ -13,5 +13,8 @@ mod tracker;
 
 pub use evaluate::{FAILED_STARTS_MAX, RolloutDecision, START_WINDOW, StartupObservation, decide};
 pub use revisions::{ChangeReason, Outcome, Revision, Revisions};
-pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};
+pub use status::{
+    Counts, InstanceReport, NodeProgress, ServiceFacts, ServicePhase, ServiceStatus, StartFailure,
+    State,
+};
 pub use tracker::{CHECK_INTERVAL, RolloutTracker};

@@ -153,6 +153,13 @@ impl Stage {
             Self::Rolling | Self::Done => None,
         }
     }
+
+    /// The last lines of the program that has failed, if any.
+    pub fn output(&self) -> ProgramOutput {
+        self.failure()
+            .map(|it| it.output.clone())
+            .unwrap_or_default()
+    }
 }
 
 /// The reason a release was aborted.

@@ -1,14 +1,22 @@
-//! Computes rollout progress from all nodes' instance reports.
+//! Says whether a service works, from the reports of all nodes. Releases, the monitor and the admin API
+//! all read the result of [`ServiceStatus::of`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use maelstrom_base::id::NodeId;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Phase;
 use maelstrom_model::instance::InstanceState;
 use maelstrom_model::reason::{ProgramOutput, Reason};
 use serde::{Deserialize, Serialize};
 
+use crate::evaluate::START_WINDOW;
 use crate::revisions::{ChangeReason, Revision};
+
+#[cfg(test)]
+mod tests;
 
 /// An instance, as its node reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +26,8 @@ pub struct InstanceReport<'a> {
     /// Fingerprint of the definition that the instance was started with.
     pub fingerprint: &'a str,
     pub state: InstanceState,
+    /// Whether it is failing its health checks.
+    pub is_unhealthy: bool,
 }
 
 impl InstanceReport<'_> {
@@ -40,18 +50,119 @@ pub struct StartFailure<'a> {
     pub output: ProgramOutput,
 }
 
-/// Rollout progress on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct NodeProgress {
-    /// Instances of the current definition that serve, or are frozen.
+/// What the cluster knows about a service, beyond its definition.
+#[derive(Debug, Default)]
+pub struct ServiceFacts<'a> {
+    /// The fingerprint of the current definition.
+    pub fingerprint: &'a str,
+    pub instances: Vec<InstanceReport<'a>>,
+    /// Ready instances that their nodes only count, because a report lists a limited number.
+    pub unlisted: u32,
+    pub failures: Vec<StartFailure<'a>>,
+    /// The nodes that have yet to learn that an operator has ended the instances.
+    pub unaware: Vec<NodeId>,
+    pub is_asleep: bool,
+    /// The exit code of a replica that has failed and is not restarted.
+    pub exit_code: Option<i32>,
+    /// Why no node can run the service.
+    pub obstacle: Option<String>,
+    /// Why no instance is starting, although a node can run one.
+    pub delay: Option<String>,
+}
+
+/// What a service is doing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::Display, Serialize, Deserialize)]
+#[strum(serialize_all = "kebab-case")]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum ServicePhase {
+    /// A release has yet to change, run or remove it.
+    Waiting,
+    /// It lacks an instance and none is starting, or no node could run one.
+    #[default]
+    Pending,
+    /// Instances are starting, or old ones are being replaced.
+    Starting,
+    /// Its starts fail, and are retried.
+    Failing,
+    /// Enough instances are ready, and all have the current definition.
+    Ready,
+    /// The same, but an instance fails its health check.
+    Unhealthy,
+    /// A job is running.
+    Running,
+    /// It has no instance until an event starts one.
+    Idle,
+    Asleep,
+    /// It has exited with code 0, and is not restarted.
+    Completed,
+    /// It has exited with another code, and is not restarted.
+    Failed,
+    Stopped,
+    Removed,
+}
+
+/// The instances of a service, on one node or on all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Counts {
+    /// Instances of the current definition that are ready or frozen.
     pub ready: u32,
     /// Instances of the current definition that are starting.
     pub starting: u32,
-    /// Instances of other definitions that still accept events. Draining instances do not block the
-    /// rollout.
+    /// Instances that are to be replaced.
     pub old: u32,
-    /// Error of the current definition's last failed start.
+    /// Instances that take no more events. They block no rollout, because an upload may take an hour.
+    pub stopping: u32,
+    /// The ready instances, and the old ones that still take events.
+    pub serving: u32,
+    /// Those of them that fail their health checks.
+    pub unhealthy: u32,
+}
+
+impl Counts {
+    fn add(&mut self, instance: &InstanceReport<'_>, is_current: bool) {
+        let count = match instance.state {
+            InstanceState::Draining | InstanceState::Stopping => &mut self.stopping,
+            _ if !is_current => &mut self.old,
+            InstanceState::Ready | InstanceState::Frozen => &mut self.ready,
+            InstanceState::Pulling | InstanceState::Starting => &mut self.starting,
+        };
+        *count += 1;
+
+        self.serving += u32::from(instance.serves());
+        self.unhealthy += u32::from(instance.serves() && instance.is_unhealthy);
+    }
+
+    /// The instances that take events, or are about to.
+    pub fn live(&self) -> u32 {
+        self.ready + self.starting + self.old
+    }
+}
+
+/// A service on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodeProgress {
+    pub counts: Counts,
+    /// Why the last start of the current definition has failed, or is not ready yet.
     pub problem: Option<Reason>,
+}
+
+/// Whether a service works, and why not.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceStatus {
+    pub phase: ServicePhase,
+    pub counts: Counts,
+    /// The instances that must be ready now.
+    pub min: u32,
+    /// The failed starts in a row of the current definition, on all nodes.
+    pub failures: u32,
+    /// Whether the last start on some node has failed, or was refused.
+    pub has_failed_start: bool,
+    pub is_pulling: bool,
+    /// Whether no node can run the service.
+    pub is_unschedulable: bool,
+    pub problem: Option<Reason>,
+    pub nodes: BTreeMap<NodeId, NodeProgress>,
 }
 
 /// The state of a rollout.
@@ -68,224 +179,107 @@ pub enum State {
     Failing,
     /// The release failed, and there is no rollback target or rollbacks are disabled.
     Failed,
-    /// The previous release failed, and a working one was restored.
+    /// The previous release failed and has stopped serving, and a working one was restored.
     RolledBack,
     /// An operator has stopped the component, so no instance is to start.
     Stopped,
 }
 
-/// Counts instances per node and derives the rollout state of the current `revision`. `min` is the
-/// minimum instance count, or `None` if the component is stopped.
-pub fn progress<'a>(
-    revision: &Revision,
-    min: Option<u32>,
-    instances: impl IntoIterator<Item = InstanceReport<'a>>,
-    failures: impl IntoIterator<Item = StartFailure<'a>>,
-) -> (State, BTreeMap<NodeId, NodeProgress>) {
-    let mut nodes: BTreeMap<NodeId, NodeProgress> = BTreeMap::new();
-    for instance in instances {
-        let counts = nodes.entry(instance.node).or_default();
-        if instance.fingerprint != revision.fingerprint {
-            counts.old += u32::from(!matches!(
-                instance.state,
-                InstanceState::Draining | InstanceState::Stopping
-            ));
-            continue;
+impl ServiceStatus {
+    pub fn of(component: &Component, facts: ServiceFacts<'_>) -> Self {
+        let is_current =
+            |node, fingerprint| fingerprint == facts.fingerprint && !facts.unaware.contains(&node);
+        let mut status = Self::default();
+        if !facts.is_asleep && component.kind != Kind::Job {
+            status.min = component.remaining_min();
         }
-        match instance.state {
-            InstanceState::Ready | InstanceState::Frozen => counts.ready += 1,
-            InstanceState::Pulling | InstanceState::Starting => counts.starting += 1,
-            InstanceState::Draining | InstanceState::Stopping => {}
+
+        status.counts.ready = facts.unlisted;
+        status.counts.serving = facts.unlisted;
+        for instance in &facts.instances {
+            let is_current = is_current(instance.node, instance.fingerprint);
+            let node = status.nodes.entry(instance.node).or_default();
+            node.counts.add(instance, is_current);
+            status.counts.add(instance, is_current);
+            status.is_pulling |= instance.state == InstanceState::Pulling;
         }
+
+        let failures = facts.failures.iter();
+        for failure in failures.filter(|it| is_current(it.node, it.fingerprint)) {
+            status.failures = status.failures.saturating_add(failure.count);
+            // A start that is only slow also reports why it is not ready.
+            status.has_failed_start |= failure.count > 0 || failure.phase != Phase::Ready;
+            let text = format!("{} (phase {})", failure.problem, failure.phase);
+            let node = status.nodes.entry(failure.node).or_default();
+            node.problem = Some(Reason::new(text, failure.output.clone()));
+        }
+
+        status.is_unschedulable = status.counts.ready == 0 && facts.obstacle.is_some();
+        status.phase = status.decide_phase(component, &facts);
+        status.problem = status.find_problem(facts);
+        status
     }
 
-    for failure in failures
-        .into_iter()
-        .filter(|failure| failure.fingerprint == revision.fingerprint)
-    {
-        let text = format!("{} (phase {})", failure.problem, failure.phase);
-        let problem = Reason::new(text, failure.output);
-        nodes.entry(failure.node).or_default().problem = Some(problem);
-    }
+    fn decide_phase(&self, component: &Component, facts: &ServiceFacts<'_>) -> ServicePhase {
+        let counts = self.counts;
+        let is_short = counts.ready < self.min.max(1);
 
-    let state = min.map_or(State::Stopped, |min| state(revision, min, &nodes));
-    (state, nodes)
-}
-
-fn state(revision: &Revision, min: u32, nodes: &BTreeMap<NodeId, NodeProgress>) -> State {
-    let ready: u32 = nodes.values().map(|node| node.ready).sum();
-    let old: u32 = nodes.values().map(|node| node.old).sum();
-    let has_problem = nodes.values().any(|node| node.problem.is_some());
-    if revision.has_failed() && ready == 0 {
-        State::Failed
-    } else if matches!(revision.why, ChangeReason::Rollback { .. }) {
-        State::RolledBack
-    } else if has_problem && ready < min.max(1) {
-        State::Failing
-    } else if old > 0
-        || ready < min
-        || (ready == 0 && nodes.values().any(|node| node.starting > 0))
-        || (ready > 0 && revision.is_pending())
-    {
-        State::Rolling
-    } else {
-        State::Done
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use maelstrom_base::time::Wall;
-    use serde_json::json;
-
-    use super::*;
-    use crate::{Outcome, Revisions};
-
-    fn new(why: ChangeReason, outcome: Option<Outcome>) -> Revision {
-        let mut all = Revisions::first("old".into(), Wall(1));
-        let number = all.push(("old", &json!({})), "new".into(), Wall(2), why, json!({}));
-        outcome.map(|outcome| all.mark(number, outcome));
-        all.get(number).cloned().expect("pushed")
-    }
-
-    fn instance(node: u64, fingerprint: &str, state: InstanceState) -> InstanceReport<'_> {
-        InstanceReport {
-            node: NodeId(node),
-            id: "api-1",
-            fingerprint,
-            state,
+        match component.kind {
+            _ if component.is_completed() && facts.exit_code.is_some() => ServicePhase::Failed,
+            _ if component.is_completed() => ServicePhase::Completed,
+            _ if component.overrides.is_stopped => ServicePhase::Stopped,
+            _ if facts.is_asleep => ServicePhase::Asleep,
+            Kind::Job if counts.live() > 0 => ServicePhase::Running,
+            Kind::Job => ServicePhase::Idle,
+            _ if is_short && self.has_failed_start => ServicePhase::Failing,
+            _ if counts.old > 0 || (is_short && counts.starting > 0) => ServicePhase::Starting,
+            _ if counts.ready < self.min || self.is_unschedulable => ServicePhase::Pending,
+            _ if counts.ready == 0 => ServicePhase::Idle,
+            _ if counts.unhealthy > 0 => ServicePhase::Unhealthy,
+            Kind::Service | Kind::Function | Kind::Worker => ServicePhase::Ready,
         }
     }
 
-    fn failure(fingerprint: &str) -> StartFailure<'_> {
-        StartFailure {
-            node: NodeId(1),
-            fingerprint,
-            count: 1,
-            phase: Phase::Start,
-            problem: "it exits",
-            output: ProgramOutput::default(),
+    fn find_problem(&self, facts: ServiceFacts<'_>) -> Option<Reason> {
+        if let Some(code) = facts.exit_code {
+            return Some(format!("exited with code {code}").into());
         }
+        if let ServicePhase::Completed | ServicePhase::Stopped = self.phase {
+            return None;
+        }
+        if let Some(why) = facts.obstacle.filter(|_| self.is_unschedulable) {
+            return Some(format!("no node can run the component: {why}").into());
+        }
+
+        let of_start = self.nodes.values().find_map(|node| node.problem.clone());
+        let delay = facts.delay.filter(|_| self.counts.starting == 0);
+        of_start.or_else(|| delay.map(Reason::from))
     }
 
-    fn check(
-        expected: State,
-        revision: &Revision,
-        min: u32,
-        instances: &[InstanceReport<'_>],
-        failures: &[StartFailure<'_>],
-    ) {
-        let (state, nodes) = progress(
-            revision,
-            Some(min),
-            instances.iter().copied(),
-            failures.iter().cloned(),
-        );
-        assert_eq!(state, expected, "{nodes:?}");
-    }
+    /// The state of the rollout of `revision`, which has been the current one for `age`.
+    pub fn rollout(&self, revision: &Revision, age: Duration) -> State {
+        let Counts {
+            ready,
+            starting,
+            old,
+            ..
+        } = self.counts;
+        let is_rollback = matches!(revision.why, ChangeReason::Rollback { .. });
+        let is_untried = ready == 0 && starting > 0;
+        let is_watched = revision.is_pending() && (ready > 0 || age < START_WINDOW);
 
-    #[test]
-    fn done_when_no_old_instances_remain_and_minimum_is_ready() {
-        use InstanceState::{Draining, Frozen, Ready, Starting};
-        let new = &new(ChangeReason::Put, None);
-        check(State::Done, new, 0, &[], &[]);
-        check(State::Rolling, new, 1, &[], &[]);
-        check(State::Rolling, new, 0, &[instance(1, "new", Starting)], &[]);
-        check(
-            State::Rolling,
-            new,
-            1,
-            &[instance(1, "new", Ready), instance(2, "old", Ready)],
-            &[],
-        );
-        check(State::Rolling, new, 1, &[instance(1, "new", Ready)], &[]);
-        let new = &self::new(ChangeReason::Put, Some(Outcome::Healthy));
-        // Draining instances do not block the rollout, because draining can take long, e.g. for an
-        // hour-long upload.
-        check(
-            State::Done,
-            new,
-            1,
-            &[instance(1, "new", Ready), instance(2, "old", Draining)],
-            &[],
-        );
-        check(
-            State::Done,
-            new,
-            1,
-            &[instance(1, "new", Ready), instance(2, "new", Starting)],
-            &[],
-        );
-        check(State::Done, new, 1, &[instance(1, "new", Frozen)], &[]);
-    }
-
-    #[test]
-    fn only_failed_starts_of_the_new_definition_are_reported() {
-        let put = &new(ChangeReason::Put, None);
-        let old = [instance(1, "old", InstanceState::Ready)];
-        check(State::Failing, put, 0, &old, &[failure("new")]);
-        check(State::Rolling, put, 0, &old, &[failure("old")]);
-        let failed = &new(ChangeReason::Put, Some(Outcome::failed("it exits")));
-        check(State::Failed, failed, 0, &old, &[failure("new")]);
-        check(
-            State::Done,
-            failed,
-            0,
-            &[instance(1, "new", InstanceState::Ready)],
-            &[],
-        );
-    }
-
-    #[test]
-    fn rollback_is_reported_as_rolled_back() {
-        let back = &new(
-            ChangeReason::Rollback {
-                of: 2,
-                to: 1,
-                problem: "x".into(),
-                output: Default::default(),
-            },
-            Some(Outcome::Healthy),
-        );
-        check(
-            State::RolledBack,
-            back,
-            1,
-            &[instance(1, "new", InstanceState::Ready)],
-            &[],
-        );
-    }
-
-    #[test]
-    fn a_stopped_component_waits_for_no_instance() {
-        let (state, _) = progress(&new(ChangeReason::Put, None), None, [], []);
-        assert_eq!(state.to_string(), "stopped");
-    }
-
-    #[test]
-    fn each_node_is_counted_separately() {
-        use InstanceState::{Ready, Starting};
-        let all = [
-            instance(1, "new", Ready),
-            instance(1, "old", Ready),
-            instance(2, "new", Starting),
-        ];
-        let (_, nodes) = progress(
-            &new(ChangeReason::Put, None),
-            Some(0),
-            all,
-            [failure("new")],
-        );
-        let one = NodeProgress {
-            ready: 1,
-            starting: 0,
-            old: 1,
-            problem: Some("it exits (phase start)".into()),
-        };
-        let two = NodeProgress {
-            starting: 1,
-            ..NodeProgress::default()
-        };
-        assert_eq!(nodes, [(NodeId(1), one), (NodeId(2), two)].into());
+        if let ServicePhase::Stopped | ServicePhase::Completed | ServicePhase::Failed = self.phase {
+            State::Stopped
+        } else if revision.has_errors() || (revision.has_failed() && ready == 0) {
+            State::Failed
+        } else if is_rollback && self.counts.serving == ready {
+            State::RolledBack
+        } else if self.has_failed_start && ready < self.min.max(1) {
+            State::Failing
+        } else if old > 0 || ready < self.min || is_untried || is_watched {
+            State::Rolling
+        } else {
+            State::Done
+        }
     }
 }

@@ -141,6 +141,7 @@ mod tests {
             id: "api-1",
             fingerprint: "a",
             state,
+            is_unhealthy: false,
         };
         let name = "api".parse().expect("a name");
         let now = Mono(0).after(Duration::from_secs(second));

@@ -267,6 +267,11 @@ impl Component {
         self.overrides.completed >= self.min_instances.max(1)
     }
 
+    /// Whether an instance proves itself by staying up, as a worker without a health check does.
+    pub fn is_ready_by_uptime(&self) -> bool {
+        self.kind == Kind::Worker && !self.health.has_command()
+    }
+
     /// Whether this is a worker scaled to 0, which no event starts.
     pub fn is_unwanted_worker(&self) -> bool {
         self.kind == Kind::Worker && self.min_instances == 0

@@ -154,8 +154,7 @@ impl Node {
 /// For how long after `other` has become ready a worker with this `uptime` may still exit because of it.
 fn exit_delay(other: &Component, uptime: Duration) -> Duration {
     // Such a service may be called ready long after it has opened its port.
-    let is_ready_by_uptime = other.kind == Kind::Worker && !other.health.has_command();
-    if is_ready_by_uptime && uptime >= WORKER_READY_UPTIME {
+    if other.is_ready_by_uptime() && uptime >= WORKER_READY_UPTIME {
         Duration::ZERO
     } else {
         EXIT_DELAY

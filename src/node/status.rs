@@ -9,7 +9,7 @@ use std::sync::Arc;
 use maelstrom_activation::Activation;
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName, SourceName};
-use maelstrom_base::time::Mono;
+use maelstrom_base::time::{Mono, Wall};
 use maelstrom_base::wire::{MaybeKnown, known_entries};
 use maelstrom_crdt::{Key, Kind, Row};
 use maelstrom_deploy::InstanceReport;
@@ -182,6 +182,9 @@ pub struct ComponentLoad {
     /// Whether the node sends the owner a [`BakeReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_baking: bool,
+    /// The last request to end all instances that the node has acted on. Nodes up to d7917fb2 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Wall>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -244,6 +247,7 @@ impl LoadSample {
             measured_concurrency: activation.measured_concurrency().and_then(NonZeroU32::new),
             waits_for,
             is_baking: bake_report.is_some(),
+            ended: Some(activation.component().overrides.ended),
             ..ComponentLoad::default()
         };
 
@@ -300,7 +304,7 @@ impl ComponentLoad {
             || self.instances != now.instances
             || self.waits_for.is_some() != now.waits_for.is_some()
             || self.failure != now.failure
-            || self.is_baking != now.is_baking
+            || (self.is_baking, self.ended) != (now.is_baking, now.ended)
             || self.used_memory.abs_diff(now.used_memory) > self.used_memory / 8
     }
 
@@ -775,6 +779,7 @@ impl StatusView {
                 id: &instance.id,
                 fingerprint: &instance.version,
                 state: instance.state,
+                is_unhealthy: instance.unhealthy,
             })
         })
     }

@@ -13,7 +13,6 @@ mod ls;
 mod metrics;
 mod put;
 mod rm;
-mod rollout;
 mod show;
 
 #[derive(Debug, Subcommand)]

@@ -7,8 +7,8 @@ use maelstrom_admin::api::{ProjectStatus, ProjectView, ReleaseQuery, ReleaseView
 
 use super::deploy::local_project;
 use super::release::{
-    abort, begun, confirm_plan, follow, is_address, print_restore_advice, problem, report_outcome,
-    unchanged, url_lines,
+    abort, begun, confirm_plan, follow, has_address, print_restore_advice, problem, report_outcome,
+    sources, unchanged, url_lines,
 };
 use super::targets::{self, Kind, Scope};
 use crate::cli::Confirmation;
@@ -198,7 +198,7 @@ fn history<'a>(releases: &'a [ReleaseView], context: &Context) -> Table<'a, Rele
         .column("AUTHOR", |release| optional(release.author.as_ref()))
         .column("COMMIT", |release| optional(release.commit.as_ref()))
         .long("PROBLEM", PROBLEM_MAX, |release| {
-            optional(release.problem.as_ref())
+            optional(release.problem.as_ref().map(|it| release.output.after(it)))
         })
 }
 
@@ -241,7 +241,8 @@ fn recovery_table<'a>(
 async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let releases = context.client.releases(&view.name).await?.items;
 
-    let urls = url_lines(view, context)
+    let sources = sources(view, context).await;
+    let urls = url_lines(view, &sources, context)
         .await
         .trim()
         .lines()
@@ -249,7 +250,11 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         .collect::<Vec<_>>()
         .join("\n");
     let mut other_sources = view.sources.clone();
-    other_sources.retain(|_, trigger| !is_address(trigger));
+    other_sources.retain(|name, _| !sources.iter().any(|it| it.name == *name && has_address(it)));
+    let services = view.components.iter();
+    let services = services
+        .map(|(name, it)| (name.clone(), it.describe()))
+        .collect();
     let lines = |all: &BTreeMap<String, String>| {
         all.iter()
             .map(|(name, text)| format!("{name}: {text}"))
@@ -297,7 +302,7 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         .field("restore", view.restore_commands.join("\n"))
         .field("waiting", view.waiting.join("\n"))
         .field("url", urls)
-        .field("services", lines(&view.components))
+        .field("services", lines(&services))
         .field("sources", lines(&other_sources));
 
     let mut value = serde_json::json!(view);

@@ -1,6 +1,7 @@
 //! `maelctl ps`: lists instances.
 
 use maelstrom_base::id::ComponentName;
+use maelstrom_model::instance::InstanceState;
 
 use super::targets::{self, Scope};
 use crate::context::Context;
@@ -84,7 +85,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .column("INSTANCE", |instance| &instance.id)
         .wide("COMPONENT", |instance| &instance.component)
         .column("STATE", |instance| {
-            if instance.serves_unhealthy() {
+            if instance.unhealthy && instance.state == InstanceState::Ready {
                 "unhealthy".to_owned()
             } else {
                 instance.state.to_string()

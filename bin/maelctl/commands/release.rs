@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use maelstrom_admin::api::{
     CertificateState, EventQuery, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView,
-    ReleaseQuery, ReleaseState, restore_advice,
+    ReleaseQuery, ReleaseState, ServicePhase, SourceView, restore_advice,
 };
 use maelstrom_admin::client::ClientError;
 use maelstrom_base::time::Wall;
@@ -19,12 +19,12 @@ use crate::exit::{Exit, Failure};
 use crate::interrupt;
 use crate::output::optional;
 use crate::wait::WaitOptions;
+use crate::wait::progress::Progress;
+use crate::wait::services::require_healthy;
 
 mod plan;
-mod progress;
 
 pub(super) use plan::{Detail, plan_text};
-use progress::Progress;
 
 /// Number of log lines printed for a failed component, so that a failed release fits one screen.
 const FAILURE_LOG_LINES: usize = 8;
@@ -85,7 +85,9 @@ pub(super) fn confirm_plan(
 
 pub(super) fn problem(view: &ProjectView) -> String {
     optional(view.failed.as_ref().map(|name| format!("{name}: ")))
-        + view.problem.as_deref().unwrap_or_default()
+        + &view
+            .output
+            .after(view.problem.as_deref().unwrap_or_default())
 }
 
 fn print_expiry(view: &ProjectView, context: &Context) {
@@ -101,11 +103,12 @@ fn print_expiry(view: &ProjectView, context: &Context) {
 pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
     let view = context.client.project(&plan.name).await?;
     print_expiry(&view, context);
-    warn_about_queues(&view, context).await;
+    let sources = sources(&view, context).await;
+    warn_about_queues(&sources, context);
     context.show(
         &view,
         &plan.name,
-        plan_text(plan, Detail::Summary) + &url_lines(&view, context).await,
+        plan_text(plan, Detail::Summary) + &url_lines(&view, &sources, context).await,
     )
 }
 
@@ -141,7 +144,7 @@ pub(super) async fn follow(
     time: WaitOptions,
     context: &Context,
 ) -> Result<ProjectView, Failure> {
-    let mut progress = Progress::new(changes);
+    let mut progress = Progress::of_plan(changes);
     let hint = format!(
         "the release continues in the background; watch its progress with `maelctl project show \
          {name} --wait`, or roll it back with `maelctl rollback {name}`"
@@ -177,7 +180,7 @@ pub(super) async fn follow(
             ));
         }
 
-        for line in progress.update(&view) {
+        for line in progress.release(&view) {
             context.print_status(&line);
         }
         if let Some(running) = &view.operation
@@ -197,34 +200,54 @@ pub(super) async fn follow(
         }
         Ok(None)
     });
-    interrupt::detach_on_interrupt(view, &hint).await
+    let view = interrupt::detach_on_interrupt(view, &hint).await?;
+
+    // A version that has served before is ready even if its check fails, as after a rollback.
+    for (service, status) in &view.components {
+        let is_required = progress.involves(service) && !status.optional;
+        if view.state == ReleaseState::Done
+            && is_required
+            && status.phase == ServicePhase::Unhealthy
+        {
+            let checked = require_healthy(service, time, context).await;
+            checked.map_err(|mut failure| {
+                failure.message = format!(
+                    "release {} is in place, but {}",
+                    view.number, failure.message
+                );
+                failure
+            })?;
+        }
+    }
+    Ok(view)
 }
 
-/// Warns about the project's queues whose last poll failed. They do not fail the release, because a
-/// queue can be created only after its server is deployed.
-async fn warn_about_queues(view: &ProjectView, context: &Context) {
-    if !view.sources.values().any(|source| source == "a queue") {
-        return;
-    }
+/// The event sources of a project. The outcome of a release matters more than an error from listing them.
+pub(super) async fn sources(view: &ProjectView, context: &Context) -> Vec<SourceView> {
+    let listed = context.client.sources().await.map(|list| list.items);
+    let mut sources = listed.unwrap_or_else(|error| {
+        context.print_status(&format!("warning: cannot list the event sources: {error}"));
+        Vec::new()
+    });
+    sources.retain(|source| view.sources.contains_key(&source.name));
+    sources
+}
 
-    let sources = match context.client.sources().await {
-        Ok(sources) => sources,
-        Err(error) => {
-            return context.print_status(&format!("warning: cannot check queue status: {error}"));
-        }
-    };
+/// Whether clients connect to an event source.
+pub(super) fn has_address(source: &SourceView) -> bool {
+    source.kind == "http" || source.kind == "tcp"
+}
 
-    for source in sources.items {
-        let name = &source.name;
-        if source.kind != "sqs" || !source.enabled || !view.sources.contains_key(name) {
-            continue;
-        }
-        if let Some(problem) = &source.problem {
-            context.print_status(&format!(
-                "warning: the last poll of event source {name} failed: {problem}"
-            ));
-        }
-    }
+/// Warns about the queues whose last poll failed. They do not fail the release, because a queue can be
+/// created only after its server is deployed.
+fn warn_about_queues(sources: &[SourceView], context: &Context) {
+    let queues = sources.iter().filter(|it| it.kind == "sqs" && it.enabled);
+    context.warn_all(queues.filter_map(|SourceView { name, problem, .. }| {
+        let problem = problem.as_ref()?;
+        Some(format!(
+            "the last poll of event source {name} failed: {problem}"
+        ))
+    }));
 }
 
 /// Waits for the first certificates of the project's HTTPS URLs, and warns about missing ones. They
@@ -279,14 +302,14 @@ async fn await_certificates(view: &ProjectView, context: &Context) {
     }
 }
 
-/// Whether the description of an event source's trigger is an address to connect to.
-pub(super) fn is_address(trigger: &str) -> bool {
-    trigger.starts_with("http") || trigger.starts_with("TCP")
-}
-
 /// The project's addresses, each on a new line.
-pub(super) async fn url_lines(view: &ProjectView, context: &Context) -> String {
-    let urls = view.sources.values().filter(|source| is_address(source));
+pub(super) async fn url_lines(
+    view: &ProjectView,
+    sources: &[SourceView],
+    context: &Context,
+) -> String {
+    let addressed = sources.iter().filter(|it| has_address(it));
+    let urls = addressed.filter_map(|it| view.sources.get(&it.name));
     let port = context.client.nodes().await.ok().and_then(|nodes| {
         let own = nodes.items.into_iter().find(|node| node.own)?;
         Some(own.address.rsplit_once(':')?.1.to_owned()).filter(|port| port != "80")
@@ -323,14 +346,15 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
                 "{service} answers a GET on its route with {status}; see `maelctl logs {service}`"
             )
         }));
-        warn_about_queues(view, context).await;
+        let sources = sources(view, context).await;
+        warn_about_queues(&sources, context);
         await_certificates(view, context).await;
         return context.show(
             view,
             name,
             format!(
                 "project {name}: release {number} is done{}",
-                url_lines(view, context).await
+                url_lines(view, &sources, context).await
             ),
         );
     }
@@ -343,11 +367,7 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
             let mark = if line.stream == "system" { '*' } else { '|' };
             context.print_status(&format!("{} {mark} {}", line.instance, line.text));
         }
-        hint = if problem(view).contains("exited with code 0") {
-            "if the service is expected to exit, add `x-maelstrom: {kind: job}` to the service definition".to_owned()
-        } else {
-            format!("for more output, run `maelctl logs {component}`")
-        };
+        hint = format!("for more output, run `maelctl logs {component}`");
     }
 
     let outcome = if view.halted {
@@ -372,7 +392,11 @@ fn with_next_steps(mut text: String, view: &ProjectView) -> String {
                 "\nto roll back and keep the data as it is now, run `maelctl rollback {name}`"
             );
         }
-    } else if view.components.values().any(|state| state == "stopped") {
+    } else if view
+        .components
+        .values()
+        .any(|it| it.phase == ServicePhase::Stopped)
+    {
         text += &format!(
             "\nwhat was stopped before the release is still stopped; start it with `maelctl start {name}`"
         );

@@ -3,12 +3,13 @@
 use maelstrom_admin::api::{PutOutcome, PutQuery, PutResponse, VersionPrecondition};
 use serde_json::{Value, json};
 
-use super::lifecycle::{self, Request, Wait, Waiting};
+use super::lifecycle::{self, Waiting};
 use super::targets::{self, Kind, Scope};
 use super::{comp, stop};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::wait::services::{Awaited, Goal, Wait};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -80,7 +81,9 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         patch(name, changes, true, &args, context).await?;
     }
 
-    let mut waits = Vec::new();
+    let time = args.waiting.time;
+    let mut wait = Wait::new(time, context);
+    let mut responses = Vec::new();
     let mut ending = Vec::new();
     for (name, changes) in &requests {
         let is_to_zero = *changes == scale_to_zero_patch();
@@ -96,15 +99,16 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         if !is_to_zero && before.stopped && !has_run_again {
             context.client.set_stopped(name, false).await?;
         }
-        waits.push(Wait::new(Request::Scale, response, context));
+        context.warn_all(&response.warnings);
+        wait.add(Awaited::new(name, Goal::Scale, false, true));
+        responses.push(response);
     }
 
     // An event may start another instance at any time, so only the old ones count.
-    let time = args.waiting.time;
     for instance in ending {
         stop::until_gone(&instance.id, &instance.node, time, context).await?;
     }
-    lifecycle::finish(waits, args.waiting, context).await
+    args.waiting.finish(wait, &responses, context).await
 }
 
 async fn patch(

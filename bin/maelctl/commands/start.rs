@@ -1,16 +1,16 @@
 //! `maelctl start` and `maelctl restart`: after either, the services run.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use maelstrom_admin::api::{Condition, RestartQuery};
+use maelstrom_admin::api::{Condition, PutOutcome, RestartQuery};
 
 use super::comp;
-use super::lifecycle::{self, BeforeRestart, Request, Services, Wait, Waiting};
+use super::lifecycle::{self, Services, Waiting};
 use super::targets::{self, Named, Scope, Target};
 use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::wait::services::{Awaited, Goal, Wait};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -107,7 +107,7 @@ async fn bring_up(
 ) -> Result<(), Failure> {
     // All are looked up first, so that a wrong name changes nothing.
     let targets = targets::sorted(targets, Target::depends_on);
-    let mut restarts = Vec::new();
+    let mut requests = Vec::new();
     for target in &targets {
         let view = context.client.component(&target.name).await?;
         if restart.is_some() || target.spec.runs {
@@ -125,47 +125,45 @@ async fn bring_up(
                 .hint(format!("start it with `maelctl scale {name}=1`")));
         }
 
+        let kind = &view.definition["kind"];
         let is_completed = view.completed > 0 && !has_instances;
-        let is_idle = view.stopped || is_completed || view.definition["kind"] == "job";
-        restarts.push(restart.filter(|_| !is_idle));
+        let is_idle = view.stopped || is_completed || kind == "job";
+        let restart = restart.filter(|_| !is_idle);
+
+        // Only an event starts the others, unless the start is to wake their project.
+        let is_kept = kind == "worker" && view.definition["instances"]["min"] != 0;
+        let must_run = kind == "service" || is_kept || (view.asleep && kind != "job");
+        let goal = match restart {
+            _ if !must_run => Goal::Scale,
+            Some(_) => Goal::Restart,
+            None => Goal::Start,
+        };
+        requests.push((restart, goal));
     }
 
-    let mut waits: Vec<Wait> = Vec::new();
-    for (target, restart) in targets.iter().zip(restarts) {
-        for wait in waits.iter_mut().filter(|wait| delays(wait, target)) {
-            wait.until_settled(Duration::ZERO, waiting.time, context)
-                .await?;
-        }
+    let mut wait = Wait::new(waiting.time, context);
+    let mut responses = Vec::new();
+    for (target, (restart, goal)) in targets.iter().zip(requests) {
+        wait.until_reached(|other, goal| {
+            // A restart is an outage, in which a new instance of the dependent could fail.
+            let entry = target.spec.depends_on.get(other);
+            entry.is_some_and(|it| it.condition != Condition::Started || goal == Goal::Restart)
+        })
+        .await?;
 
-        let mut wait = send(&target.name, restart, context).await?;
-        wait.is_optional = named.iter().all(|it| it.name != target.name)
-            && lifecycle::is_optional(&target.name, targets.iter().map(|it| &it.spec));
-        waits.push(wait);
+        let name = &target.name;
+        let response = match &restart {
+            Some(query) => {
+                comp::retry_while_busy(|| context.client.restart(name, query), context).await??
+            }
+            None => context.client.set_stopped(name, false).await?,
+        };
+        context.warn_all(&response.warnings);
+
+        let is_changed = response.changed != PutOutcome::Unchanged;
+        let is_named = named.iter().any(|it| it.name == *name);
+        wait.add(Awaited::new(name, goal, is_changed, is_named));
+        responses.push(response);
     }
-    lifecycle::finish(waits, waiting, context).await
-}
-
-/// Whether `target` may start only after the component of `wait` is ready.
-fn delays(wait: &Wait, target: &Target) -> bool {
-    // A restart is an outage, in which a new instance of the dependent could fail.
-    let entry = target.spec.depends_on.get(wait.name());
-    entry.is_some_and(|it| it.condition != Condition::Started || wait.request == Request::Restart)
-}
-
-async fn send(
-    name: &str,
-    restart: Option<RestartQuery>,
-    context: &Context,
-) -> Result<Wait, Failure> {
-    let Some(query) = restart else {
-        let response = context.client.set_stopped(name, false).await?;
-        return Ok(Wait::new(Request::Start, response, context));
-    };
-
-    let before = BeforeRestart::look_up(name, context).await?;
-    let response =
-        comp::retry_while_busy(|| context.client.restart(name, &query), context).await??;
-    let mut wait = Wait::new(Request::Restart, response, context);
-    wait.before_restart = Some(before);
-    Ok(wait)
+    waiting.finish(wait, &responses, context).await
 }

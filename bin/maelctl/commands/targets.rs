@@ -397,7 +397,7 @@ mod tests {
         let project = |name: &str, services: &[&str]| {
             let components = services
                 .iter()
-                .map(|it| (format!("{name}-{it}"), "1 ready"));
+                .map(|it| (format!("{name}-{it}"), json!({})));
             let view = json!({
                 "name": name, "state": "done", "number": 1, "release": "", "undo": false, "began_at": "",
                 "components": components.collect::<serde_json::Value>(), "sources": {},

@@ -168,6 +168,10 @@ pub struct ProjectRelease {
     /// The reason the release failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// The last lines of the program that `problem` is about.
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub output: ProgramOutput,
     /// The component that caused the release to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<String>,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use maelstrom_deploy::plan::{Condition, Dependency};
+use maelstrom_model::reason::ProgramOutput;
 use maelstrom_model::seed::OnConflict;
 use maelstrom_model::snapshot::PolicyUpdate;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
 use super::query::flag;
-use crate::api::{ComponentDefinition, Open, OperationView, SourceDefinition};
+use crate::api::{ComponentDefinition, Open, OperationView, ServiceStatus, SourceDefinition};
 
 /// The complete desired state of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -75,12 +76,9 @@ pub struct ProjectSpec {
 }
 
 impl PlannedChange {
-    /// The effect of a change that replaces no instance.
-    pub const KEEPS_RUNNING: &str = "no restart needed";
-
     /// Whether it only follows from the change of another service, and has no effect of its own.
     pub fn is_incidental(&self) -> bool {
-        self.fields.is_empty() && self.effect == Self::KEEPS_RUNNING
+        self.fields.is_empty() && self.keeps_instances
     }
 }
 
@@ -241,6 +239,9 @@ pub struct PlannedChange {
     pub fields: Vec<String>,
     /// The effect of the change, as a sentence fragment.
     pub effect: String,
+    /// Whether this changes a component, but does nothing to its instances.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_instances: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -273,6 +274,10 @@ pub struct ProjectView {
     /// The reason the latest release was aborted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// The last lines of the program that `problem` is about.
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub output: ProgramOutput,
     /// The component that caused the release to fail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<String>,
@@ -318,7 +323,7 @@ pub struct ProjectView {
     /// The HTTP status with which each routed service answered the probe of the latest release.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub answers: BTreeMap<String, u16>,
-    /// The conditions that the release in progress is waiting for.
+    /// What the release in progress is waiting for, apart from its `components`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<String>,
     /// The outcome of each finished pre-release snapshot, by volume name.
@@ -336,8 +341,7 @@ pub struct ProjectView {
     /// The volumes that the project mounts.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes: BTreeSet<String>,
-    /// A short status for each component.
-    pub components: BTreeMap<String, String>,
+    pub components: BTreeMap<String, ServiceStatus>,
     /// A description of each event source's trigger.
     pub sources: BTreeMap<String, String>,
 }
@@ -367,6 +371,10 @@ pub struct ReleaseView {
     pub undo_to: Option<u32>,
     /// The reason the release was rolled back.
     pub problem: Option<String>,
+    /// The last lines of the program that `problem` is about.
+    #[serde(default, skip_serializing_if = "ProgramOutput::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub output: ProgramOutput,
     /// One line for each component or event source that the release changes, without potentially
     /// secret values. Empty for a rolled-back release that is no longer the latest.
     #[serde(default)]

@@ -1,9 +1,59 @@
-//! API types for rollouts and placement.
+//! API types for the status of a service, rollouts and placement.
 
+use maelstrom_model::reason::ProgramOutput;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::{Open, RolloutState};
+use crate::api::{Open, RolloutState, ServicePhase};
+
+/// Whether a component works, and why not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ServiceStatus {
+    pub phase: Open<ServicePhase>,
+    /// The phase and the counts in a few words, for people.
+    pub summary: String,
+    /// Instances of the current definition that are ready or frozen.
+    pub ready: u32,
+    /// Instances of the current definition that are starting.
+    pub coming: u32,
+    /// Instances that are to be replaced, and still take events or are about to.
+    pub old: u32,
+    /// The minimum instance count.
+    pub min: u32,
+    /// Instances above the maximum count, including those that are still stopping.
+    pub surplus: u32,
+    /// The failed starts in a row of the current definition, on all nodes.
+    pub failures: u32,
+    /// Why it is not ready. In a rollout, also why that failed or the previous one was rolled back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// The last lines of the program that `problem` is about.
+    #[serde(skip_serializing_if = "ProgramOutput::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub output: ProgramOutput,
+    /// Whether every `depends_on` that names it has `required: false`, and it has no route.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub optional: bool,
+    /// Whether it proves itself by staying up, as a worker without a health check does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ready_by_uptime: bool,
+}
+
+impl ServiceStatus {
+    /// The problem and the program's output on one line.
+    pub fn problem_with_output(&self) -> Option<String> {
+        Some(self.output.after(self.problem.as_ref()?))
+    }
+
+    /// The summary, followed by any problem.
+    pub fn describe(&self) -> String {
+        match self.problem_with_output() {
+            Some(problem) => format!("{}: {problem}", self.summary),
+            None => self.summary.clone(),
+        }
+    }
+}
 
 /// Rollout progress of a component's current definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -20,24 +70,12 @@ pub struct RolloutView {
     /// The `version` that the instances of this definition have.
     #[serde(default)]
     pub version: String,
-    /// Instances of this definition that are ready or frozen.
-    pub ready: u32,
-    /// Instances of this definition that are starting.
-    pub coming: u32,
-    /// Instances of other definitions that are still serving.
-    pub old: u32,
+    #[serde(flatten)]
+    pub status: ServiceStatus,
     /// Whether the definition has started and passed its bake time.
     pub healthy: bool,
-    /// The minimum instance count.
-    pub min: u32,
-    /// The failed starts in a row of the current definition, on all nodes.
-    #[serde(default)]
-    pub failures: u32,
     /// The nodes that have instances, by name.
     pub nodes: Vec<RolloutNode>,
-    /// The reason the last start failed or the previous definition was rolled back.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
     /// Response statistics during the bake time, in which errors can trigger a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bake: Option<BakeView>,

@@ -14,7 +14,7 @@ use super::overview::ByteUsage;
 use super::schedule::RunView;
 use super::snapshot::{NodeOutage, ProtectionView};
 use super::volume_move::ProposedMove;
-use crate::api::{ComponentDefinition, NodeState, Open, SourceDefinition};
+use crate::api::{ComponentDefinition, NodeState, Open, ServicePhase, SourceDefinition};
 
 /// The version of these types; it changes only if a field is removed or changes its meaning.
 pub const API_VERSION: &str = "v1";
@@ -128,6 +128,8 @@ pub struct ComponentView {
     /// The whole definition, without secrets.
     #[schema(value_type = ComponentDefinition)]
     pub definition: Value,
+    #[serde(default)]
+    pub phase: Open<ServicePhase>,
     /// Cluster-wide instance counts by state.
     pub instances: BTreeMap<Open<InstanceState>, u32>,
     /// Number of events queued for an instance.
@@ -360,7 +362,7 @@ pub struct InstanceView {
     /// Number of open WebSockets and event streams.
     #[serde(default)]
     pub connections: u32,
-    /// Memory usage in bytes. Absent until the first health check.
+    /// Memory usage in bytes. Absent until the instance is ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<u64>,
     /// Number of completed events.
@@ -368,13 +370,6 @@ pub struct InstanceView {
     /// Time since the last event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_used_ms_ago: Option<u64>,
-}
-
-impl InstanceView {
-    /// Whether the instance gets events although it is failing its health checks.
-    pub fn serves_unhealthy(&self) -> bool {
-        self.unhealthy && self.state == InstanceState::Ready
-    }
 }
 
 /// A node.

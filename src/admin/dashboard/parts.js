@@ -90,7 +90,7 @@ export function problemCard(problem, heading) {
   );
 }
 
-function lastOutput(lines) {
+export function lastOutput(lines) {
   return `Last output: ${withoutColours(lines.join(' | '))}`;
 }
 

@@ -11,6 +11,7 @@ import {
   link,
   loaded,
   logItem,
+  lastOutput,
   problemCard,
   section,
   siteLink,
@@ -83,12 +84,12 @@ export const failureOutcome = ({ halted, in_progress }) =>
   halted ? 'was left in place' : in_progress ? 'is being rolled back' : 'was rolled back';
 
 function failure(latest, details) {
-  const { number, began, problem, failed } = latest;
+  const { number, began, failed } = latest;
   const restore = (text) => h('p', 'To restore the data too, which discards later writes: ', command(text));
   return h(
     'div.failure',
     h('h2.bad', icon('bad'), ` Release ${number} (${ago(began)}) failed and ${failureOutcome(latest)}`),
-    h('p', failed && [h('a.more', { href: link(['logs', failed]) }, failed), ': '], problem),
+    h('p', failed && [h('a.more', { href: link(['logs', failed]) }, failed), ': '], withOutput(latest)),
     details?.restore_commands?.map(restore),
   );
 }
@@ -118,13 +119,18 @@ function facts({ status, failover }, members, { value: details = {}, error }) {
 
 export const isTroubled = (status) => status === 'down' || status === 'degraded';
 
+/** A problem with the last output of its program. */
+const withOutput = ({ problem, output }) => [problem, output && [' ', lastOutput(output)]];
+
+const describe = (status) => status && [status.summary, status.problem && [': ', withOutput(status)]];
+
 function services(members, latest, details) {
   const { instances, rates } = cluster.overview;
   const cells = ({ name, image, completed, unavailable, source }) => {
     const own = Object.values(instances).filter((instance) => instance.component === name);
     const memory = sum(own, 'memory');
     // A release in progress may run a job again.
-    const state = completed && !latest.in_progress ? 'completed' : details?.components[name];
+    const state = completed && !latest.in_progress ? 'completed' : describe(details?.components[name]);
     return [
       componentLink(name),
       h('p.reason', { class: unavailable && 'bad', 'data-service': name }, state),
@@ -232,7 +238,7 @@ export function releaseList(history, title, owner) {
         h('b', `release ${number} `),
         h('span', { class: problem && 'bad' }, words.filter(Boolean).join(', ')),
         h('span.soft', origin.filter(Boolean).map((text) => `, ${text}`)),
-        problem && h('p.soft', problem),
+        problem && h('p.soft', withOutput(release)),
         changes.map((change) => h('p', h('code', change))),
       ),
     );

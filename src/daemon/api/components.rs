@@ -37,6 +37,7 @@ use crate::agent::task::ComponentStatus;
 use crate::releases::controller::health::presence;
 use crate::releases::planner::{ReleasePlanner, describe_ports};
 use crate::releases::planning::{PlannedRelease, plan_release};
+use crate::releases::status::Service;
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -619,8 +620,10 @@ impl ApiContext {
             removed: self.catalog.removed.borrow().contains(&binding.node),
         });
         let project = definitions.projects.containing(name);
+        let phase = Service::read(definitions, name).map(|it| it.status(self).phase);
 
         ComponentView {
+            phase: phase.unwrap_or_default().into(),
             project: project.map(|(project, _)| project.to_string()),
             home: binding,
             exposed_on,

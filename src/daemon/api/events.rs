@@ -67,12 +67,7 @@ pub(super) async fn get_events(
     for line in stored_events(&context, &filter, tail, all.len()).await {
         match event_archive::parse(&line.text) {
             Some(record) => all.extend(filter.takes(&record).then(|| Arc::new(record))),
-            None => views.push(gap(
-                line.at,
-                line.node,
-                line.text
-                    .replace("its logs are", "some of its events may be"),
-            )),
+            None => views.push(gap(line.at, line.node, line.text)),
         }
     }
 

@@ -7,15 +7,13 @@ use std::sync::Arc;
 use axum::extract::State;
 use maelstrom_admin::api::{
     ApiError, ComponentSpec, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
-    ReleaseState, ReleaseView, RolloutState, rfc3339,
+    ReleaseState, ReleaseView, RolloutState, ServicePhase, rfc3339,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{ComponentName, ProjectName};
-use maelstrom_catalog::rollout_view;
 use maelstrom_deploy::plan::Plan;
 use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use maelstrom_model::Component;
-use maelstrom_model::component::{Kind, RestartPolicy};
 use maelstrom_model::encrypted;
 use maelstrom_model::reason::Reason;
 use maelstrom_registry::edit::EditError;
@@ -30,12 +28,9 @@ use crate::releases::planner::{ReleasePlanner, is_affected, listens_to, past_cha
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
 use crate::releases::target::{check_spec, keep_current_secrets, keep_restart_labels, undo_target};
-use crate::releases::{held_tags, locks, waiting};
+use crate::releases::{held_tags, locks, status, waiting};
 use crate::volumes::failover;
 use crate::volumes::snapshots::rpc::GetOperation;
-
-/// The state of a component whose project sleeps.
-const ASLEEP: &str = "asleep";
 
 /// Lists projects.
 #[utoipa::path(get, path = "/v1/projects", responses((status = 200, body = List<ProjectView>)))]
@@ -100,10 +95,8 @@ pub(super) async fn list_releases(
         author: release.author.clone(),
         commit: release.commit.clone(),
         undo_to: release.undo_to,
-        problem: release
-            .stage
-            .failure()
-            .map(|it| it.output.after(&it.to_string())),
+        problem: release.stage.failure().map(ToString::to_string),
+        output: release.stage.output(),
         changes: past_changes(&context.catalog.read(), &owner, release),
     });
     Ok(context.list(views.collect()))
@@ -440,7 +433,7 @@ impl ApiContext {
         project.members.sources = self.catalog.read().sources.of(name).cloned().collect();
 
         // Pass empty counters, because the bake statistics are not shown.
-        let rollout = rollout_view::status(&self.catalog, &self.view, name, &Default::default());
+        let rollout = status::rollout(self, name, &Default::default());
         if let Some(rollout) = rollout
             && project.release.stage == Stage::Done
         {
@@ -448,7 +441,10 @@ impl ApiContext {
                 Some(RolloutState::Rolling | RolloutState::Failing) | None => Stage::Rolling,
                 Some(RolloutState::Failed) => Stage::Halted(ReleaseFailure::of(
                     name,
-                    rollout.problem.unwrap_or_default(),
+                    Reason::new(
+                        rollout.status.problem.unwrap_or_default(),
+                        rollout.status.output,
+                    ),
                 )),
                 Some(RolloutState::Done | RolloutState::RolledBack | RolloutState::Stopped) => {
                     Stage::Done
@@ -468,7 +464,7 @@ impl ApiContext {
             .map(|member| {
                 (
                     member.to_string(),
-                    self.component_state(owner, project, member),
+                    status::in_release(self, owner, project, member),
                 )
             })
             .collect();
@@ -506,7 +502,8 @@ impl ApiContext {
             release: format!("{:016x}", release.id),
             undo: release.undo_to.is_some(),
             began_at: rfc3339(release.began),
-            problem: problem.map(|problem| problem.output.after(&problem.text)),
+            problem: problem.map(|problem| problem.text.clone()),
+            output: release.stage.output(),
             failed: problem.and_then(|problem| Some(problem.component.as_ref()?.to_string())),
             halted: matches!(release.stage, Stage::Halted(_)),
             host: flags.and_then(|content| content.host.clone()),
@@ -514,7 +511,9 @@ impl ApiContext {
             idle: flags.and_then(|content| content.idle.clone()),
             failover_flag: flags.and_then(|content| content.failover.clone()),
             failover,
-            asleep: components.values().any(|state| state == ASLEEP),
+            asleep: components
+                .values()
+                .any(|it| it.phase == ServicePhase::Asleep),
             inputs: content
                 .map(|content| content.inputs.clone())
                 .unwrap_or_default(),
@@ -525,7 +524,7 @@ impl ApiContext {
                 .iter()
                 .map(|(name, status)| (name.to_string(), *status))
                 .collect(),
-            waiting: waiting.iter().map(Reason::with_output).collect(),
+            waiting,
             snapshots: snapshot_outcomes(release),
             operation: None,
             expires_at: preview.map(|preview| rfc3339(preview.expires)),
@@ -552,91 +551,5 @@ impl ApiContext {
             ))
         });
         sources.collect()
-    }
-
-    /// A short status string for a project's component.
-    fn component_state(
-        &self,
-        of: &ReleaseOwner,
-        project: &Project,
-        name: &ComponentName,
-    ) -> String {
-        let release = &project.release;
-        let definitions = self.catalog.read();
-        let target = if release.stage == Stage::Rolling {
-            definitions
-                .releases
-                .get(of, release.id, ReleaseSide::Target)
-        } else {
-            None
-        };
-
-        let wanted = target.and_then(|target| target.components.get(name));
-        let is_undo = release.undo_to.is_some();
-        let awaits_start =
-            target.is_some_and(|it| it.plan.starts.contains(name)) && !release.put.contains(name);
-        if awaits_start
-            || wanted.is_some_and(|it| definitions.differs(name, it, &project.members, is_undo))
-        {
-            return "waiting".to_owned();
-        }
-        if target.is_some_and(|it| it.prune && wanted.is_none()) {
-            let exists = definitions.component(name).is_some();
-            return if exists { "to be removed" } else { "removed" }.to_owned();
-        }
-
-        let is_due = target.is_some_and(|target| target.plan.jobs().any(|job| job == name));
-        let component = definitions
-            .component(name)
-            .map(|entry| Arc::clone(&entry.value));
-        let has_failed = component
-            .as_ref()
-            .is_some_and(|it| definitions.final_failure(it).is_some());
-        drop(definitions);
-
-        // Pass empty counters, because only instance counts are shown.
-        let view = rollout_view::status(&self.catalog, &self.view, name, &Default::default());
-        let Some((component, view)) = component.zip(view) else {
-            return "removed".to_owned();
-        };
-
-        let ready = view.ready;
-        let starting = view.coming;
-        let old = view.old;
-        let problem = view.nodes.iter().find_map(|node| node.problem.as_ref());
-        match (component.kind, problem) {
-            _ if component.is_completed() && has_failed => "failed".to_owned(),
-            _ if component.is_completed() && component.restart_policy == RestartPolicy::No => {
-                "exited".to_owned()
-            }
-            _ if component.is_completed() => "completed".to_owned(),
-            _ if component.overrides.is_stopped => "stopped".to_owned(),
-            _ if component.overrides.rerun.is_some() => {
-                "job must run again after a restore".to_owned()
-            }
-            _ if self.view.status().is_asleep(&component) => ASLEEP.to_owned(),
-            (Kind::Job, _) if release.ran.contains(name) => "job completed".to_owned(),
-            (Kind::Job, _) if ready + starting > 0 => "job is running".to_owned(),
-            (Kind::Job, _) if is_due => "waiting".to_owned(),
-            (Kind::Job, _) => "job".to_owned(),
-            (_, Some(problem)) if ready == 0 => {
-                waiting::start_problem(&self.view.status(), name, problem)
-            }
-            _ if ready + starting + old == 0 && component.min_instances == 0 => {
-                "scaled to zero".to_owned()
-            }
-            _ => {
-                let counts: Vec<_> = [(ready, "ready"), (starting, "starting"), (old, "old")]
-                    .into_iter()
-                    .filter(|(count, _)| *count > 0)
-                    .map(|(count, what)| format!("{count} {what}"))
-                    .collect();
-                if counts.is_empty() {
-                    "no instance".to_owned()
-                } else {
-                    counts.join(", ")
-                }
-            }
-        }
     }
 }

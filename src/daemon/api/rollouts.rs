@@ -7,10 +7,10 @@ use axum::extract::State;
 use maelstrom_admin::api::RolloutView;
 use maelstrom_admin::server::{Json, Name, Query};
 use maelstrom_base::id::ComponentName;
-use maelstrom_catalog::rollout_view;
 
 use super::{ApiContext, ApiResult, ApiState};
 use crate::agent::warm_up::PREWARM_TIMEOUT;
+use crate::releases::status;
 
 /// Returns a component's rollout progress.
 #[utoipa::path(
@@ -59,7 +59,7 @@ pub(super) async fn start_component(
 impl ApiContext {
     async fn rollout(&self, name: &ComponentName) -> ApiResult<RolloutView> {
         let counters = super::instances::counters(self, name).await;
-        let view = rollout_view::status(&self.catalog, &self.view, name, &counters);
+        let view = status::rollout(self, name, &counters);
         view.map(Json).ok_or_else(|| self.unknown_component(name))
     }
 }

@@ -56,7 +56,8 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
     let live_peers = named_peers(&context.cluster);
     let down = context.cluster.names(&context.cluster.down_nodes());
     let bytes = Some(LogRequest::byte_limit(live_peers.len() + 1));
-    let max = if selection.kind == LogKind::Events {
+    let kind = selection.kind;
+    let max = if kind == LogKind::Events {
         usize::MAX
     } else {
         selection.tail
@@ -95,16 +96,14 @@ pub(crate) async fn gather(agent: &Agent, selection: LogFilter, follow: bool) ->
             }
             Err(problem) => {
                 tracing::debug!(node = name, %problem, "failed to fetch logs from a node");
-                let text = format!("node {name} did not respond; its logs are unavailable");
-                notes.push(logs::missing(&name, text));
+                let cause = format!("node {name} did not respond");
+                notes.push(logs::unavailable(&name, kind, &cause));
             }
         }
     }
 
-    notes.extend(down.into_iter().map(|name| {
-        let text = format!("node {name} is down; its logs are unavailable");
-        logs::missing(&name, text)
-    }));
+    let is_down = |name: &String| logs::unavailable(name, kind, &format!("node {name} is down"));
+    notes.extend(down.iter().map(is_down));
 
     // A line without a component is a node's notice about its response.
     for tail in &mut tails {

@@ -8,15 +8,14 @@ use maelstrom_base::time::{Mono, Wall};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
-use maelstrom_model::component::{Kind, Singleton};
-use maelstrom_model::instance::InstanceState;
+use maelstrom_model::component::Singleton;
 use maelstrom_node::sleep::SleepPhase;
-use maelstrom_node::status::StartFailure;
 use maelstrom_observe::health::{self, ComponentState, Fault};
 use maelstrom_placement::scheduler::needs;
 
 use super::Monitor;
 use super::problems::{OpenProblems, problem};
+use crate::releases::status::Service;
 
 /// The components that differ from their desired state, each with the time since when.
 pub(super) type Faults = BTreeMap<ComponentName, (Mono, Fault)>;
@@ -76,29 +75,30 @@ impl Monitor {
 
     /// Compares a component's desired and actual state.
     pub(super) fn fault(&self, name: &ComponentName) -> Option<Fault> {
-        let Some(component) = self.definition(name) else {
+        let Some(service) = Service::find(&self.context, name) else {
             return Some(Fault::Missing);
         };
+        let component = &service.component;
         if component.is_completed() {
             return None;
         }
 
+        let status = service.status(&self.context);
         let sleep = self
             .context
             .view
             .status()
-            .sleep_status(&component)
+            .sleep_status(component)
             .cloned()
             .filter(|status| status.phase != SleepPhase::Awake);
+        let counts = status.counts;
         let state = ComponentState {
             is_stopped: component.overrides.is_stopped,
-            min: if component.kind == Kind::Job || sleep.is_some() {
-                0
-            } else {
-                component.remaining_min()
-            },
-            placement_fault: self.placement_fault(&component),
-            ..self.actual_state(name)
+            min: if sleep.is_some() { 0 } else { status.min },
+            available: counts.serving,
+            in_transition: counts.live() + counts.stopping - counts.serving,
+            has_start_failure: status.has_failed_start,
+            placement_fault: self.placement_fault(component),
         };
 
         // One problem stands for the whole project.
@@ -118,31 +118,6 @@ impl Monitor {
             Some(failure) if is_first() => Some(Fault::WakeFailed(failure)),
             _ => None,
         })
-    }
-
-    pub(super) fn actual_state(&self, name: &ComponentName) -> ComponentState {
-        let status = self.context.view.status();
-        let mut state = ComponentState::default();
-        for load in status
-            .loads
-            .get(name)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-        {
-            let count = |state| {
-                load.instances
-                    .iter()
-                    .filter(|instance| instance.state == state)
-                    .count() as u32
-            };
-            let frozen = count(InstanceState::Frozen);
-            state.available += load.ready + frozen;
-            state.in_transition += load.starting.saturating_sub(frozen)
-                + count(InstanceState::Draining)
-                + count(InstanceState::Stopping);
-            state.has_start_failure |= load.failure.as_ref().is_some_and(StartFailure::has_failed);
-        }
-        state
     }
 
     fn placement_fault(&self, component: &Component) -> Option<Fault> {

@@ -107,8 +107,11 @@ pub(crate) async fn read_local(
         .ok()
         .flatten();
     read.unwrap_or_else(|| {
-        let text = format!("the disk on node {node} is not responding; its logs are unavailable");
-        (vec![missing(node.as_str(), text)], None)
+        let cause = format!("the disk on node {node} is not responding");
+        (
+            vec![unavailable(node.as_str(), request.selection.kind, &cause)],
+            None,
+        )
     })
 }
 
@@ -206,6 +209,15 @@ pub(crate) fn diagnostic_line(node: &str, text: String) -> LogLine {
         text,
         missing: false,
     }
+}
+
+/// A placeholder for all logs or events of a node.
+pub(crate) fn unavailable(node: &str, kind: LogKind, cause: &str) -> LogLine {
+    let effect = match kind {
+        LogKind::Output | LogKind::Access => "its logs are unavailable",
+        LogKind::Events => "some of its events may be unavailable",
+    };
+    missing(node, format!("{cause}; {effect}"))
 }
 
 /// A placeholder line explaining why a node's logs are missing.

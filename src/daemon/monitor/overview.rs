@@ -63,7 +63,8 @@ fn project_release(release: &Release) -> ProjectRelease {
         began: release.began.0,
         in_progress: release.is_open(),
         halted: matches!(release.stage, Stage::Halted(_)),
-        problem: failure.map(|failure| failure.output.after(&failure.text)),
+        problem: failure.map(|failure| failure.text.clone()),
+        output: release.stage.output(),
         failed: failed.map(ToString::to_string),
     }
 }

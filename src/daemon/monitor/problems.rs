@@ -354,7 +354,12 @@ impl Monitor {
         component.parse().is_ok_and(|name| {
             let revision = revisions::current_revision(&self.context.catalog.read(), &name);
             revision.is_some_and(|revision| revision.number > 1 && revision.is_pending())
-                && self.actual_state(&name).available > 0
+                && self
+                    .context
+                    .view
+                    .status()
+                    .instance_reports(&name)
+                    .any(|it| it.serves())
         })
     }
 

@@ -4,34 +4,44 @@ use maelstrom_admin::api::ProjectStatus::{
     self, Asleep, Degraded, Down, Running, Starting, Stopped,
 };
 use maelstrom_deploy::release::Project;
-use maelstrom_model::Component;
+use maelstrom_deploy::{ServicePhase, ServiceStatus};
 use maelstrom_model::component::Kind;
 use maelstrom_node::sleep::SleepPhase;
-use maelstrom_node::status::StatusView;
-use maelstrom_proxy::components::ComponentLookup as _;
 
 use crate::context::Context;
+use crate::releases::status::Service;
 
 pub(crate) fn project_status(context: &Context, project: &Project) -> ProjectStatus {
     let mut services = Vec::new();
     let mut jobs = Vec::new();
     for name in &project.members.components {
-        let Some((component, _)) = context.catalog.live(name) else {
+        let Some(service) = Service::find(context, name) else {
             continue;
         };
-        let is_routed = context.catalog.read().sources.is_routed(name);
-        let status = service_status(&context.view.status(), &component, project);
-        let has_failed = {
+        let status = service.status(context);
+
+        let (is_routed, is_stopped) = {
             let definitions = context.catalog.read();
-            definitions.final_failure(&component).is_some()
-                && !definitions.overrides.of(name).is_stopped
+            let is_stopped = definitions.overrides.of(name).is_stopped;
+            (definitions.sources.is_routed(name), is_stopped)
         };
-        if has_failed && component.is_completed() {
-            services.push((Down, is_routed));
-        } else if component.kind == Kind::Job || (component.is_completed() && !is_routed) {
-            jobs.push((status, is_routed));
+        let sleep = context
+            .view
+            .status()
+            .sleep_status(&service.component)
+            .map(|it| it.phase);
+        let is_due = project.release.is_open() || sleep == Some(SleepPhase::Waking);
+
+        let word = if is_stopped {
+            Stopped
         } else {
-            services.push((status, is_routed));
+            in_a_word(&status, is_due)
+        };
+        let has_ended = service.component.is_completed() && word == Stopped;
+        if service.component.kind == Kind::Job || (has_ended && !is_routed) {
+            jobs.push((word, is_routed));
+        } else {
+            services.push((word, is_routed));
         }
     }
 
@@ -42,47 +52,28 @@ pub(crate) fn project_status(context: &Context, project: &Project) -> ProjectSta
     })
 }
 
-fn service_status(view: &StatusView, component: &Component, project: &Project) -> ProjectStatus {
-    let name = &component.name;
-    let sleep = view.sleep_status(component);
-    let instances = || view.instance_reports(name);
-    let ready = instances().filter(|it| it.serves()).count();
-    let is_home_down = component
-        .home
-        .as_ref()
-        .is_some_and(|it| !view.nodes.contains_key(&it.node));
-
-    if component.overrides.is_stopped {
-        Stopped
-    } else if view.is_asleep(component) {
-        Asleep
-    } else if ready > 0 {
-        let is_short = ready < component.remaining_min() as usize;
-        let loads = view
-            .loads
-            .get(name)
-            .into_iter()
-            .flat_map(|loads| loads.values());
-        if is_short
-            || loads
-                .flat_map(|load| &load.instances)
-                .any(|it| it.unhealthy)
-        {
+/// `is_due` says that a release or a wake is about to start the service.
+fn in_a_word(status: &ServiceStatus, is_due: bool) -> ProjectStatus {
+    let counts = status.counts;
+    match status.phase {
+        ServicePhase::Stopped | ServicePhase::Completed | ServicePhase::Removed => Stopped,
+        ServicePhase::Failed => Down,
+        ServicePhase::Asleep => Asleep,
+        _ if counts.serving > 0 && (counts.serving < status.min || counts.unhealthy > 0) => {
             Degraded
-        } else {
-            Running
         }
-    } else if is_home_down || view.start_failures(name).any(|it| it.count > 0) {
-        Down
-    } else if component.min_instances == 0 {
-        Running
-    } else if instances().next().is_some()
-        || project.release.is_open()
-        || sleep.is_some_and(|it| it.phase == SleepPhase::Waking)
-    {
-        Starting
-    } else {
-        Down
+        _ if counts.serving > 0 => Running,
+        _ if status.failures > 0 || status.is_unschedulable => Down,
+        _ if status.min == 0 => Running,
+        _ if is_due || counts.live() + counts.stopping > 0 => Starting,
+        ServicePhase::Waiting
+        | ServicePhase::Pending
+        | ServicePhase::Starting
+        | ServicePhase::Failing
+        | ServicePhase::Ready
+        | ServicePhase::Unhealthy
+        | ServicePhase::Running
+        | ServicePhase::Idle => Down,
     }
 }
 

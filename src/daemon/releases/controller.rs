@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::Mono;
-use maelstrom_catalog::rollout_view;
 use maelstrom_crdt::WritePrecondition;
 use maelstrom_deploy::ChangeReason;
 use maelstrom_deploy::plan::Operation;
@@ -40,6 +39,7 @@ use self::health::HealthTracker;
 use self::log::ReleaseLog;
 use self::tasks::Tasks;
 use super::rpc::GetLockHolder;
+use super::status::Service;
 use crate::agent::Agent;
 use crate::agent::kept_routes::KeptRoute;
 use crate::context::Context;
@@ -281,9 +281,7 @@ impl ReleaseProgress {
                     Some(wanted) => definitions.differs(name, wanted, members, pass.is_undo()),
                     None => current.is_some(),
                 };
-                seen.is_ready_by_uptime = current.is_some_and(|it| {
-                    it.value.kind == Kind::Worker && !it.value.health.has_command()
-                });
+                seen.is_ready_by_uptime = current.is_some_and(|it| it.value.is_ready_by_uptime());
                 if plan.starts.contains(name) {
                     seen.differs |= if pass.is_going_back {
                         !definitions.overrides.of(name).is_stopped
@@ -354,7 +352,7 @@ impl ReleaseProgress {
             }
             ReleaseAction::Ran(name) => record(observed, |it| _ = it.ran.insert(name)),
             ReleaseAction::Tolerate(name, reason) => record(observed, move |it| {
-                _ = it.tolerated.insert(name, reason.with_output())
+                _ = it.tolerated.insert(name, reason.text)
             }),
             ReleaseAction::Probe(name) => {
                 // The unchanged services may still be starting.
@@ -532,7 +530,8 @@ pub(crate) fn put_component(
         precondition: WritePrecondition::Any,
         ends_instances: content.ends_instances && !content.plan.restarts.contains_key(name),
         node_binding: binding,
-        is_serving: rollout_view::serves(&context.catalog, &context.view, name),
+        is_serving: Service::find(context, name)
+            .is_some_and(|it| it.status(context).counts.ready > 0),
     })
 }
 

@@ -583,6 +583,7 @@ fn planned(action: PlannedAction, kind: &str, name: &impl ToString, effect: &str
         name: name.to_string(),
         fields: Vec::new(),
         effect: effect.to_owned(),
+        keeps_instances: false,
     }
 }
 

@@ -709,8 +709,7 @@ impl ObservedRelease {
             ),
         };
 
-        let output = stage.failure().map(|failure| failure.output.clone());
-        let reason = Reason::new(text, output.unwrap_or_default());
+        let reason = Reason::new(text, stage.output());
         let mut edit_outcome = logged(Vec::new(), what, &self.name, reason);
         // Alerts report failed rollouts by component.
         if let (Stage::Failed(problem), [entry]) = (&stage, &mut edit_outcome.audit[..]) {

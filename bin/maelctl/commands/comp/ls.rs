@@ -112,38 +112,11 @@ impl RecentMetrics {
     }
 }
 
-/// The state of a component in one word.
-pub(super) fn state(component: &ComponentView) -> &'static str {
-    use maelstrom_model::instance::InstanceState as State;
-    let has_any = |state: State| {
-        component
-            .instances
-            .get(&state.into())
-            .is_some_and(|count| *count > 0)
-    };
-
-    if component.conflict.is_some() {
-        "conflict"
-    } else if component.stopped && component.failed_with.is_some() {
-        "failed"
-    } else if component.stopped && component.completed > 0 {
-        "completed"
-    } else if component.stopped {
-        "stopped"
-    } else if component.asleep {
-        "asleep"
-    } else if component.problem.is_some() {
-        "failing"
-    } else if missing(component) > 0 {
-        "pending"
-    } else if has_any(State::Ready) {
-        "ready"
-    } else if has_any(State::Pulling) || has_any(State::Starting) {
-        "starting"
-    } else if has_any(State::Frozen) {
-        "frozen"
-    } else {
-        "idle"
+/// The phase of a component, unless its definition is in conflict.
+pub(super) fn state(component: &ComponentView) -> String {
+    match component.conflict {
+        Some(_) => "conflict".to_owned(),
+        None => component.phase.to_string(),
     }
 }
 

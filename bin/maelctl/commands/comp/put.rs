@@ -6,14 +6,14 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use maelstrom_admin::ErrorCode;
-use maelstrom_admin::api::{PutQuery, PutResponse, VersionPrecondition};
+use maelstrom_admin::api::{PutQuery, PutResponse, RolloutView, VersionPrecondition};
 use maelstrom_admin::client::{ClientError, DefinitionKind};
 use serde_json::Value;
 
 use crate::cli::{self, Format};
 use crate::commands::comp::flags::FieldFlags;
-use crate::commands::comp::rollout;
 use crate::commands::deploy::upload_local_image;
+use crate::commands::release::with_restore_advice;
 use crate::commands::targets;
 use crate::context::Context;
 use crate::document::{Document, PutFlags, is_merged_list};
@@ -21,6 +21,7 @@ use crate::exit::Failure;
 use crate::interrupt;
 use crate::names;
 use crate::wait::WaitOptions;
+use crate::wait::services::{Awaited, Goal, Wait, has_failed};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -263,7 +264,31 @@ async fn finish(
         }
         Format::Json | Format::Yaml => drop(response?),
     }
-    rollout::wait(name, time, context).await
+
+    let mut wait = Wait::new(time, context);
+    wait.add(Awaited::new(name, Goal::Rollout, true, true));
+    let rollouts = wait.finish().await?;
+    rollouts
+        .iter()
+        .try_for_each(|it| report_rollout(it, context))
+}
+
+/// Prints the outcome of a rollout, and returns an error if it failed or was rolled back.
+fn report_rollout(view: &RolloutView, context: &Context) -> Result<(), Failure> {
+    let RolloutView { name, message, .. } = view;
+    if !has_failed(view) || context.format.is_for_scripts() {
+        context.show(view, name, format!("rollout {}: {message}", view.state))?;
+    }
+    if !has_failed(view) {
+        return Ok(());
+    }
+
+    let text = view
+        .status
+        .output
+        .after(&format!("component {name}: {message}"));
+    let hint = format!("check the logs with `maelctl logs {name}`");
+    Err(Failure::other(text).hint(with_restore_advice(hint, &view.restore_commands)))
 }
 
 /// Applies the flags to a document.

@@ -58,7 +58,7 @@ fn describe_rollout(rollout: &RolloutView) -> String {
         0 => "\nbake time: no requests yet".to_owned(),
         total => format!("\nbake time: {} of {total} requests failed", bake.failed),
     });
-    format!("{}{}", rollout.message, optional(bake))
+    rollout.status.output.after(&rollout.message) + &optional(bake)
 }
 
 /// Describes a component's node binding and its reason.

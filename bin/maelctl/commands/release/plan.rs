@@ -125,6 +125,7 @@ mod tests {
         let plan = ProjectPlan {
             name: "p".to_owned(),
             changes: vec![PlannedChange {
+                keeps_instances: false,
                 action: PlannedAction::Change.into(),
                 kind: "component".to_owned(),
                 name: "p-web".to_owned(),

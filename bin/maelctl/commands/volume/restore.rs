@@ -1,18 +1,17 @@
 //! `maelctl volume restore`: shows a restore plan, asks for confirmation, and executes the plan.
 
 use maelstrom_admin::api::{
-    InstanceView, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
-    RestoredVolume, RolloutState, VolumeContent, rfc3339,
+    OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoredVolume, VolumeContent,
+    rfc3339,
 };
-use maelstrom_model::instance::InstanceState;
 
 use super::operation;
 use crate::cli::Confirmation;
-use crate::commands::lifecycle;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::time_spec::{self, TimeSpec};
 use crate::wait::WaitOptions;
+use crate::wait::services::{Awaited, Goal, Wait};
 use crate::{interrupt, names};
 
 const EXAMPLES: &str = "\
@@ -32,10 +31,6 @@ const AFTER_HELP: &str = "\
     restored data. A volume counts as lost if it is missing or its node is unavailable. You \
     can safely repeat an interrupted restore. If only some volumes are restored, maelctl exits with \
     code 9.";
-
-/// Number of polls (about 20 s) for which start failures are tolerated, because a component may
-/// depend on another one that is still starting.
-const FAILED_POLLS_MAX: u32 = 100;
 
 /// A job may fail at first because its database is still recovering.
 const FAILED_RUNS_MAX: u32 = 4;
@@ -286,55 +281,35 @@ fn show_result(plan: &RestorePlan, verb: &str, context: &Context) -> Result<(), 
     context.show(plan, names.join("\n"), lines.join("\n"))
 }
 
-/// Waits until the components that should be running are ready on their target nodes.
+/// Waits until the components that should be running are ready.
 async fn wait_until_ready(
     plan: &RestorePlan,
-    wait: WaitOptions,
+    time: WaitOptions,
     context: &Context,
 ) -> Result<(), Failure> {
+    let mut wait = Wait::new(time, context);
     for step in &plan.steps {
         if let Some(project) = &step.project {
-            let done = wait_for_jobs(project, wait, context);
+            let done = wait_for_jobs(project, time, context);
             interrupt::detach_on_interrupt(done, "data restored; jobs are running").await?;
         }
+
+        // This also wakes a sleeping project, which shows that it works with this data.
         for name in &step.restarted {
-            context.print_status(&format!("waiting for component {name} to become ready"));
-            let ready = wait_for_component(name, step, wait, context);
-            interrupt::detach_on_interrupt(ready, "data restored; components are starting").await?;
+            if !context.client.component(name).await?.stopped {
+                wait.add(Awaited::new(name, Goal::Start, true, false));
+            }
         }
     }
 
-    for step in &plan.steps {
-        check_health(step, wait, context).await?;
-    }
-    Ok(())
-}
-
-/// Fails if a required service runs on the restored data, but is unhealthy.
-async fn check_health(
-    step: &RestoreStep,
-    wait: WaitOptions,
-    context: &Context,
-) -> Result<(), Failure> {
-    for name in &step.restarted {
-        if lifecycle::passes_health_check(name, wait, context).await? {
-            continue;
-        }
-
-        let text =
-            format!("the volume data was restored, but component {name} fails its health check");
-        if let Some(project) = &step.project
-            && let spec = context.client.project_spec(project).await?
-            && lifecycle::is_optional(name, spec.components.values())
-        {
-            context.print_status(&format!("warning: {text}"));
-            continue;
-        }
-        return Err(Failure::other(text).hint(format!(
-            "check `maelctl logs {name}`; if a password has changed since the snapshot, the data has the old one"
-        )));
-    }
-    Ok(())
+    wait.finish().await.map(drop).map_err(|mut failure| {
+        failure
+            .message
+            .insert_str(0, "the volume data was restored, but ");
+        let hint = "if a password has changed since the snapshot, the data has the old one";
+        failure.hint = failure.hint.map(|first| format!("{first}; {hint}"));
+        failure
+    })
 }
 
 async fn wait_for_jobs(project: &str, wait: WaitOptions, context: &Context) -> Result<(), Failure> {
@@ -350,58 +325,6 @@ async fn wait_for_jobs(project: &str, wait: WaitOptions, context: &Context) -> R
             return Err(Failure::other(message).hint(hint));
         }
         Ok(jobs.is_empty().then_some(()))
-    })
-    .await
-}
-
-async fn wait_for_component(
-    name: &str,
-    step: &RestoreStep,
-    wait: WaitOptions,
-    context: &Context,
-) -> Result<(), Failure> {
-    let not_ready = format!("the volume data was restored, but component {name} is not ready");
-    let hint = format!("check `maelctl logs {name}` and `maelctl explain {name}`");
-    let component = name.parse().ok();
-    let mut failed_polls = 0;
-
-    wait.until(&not_ready, &hint, async || {
-        // Only a wake shows that a sleeping project works with this data, and on this node.
-        if let Some(project) = &step.project
-            && context.client.project(project).await?.asleep
-        {
-            context.client.start(name).await?;
-        }
-
-        let rollout = context.client.rollout(name).await?;
-        if rollout.state == RolloutState::Stopped {
-            return Ok(Some(()));
-        }
-        let mut nodes = rollout.nodes.into_iter();
-        let Some(status) = nodes.find(|status| status.node == step.node) else {
-            return Ok(None);
-        };
-
-        if status.ready > 0 {
-            // The replicated status may still describe the stopped instance, so ask the node too.
-            let instances = context.client.instances(component.as_ref()).await?;
-            let is_ready = |instance: &InstanceView| {
-                instance.node == step.node
-                    && matches!(
-                        instance.state.known(),
-                        Some(InstanceState::Ready | InstanceState::Frozen)
-                    )
-            };
-            return Ok(instances.items.iter().any(is_ready).then_some(()));
-        }
-
-        if let Some(problem) = status.problem {
-            failed_polls += 1;
-            if failed_polls > FAILED_POLLS_MAX && status.coming == 0 {
-                return Err(Failure::other(format!("{not_ready}: {problem}")).hint(&hint));
-            }
-        }
-        Ok(None)
     })
     .await
 }

@@ -7,12 +7,11 @@ use std::time::Duration;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Mono;
 use maelstrom_deploy::release::{Health, Presence, Release};
-use maelstrom_deploy::{Outcome, Revision, progress};
+use maelstrom_deploy::{Outcome, Revision, ServiceStatus};
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Phase;
-use maelstrom_model::instance::InstanceState;
 use maelstrom_model::reason::Reason;
 use maelstrom_model::units::format_duration;
 use maelstrom_placement::scheduler::needs;
@@ -24,6 +23,7 @@ use crate::agent::rpc::ListInstances;
 use crate::agent::warm_up::PREWARM_TIMEOUT;
 use crate::context::Context;
 use crate::releases::rpc::{HasStopped, is_enabled};
+use crate::releases::status::Service;
 
 /// Timeout for a component that no node can run. Long enough to ride out a node restart.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -54,16 +54,15 @@ impl HealthTracker {
         name: &ComponentName,
     ) -> Health {
         let definitions = agent.context.catalog.read();
-        let component = definitions
-            .component(name)
-            .map(|entry| Arc::clone(&entry.value));
-        let Some((component, revision)) =
-            component.zip(revisions::current_revision(&definitions, name))
+        let service = Service::read(&definitions, name);
+        let Some((service, revision)) =
+            service.zip(revisions::current_revision(&definitions, name))
         else {
             return Health::Pending;
         };
         drop(definitions);
 
+        let component = &service.component;
         let is_judged = release.undo_to.is_none() && release.introduced(name, &revision);
         if is_judged && let Some(Outcome::Errors { problem }) = &revision.outcome {
             return Health::Failed(problem.into());
@@ -79,7 +78,7 @@ impl HealthTracker {
             _ if component.overrides.is_stopped => Health::Ready,
             Kind::Job => Health::Ready,
             Kind::Service | Kind::Function | Kind::Worker => {
-                self.instances(agent, &component, &revision)
+                self.instances(agent, component, &revision, &service.status(&agent.context))
             }
         }
     }
@@ -132,47 +131,31 @@ impl HealthTracker {
         agent: &Arc<Agent>,
         component: &Component,
         revision: &Revision,
+        status: &ServiceStatus,
     ) -> Health {
         let context = &agent.context;
         let name = &component.name;
         let now = context.clock.mono();
+        let ready = status.counts.ready;
 
-        let placement = context.view.placement();
-        let needs = needs(component);
-        let status = context.view.status();
-        let reports = status.instance_reports(name);
-        let failures = status.start_failures(name);
-        let (_, nodes) = progress(revision, Some(0), reports, failures);
-        let is_pulling = status
-            .instance_reports(name)
-            .any(|report| report.state == InstanceState::Pulling);
-        let fitting = status
-            .nodes
-            .keys()
-            .filter(|node| placement.ineligibility_reason(**node, &needs).is_none());
-        let fitting = u32::try_from(fitting.count()).unwrap_or(u32::MAX);
-        drop(status);
-
-        let ready: u32 = nodes.values().map(|node| node.ready).sum();
         if let (Some(Outcome::Failed { problem, output }), 0) = (&revision.outcome, ready) {
             return Health::Failed(Reason::new(problem, output.clone()));
         }
 
-        let problem = nodes.values().find_map(|node| node.problem.as_ref());
         if ready > self.peak_ready.get(name).copied().unwrap_or(0) {
             self.peak_ready.insert(name.clone(), ready);
             self.pending.clear();
         }
 
         let has_enough = match component.remaining_min() {
-            _ if component.is_global => ready >= fitting.max(1),
+            _ if component.is_global => ready >= fitting_nodes(context, component).max(1),
             0 if component.kind == Kind::Worker || revision.is_healthy() => true,
             // Having been ready once is enough, because the component may have scaled back to zero
             // while idle.
-            0 => self.peak_ready.contains_key(name) && (ready > 0 || problem.is_none()),
+            0 => self.peak_ready.contains_key(name) && (ready > 0 || !status.has_failed_start),
             min => ready >= min,
         };
-        if has_enough && nodes.values().all(|node| node.old == 0) {
+        if has_enough && status.counts.old == 0 {
             self.pending.remove(name);
             let is_baking = ready > 0 && revision.is_pending() && component.has_bake_time();
             return if is_baking {
@@ -190,26 +173,33 @@ impl HealthTracker {
         }
 
         let since = self.pending.entry(name.clone()).or_insert(now);
-        if is_pulling {
+        if status.is_pulling {
             *since = now;
         }
         let waited = now.since(*since);
-        if waited >= UNSCHEDULABLE_TIMEOUT && ready == 0 && !placement.fits_anywhere(&needs) {
-            let why = placement.explain_no_fit(&needs);
-            return Health::Failed(format!("no node can run the component: {why}").into());
+        let reason = status.problem.clone();
+        let reason = reason.unwrap_or_else(|| format!("see `maelctl explain {name}`").into());
+        if waited >= UNSCHEDULABLE_TIMEOUT && status.is_unschedulable {
+            return Health::Failed(reason);
         }
 
         if waited < component.rollout.deadline {
             return Health::Pending;
         }
-        let reason = problem
-            .cloned()
-            .unwrap_or_else(|| format!("see `maelctl explain {name}`").into());
         let time = format_duration(component.rollout.deadline);
         Health::Failed(reason.reworded(format!(
             "timed out after {time} with only {ready} instance(s) ready: {reason}"
         )))
     }
+}
+
+/// The number of nodes that can run a component.
+fn fitting_nodes(context: &Context, component: &Component) -> u32 {
+    let placement = context.view.placement();
+    let needs = needs(component);
+    let status = context.view.status();
+    let fits = |node: &&NodeId| placement.ineligibility_reason(**node, &needs).is_none();
+    status.nodes.keys().filter(fits).count() as u32
 }
 
 /// Whether the current definition of a component has done nothing but exit.

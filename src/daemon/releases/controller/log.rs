@@ -7,6 +7,7 @@ use maelstrom_base::id::ComponentName;
 use maelstrom_deploy::release::{Health, Observation, Presence, ReleaseAction};
 
 use super::Pass;
+use crate::releases::status::Service;
 use crate::releases::waiting;
 
 #[derive(Debug, Default)]
@@ -33,18 +34,22 @@ impl ReleaseLog {
 
         let context = &pass.agent.context;
         let observed = pass.observed;
-        let reasons = waiting::reasons(
+        let mut reasons = waiting::reasons(
             &context.catalog,
             &context.view,
             &observed.name,
             &observed.project,
         );
-        let mut reasons: Vec<_> = reasons.into_iter().map(|it| it.text).collect();
         for (name, seen) in observations {
             if seen.presence == Presence::Stopping {
                 reasons.push(format!("{name}: its instances have not exited yet"));
             } else if seen.health == Health::Baking {
                 reasons.push(format!("{name}: its bake time is not over"));
+            } else if !seen.differs
+                && let Some(service) = Service::find(context, name)
+                && let Some(problem) = service.status(context).problem
+            {
+                reasons.push(format!("{name}: {problem}"));
             }
         }
         if let Some(ReleaseAction::Probe(_) | ReleaseAction::CheckRoutes(_)) = actions.last() {

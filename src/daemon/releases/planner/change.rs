@@ -65,6 +65,7 @@ impl<'a> Change<'a> {
         }
         PlannedChange {
             fields: self.fields,
+            keeps_instances: matches!(self.effect, Effect::KeepsRunning) && !hands_over,
             ..planned(self.action, "component", self.name, &text)
         }
     }
@@ -87,7 +88,7 @@ impl<'a> Effect<'a> {
             Self::RunsJob => "runs once, before its dependents are updated".to_owned(),
             Self::Restarts(reason) => format!("restarts, because {reason}"),
             Self::RemainsStopped => "remains stopped".to_owned(),
-            Self::KeepsRunning => PlannedChange::KEEPS_RUNNING.to_owned(),
+            Self::KeepsRunning => "no restart needed".to_owned(),
             Self::Interrupts {
                 service,
                 seconds,
