@@ -127,6 +127,7 @@ impl Activation {
 
         let mut endpoint =
             Endpoint::with_timings(id.clone(), address, limit, timings).with_meter(meter);
+        endpoint.version.clone_from(&instance.fingerprint);
         endpoint.is_supervised = instance.component.kind.is_supervised();
         if needs_slow_start || instance.is_adopted {
             endpoint.limiter.lock().begin_slow_start();
@@ -632,6 +633,7 @@ impl Activation {
                 self.component.max_concurrency().get(),
                 instance.timings,
             );
+            endpoint.version.clone_from(&instance.fingerprint);
             endpoint.is_supervised = self.component.kind.is_supervised();
             endpoint.close();
             instance.endpoint = Some(Arc::new(endpoint.with_meter(meter)));

@@ -8,7 +8,6 @@ pub(crate) mod gc;
 pub(crate) mod host_checks;
 mod host_ports;
 mod instance_worker;
-pub(crate) mod kept_routes;
 pub(crate) mod labels;
 pub(crate) mod memory;
 pub(crate) mod parking;

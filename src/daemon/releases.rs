@@ -14,7 +14,6 @@ pub(crate) mod rollout;
 pub(crate) mod rpc;
 pub(crate) mod seeds;
 pub(crate) mod status;
-pub(crate) mod stranded_routes;
 pub(crate) mod taken_ports;
 pub(crate) mod target;
 pub(crate) mod volume_checks;

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::Revision;
 use crate::plan::{HaltReason, Plan, Scope};
 
+pub mod routes;
 mod snapshots;
 mod steps;
 

@@ -3,6 +3,7 @@
 //! registers.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 
 use maelstrom_base::id::{ComponentName, SourceName};
 use serde_json::{Map, Value, json};
@@ -58,6 +59,9 @@ pub struct Source {
     /// A disabled source is kept but produces no events.
     pub enabled: bool,
     pub trigger: Trigger,
+    /// While a release moves a route to another port: the port of each earlier version that still runs,
+    /// by its fingerprint. `None` is that version's main port. Only a release sets this.
+    pub former_ports: BTreeMap<String, Option<NonZeroU16>>,
 }
 
 impl Source {
@@ -81,11 +85,13 @@ impl Source {
     /// All errors of the document, in the order of its fields.
     pub fn parse(name: &SourceName, doc: &Value) -> Result<Self, ValidationErrors> {
         reader::read(doc, |top, e| {
-            let source = Self::read(name, top, e)?;
+            let mut source = Self::read(name, top, e)?;
             check_size(&source.to_doc(), e);
             if let Trigger::Cron(cron) = &source.trigger {
                 cron.check_length(top, e);
             }
+            // On the host network, they could lead to any process.
+            source.former_ports.clear();
             Some(source)
         })
     }
@@ -122,12 +128,50 @@ impl Source {
         }
 
         let trigger = Trigger::read(top, e);
+        let former_ports = top.get("former_ports").parsed(e, |text| {
+            Ok(former_ports(text)
+                .map(|(version, port)| (version.to_owned(), port))
+                .collect())
+        });
         Some(Self {
             name: name.clone(),
             component: component?,
             enabled,
             trigger: trigger?,
+            former_ports: former_ports.unwrap_or_default(),
         })
+    }
+
+    /// Whether two sources get the same events, as before and after their service is renamed.
+    pub fn has_same_trigger(&self, other: &Self) -> bool {
+        match (&self.trigger, &other.trigger) {
+            (Trigger::Http(left), Trigger::Http(right)) => {
+                (&left.host, &left.path, &left.method) == (&right.host, &right.path, &right.method)
+            }
+            (Trigger::Tcp(left), Trigger::Tcp(right)) => left.listen == right.listen,
+            (left, right) => left == right,
+        }
+    }
+
+    /// The port of the component that a route or TCP source names.
+    pub fn port(&self) -> Option<NonZeroU16> {
+        match &self.trigger {
+            Trigger::Http(Http { port, .. }) | Trigger::Tcp(Tcp { port, .. }) => *port,
+            Trigger::Cron(_) | Trigger::Sqs(_) => None,
+        }
+    }
+
+    /// The port on which the instances with this fingerprint get the events. `None` is their main port.
+    pub fn port_of(&self, version: &str) -> Option<NonZeroU16> {
+        let former = self.former_ports.get(version).copied();
+        former.unwrap_or_else(|| self.port())
+    }
+
+    /// The `former_ports` as text for [`former_ports`], unless there are none.
+    pub fn written_former_ports(&self) -> Option<String> {
+        let pairs = self.former_ports.iter();
+        let pairs = pairs.map(|(version, port)| format!("{version}={}", port.map_or(0, u16::from)));
+        Some(pairs.collect::<Vec<_>>().join(",")).filter(|text| !text.is_empty())
     }
 
     /// Returns the port that an enabled TCP source opens on every node.
@@ -218,8 +262,17 @@ impl Source {
         if set.has(false, &self.enabled, &true) {
             doc["enabled"] = self.enabled.into();
         }
+        if let Some(ports) = self.written_former_ports() {
+            doc["former_ports"] = ports.into();
+        }
         doc
     }
+}
+
+/// Reads `VERSION=PORT,…`, where 0 is the main port.
+pub fn former_ports(text: &str) -> impl Iterator<Item = (&str, Option<NonZeroU16>)> {
+    let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
+    pairs.map(|(version, port)| (version, port.parse().ok()))
 }
 
 /// The document section for one kind of trigger.

@@ -41,6 +41,9 @@ pub const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-
 /// Marks a request for one of its route's `probes`.
 pub(crate) const PROBE: HeaderName = HeaderName::from_static("maelstrom-probe");
 
+/// Tells the node of an instance on which ports earlier versions serve the route.
+pub(crate) const FORMER_PORTS: HeaderName = HeaderName::from_static("maelstrom-former-ports");
+
 /// The addresses of the client and of the proxies on the way.
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// The client address behind all trusted proxies, which becomes a function's `sourceIp`.
@@ -227,6 +230,9 @@ pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
     }
     if let Some(Ok(host)) = target.upstream_tls.as_ref().map(HeaderValue::try_from) {
         parts.headers.insert(upstream_tls::HEADER, host);
+    }
+    if let Some(Ok(ports)) = target.former_ports.as_ref().map(HeaderValue::try_from) {
+        parts.headers.insert(FORMER_PORTS, ports);
     }
 }
 

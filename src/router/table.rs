@@ -33,6 +33,8 @@ pub struct RouteTarget {
     pub strip: Option<String>,
     /// The port of the instances; `None` for their main port.
     pub port: Option<u16>,
+    /// See [`Source::written_former_ports`].
+    pub former_ports: Option<String>,
     /// The source's access policy, if any.
     pub guards: Option<Box<AccessPolicy>>,
     /// The headers that forward auth sets on any route of the component, and that it therefore trusts.
@@ -63,6 +65,7 @@ impl RouteTarget {
             }),
             strip: (http.strip_prefix && !prefix.is_empty()).then(|| prefix.to_owned()),
             port: http.port.map(u16::from),
+            former_ports: source.written_former_ports(),
             guards: (http.guards != AccessPolicy::default()).then(|| Box::new(http.guards.clone())),
             identity_headers: None,
             options: (http.options != RouteOptions::default())
@@ -106,6 +109,7 @@ impl RouteTarget {
             template: None,
             strip: None,
             port: None,
+            former_ports: None,
             guards: None,
             identity_headers: None,
             options: None,
@@ -699,6 +703,7 @@ mod tests {
             name: name.parse().expect("a name"),
             component: "api".parse().expect("a name"),
             enabled: true,
+            former_ports: Default::default(),
             trigger: Trigger::Http(Http {
                 guards: AccessPolicy::default(),
                 options: RouteOptions::default(),

@@ -75,6 +75,8 @@ const LIMIT_MAX: u32 = RETIRING - 1;
 pub struct Endpoint {
     pub instance: InstanceId,
     pub address: SocketAddr,
+    /// The fingerprint of the definition that the instance runs.
+    pub version: String,
     /// Whether a supervisor listens at the address. The component's kind may have changed since.
     pub is_supervised: bool,
     pub timings: StartTimings,
@@ -117,6 +119,7 @@ impl Endpoint {
         Self {
             instance,
             address,
+            version: String::new(),
             is_supervised: false,
             timings,
             meter: Arc::default(),

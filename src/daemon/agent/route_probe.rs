@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
+use maelstrom_model::Component;
 use maelstrom_model::component::Kind;
 use maelstrom_model::source::{Http, Trigger};
-use maelstrom_model::{Component, Source};
 use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::probe;
@@ -41,8 +41,7 @@ impl RouteProbe {
             return None;
         }
 
-        let routes = content.sources.iter().filter_map(|(name, doc)| {
-            let source = Source::parse(name, doc).ok()?;
+        let routes = content.parsed_sources().filter_map(|source| {
             let Trigger::Http(route) = source.trigger else {
                 return None;
             };

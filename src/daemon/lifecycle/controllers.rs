@@ -8,7 +8,6 @@ use crate::config::Config;
 use crate::context::controller::{ControllerErrors, ControllerRunner};
 use crate::monitor::{alerts, disk_pressure};
 use crate::pki::{acme, rotation};
-use crate::releases::stranded_routes::StrandedRouteController;
 use crate::releases::{previews, project_nodes, rollout};
 use crate::shutdown::Shutdown;
 use crate::sources::event_queue::controller::EventQueueController;
@@ -37,7 +36,6 @@ pub(super) fn start(
         stop: shutdown.sources.clone(),
     };
     runner.spawn(releases::controller::ReleaseController::new(agent));
-    runner.spawn(StrandedRouteController(Arc::clone(context)));
     runner.spawn(rollout::RolloutController::new(context));
     runner.spawn(previews::PreviewController(Arc::clone(context)));
     runner.spawn(project_nodes::ProjectNodeController(Arc::clone(context)));

@@ -96,6 +96,7 @@ impl SummaryCache {
                 trigger: Trigger::Cron(cron),
                 component,
                 enabled,
+                ..
             } = &*entry.value
             else {
                 continue;

@@ -2,6 +2,7 @@
 
 pub(crate) mod health;
 mod log;
+mod routes;
 mod snapshot;
 mod tasks;
 
@@ -19,19 +20,15 @@ use maelstrom_deploy::release::{
     DriverState, Health, Observation, Project, Release, ReleaseAction, ReleaseFailure,
     RollbackSkipReason, Stage,
 };
-use maelstrom_model::component::{Kind, WAKE_TIMEOUT};
-use maelstrom_model::source::{Http, Tcp, Trigger};
-use maelstrom_model::{Component, Source};
+use maelstrom_model::Component;
+use maelstrom_model::component::WAKE_TIMEOUT;
 use maelstrom_node::sleep::SleepPhase;
 use maelstrom_placement::controller::Scope;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rows::components::PutComponent;
 use maelstrom_registry::rows::projects::{self, ObservedRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::{
-    ProjectState, ReleaseSide, dropped_sources, is_same_trigger,
-};
+use maelstrom_registry::rows::releases::{ProjectState, ReleaseSide};
 use maelstrom_registry::rows::{project_nodes, revisions, snapshot_policies, sources};
-use serde_json::json;
 use tokio::sync::watch;
 use tracing::Instrument as _;
 
@@ -41,7 +38,6 @@ use self::tasks::Tasks;
 use super::rpc::GetLockHolder;
 use super::status::Service;
 use crate::agent::Agent;
-use crate::agent::kept_routes::KeptRoute;
 use crate::context::Context;
 use crate::context::controller::{BoxError, Controller};
 use crate::context::event_log::AUTHOR;
@@ -265,6 +261,7 @@ impl ReleaseProgress {
         } = &*pass.observed.project;
         let plan = &pass.target.plan;
         let steps = plan.forward.updates.iter().chain(&plan.forward.removals);
+        let sources = pass.sources();
         let mut all = BTreeMap::new();
         for name in steps.map(|step| &step.component).collect::<BTreeSet<_>>() {
             let mut seen = Observation {
@@ -289,10 +286,11 @@ impl ReleaseProgress {
                         !release.put.contains(name)
                     };
                 }
+            }
 
-                if !seen.differs && !KeptRoute::moved(&definitions, name).is_empty() {
-                    seen.moved_routes = Some(self.tasks.routes_result(name));
-                }
+            if !seen.differs {
+                let moves = || pass.moves(&sources, name);
+                seen.moved_routes = self.tasks.routes_result(name, moves);
             }
 
             let mut stops = plan
@@ -308,6 +306,7 @@ impl ReleaseProgress {
                 seen.health = self.observer.health(pass.agent, release, name);
                 seen.has_started = self.observer.has_started(&pass.agent.context, name).await;
                 seen.only_exits = health::only_exits(&pass.agent.context, name);
+                seen.has_outdated = !pass.outdated_versions(name).is_empty();
             }
             all.insert(name.clone(), seen);
         }
@@ -362,12 +361,14 @@ impl ReleaseProgress {
                 return Ok(());
             }
             ReleaseAction::CheckRoutes(name) => {
-                self.tasks.check_routes(agent, name);
+                let moves = pass.moves(&pass.sources(), &name);
+                self.tasks.check_routes(agent, name, moves);
                 return Ok(());
             }
             ReleaseAction::Route => {
                 let unproven = self.tasks.unproven_routes();
-                pass.edit(pass.source_edit(&unproven)?).await?;
+                pass.edit(pass.source_edit(unproven.iter().map(|it| it.0).collect())?)
+                    .await?;
                 self.driver.is_handed_over = true;
                 self.driver.is_routed = unproven.iter().all(|(_, it)| *it != Health::Pending);
                 return Ok(());
@@ -565,14 +566,19 @@ impl Pass<'_> {
 
         let edit = if let Some(wanted) = self.content.components.get(&name) {
             let put = put_component(context, self.content, &name, self.is_undo())?;
-            self.prepare_sources(&put.component).await?;
+            self.remove_displaced_sources(&put.component).await?;
+            let routes = self.following_routes(&put.component, wanted)?;
             let is_stopped = if self.target.plan.starts.contains(&name) {
                 Some(self.is_going_back)
             } else {
                 release.stopped.contains(&name).then_some(false)
             };
-            self.observed
-                .put(name, wanted.clone(), put.into(), is_stopped)
+            self.observed.put(
+                name,
+                wanted.clone(),
+                sources::follow(put.into(), routes),
+                is_stopped,
+            )
         } else {
             self.observed.remove(name)
         };
@@ -582,119 +588,6 @@ impl Pass<'_> {
             Some(author) => AUTHOR.scope(author, edit).await.map(drop),
             None => edit.await.map(drop),
         }
-    }
-
-    /// Adapts the sources that would be wrong for a new definition until the release writes them.
-    async fn prepare_sources(&self, new: &Component) -> Result<(), EditError> {
-        let old = self
-            .agent
-            .context
-            .catalog
-            .read()
-            .component(&new.name)
-            .cloned();
-        let old_port = old.and_then(|old| old.value.port);
-        let published = new.workload.published_ports();
-        let is_published = |port| published.iter().any(|it| it.uses_tcp_port(port));
-
-        for mut source in self.member_sources() {
-            let is_own = source.component == new.name;
-            if (is_own && new.kind == Kind::Worker) || source.tcp_port().is_some_and(is_published) {
-                self.edit(sources::remove(source.name, WritePrecondition::Any))
-                    .await?;
-            } else if let Trigger::Http(Http {
-                port: port @ None, ..
-            })
-            | Trigger::Tcp(Tcp {
-                port: port @ None, ..
-            }) = &mut source.trigger
-                && is_own
-                && new.port != old_port
-                && self.content.sources.values().any(|doc| {
-                    let port = doc["http"].get("port").or_else(|| doc["tcp"].get("port"));
-                    doc["component"] == new.name.as_str() && port == Some(&json!(old_port))
-                })
-            {
-                // The new main port belongs to another route, which may be less public.
-                *port = old_port;
-                self.edit(sources::put(source, WritePrecondition::Any))
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
-    fn member_sources(&self) -> Vec<Source> {
-        let definitions = self.agent.context.catalog.read();
-        let names = self.observed.project.members.sources.iter();
-        let found = names.filter_map(|name| definitions.sources.get(name));
-        found.map(|entry| Source::clone(&entry.value)).collect()
-    }
-
-    /// The edit that reconciles the project's event sources to `content`. The URLs of `unproven` stay
-    /// where they were, unless that service has been stopped.
-    fn source_edit(&self, unproven: &[(&KeptRoute, Health)]) -> Result<Edit, EditError> {
-        let stored = self.member_sources();
-        let pinned = self.pinned_routes(&stored, unproven);
-        let Project {
-            release, members, ..
-        } = &*self.observed.project;
-        let definitions = self.agent.context.catalog.read();
-
-        // A release that halts may not have reached every service. Those keep their routes, and so
-        // does one that is to be removed, unless all required services work.
-        let is_behind = |name: &ComponentName| {
-            let wanted = self.content.components.get(name);
-            wanted.is_some_and(|it| definitions.differs(name, it, members, self.is_undo()))
-        };
-        let is_incomplete = self.content.components.keys().any(|name| {
-            let revision = revisions::current_revision(&definitions, name);
-            let must_work = release.put.contains(name) && !release.tolerated.contains_key(name);
-            is_behind(name) || (must_work && revision.is_some_and(|it| it.has_failed()))
-        });
-        let is_unproven = |old: &Source| unproven.iter().any(|(route, _)| route.replaces(old));
-        let stays = |old: &&Source| match self.content.components.get(&old.component) {
-            _ if self.is_going_back => false,
-            Some(_) => is_behind(&old.component) || is_unproven(old),
-            None if release.stopped.contains(&old.component) => false,
-            None => is_incomplete || is_unproven(old),
-        };
-        let (staying, others): (Vec<_>, Vec<_>) = stored.iter().partition(stays);
-
-        let reverted = self.is_going_back.then_some(self.target);
-        let mut wanted = definitions
-            .wanted_sources(&self.observed.name, self.content, reverted)
-            .map_err(EditError::Invalid)?;
-        wanted.retain(|new| {
-            let displaces = |old: &&Source| is_same_trigger(old, new) || old.name == new.name;
-            !is_behind(&new.component) && !staying.iter().any(displaces)
-        });
-        wanted.extend(pinned);
-
-        let dropped = dropped_sources(others.into_iter(), self.content);
-        Ok(sources::apply(
-            wanted,
-            dropped.map(|it| it.name.clone()).collect(),
-        ))
-    }
-
-    /// The stored routes that would follow the main port of their service to one that has stayed
-    /// closed, each with its previous port. A service that only exits says nothing about its ports.
-    /// `stranded_routes` ends the pin if the new port opens after all.
-    fn pinned_routes(&self, stored: &[Source], unproven: &[(&KeptRoute, Health)]) -> Vec<Source> {
-        let mut pinned = Vec::new();
-        for (route, health) in unproven {
-            if let Health::Failed(_) = health
-                && let Some(mut old) = stored.iter().find(|old| route.replaces(old)).cloned()
-                && self.content.components.contains_key(&old.component)
-                && !health::only_exits(&self.agent.context, &old.component)
-                && let Trigger::Http(http) = &mut old.trigger
-            {
-                http.port = route.previous_port;
-                pinned.push(old);
-            }
-        }
-        pinned
     }
 }
 

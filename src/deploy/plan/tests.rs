@@ -3,6 +3,7 @@
 
 mod host;
 mod project;
+mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use maelstrom_model::component::RESTART_LABEL;
 
 use self::host::{Definitions, Host, Phase, definitions, differs, result};
 use self::project::File;
+use self::routes::Routes;
 use super::*;
 use crate::release::{
     DriverState, Health, Observation, Release, ReleaseAction, ReleaseFailure, Stage,
@@ -56,13 +58,16 @@ struct Scenario {
     release: Release,
     driver: DriverState,
     pulls: BTreeMap<ComponentName, Health>,
+    routes: Routes,
 }
 
 /// Makes a request for some edits of a file, or for those of one service.
-fn random_request(rng: &mut Rng) -> (Facts, Request) {
+fn random_request(rng: &mut Rng) -> (Facts, Request, Routes) {
     let mut file = File::random(rng);
     let mut facts = Facts::default();
+    let mut routes = Routes::default();
     if rng.below(10) > 0 {
+        routes.before = file.routes();
         facts.deployed = file.services();
     }
     let services = facts.deployed.iter().filter(|(_, service)| !service.runs);
@@ -116,11 +121,15 @@ fn random_request(rng: &mut Rng) -> (Facts, Request) {
         }
         _ => request.removed = orphans,
     }
-    (facts, request)
+    match request.scope {
+        Scope::Project => routes.wanted = file.routes(),
+        Scope::Component => routes.before.clear(),
+    }
+    (facts, request, routes)
 }
 
 impl Scenario {
-    fn new(rng: Rng, facts: Facts, request: Request, plan: Plan) -> Self {
+    fn new(rng: Rng, facts: Facts, request: Request, plan: Plan, routes: Routes) -> Self {
         let mut new = facts.deployed.clone();
         new.retain(|name, _| !request.removed.contains(name));
         new.extend(request.services.clone());
@@ -136,7 +145,8 @@ impl Scenario {
                 parent: (!old.is_empty()).then_some(1),
                 ..Release::new(None, 1, Wall(1), NodeId(1))
             },
-            host: Host::running(old.clone()),
+            host: Host::running(old.clone(), routes.before.clone()),
+            routes,
             new: definitions(&new),
             driver: DriverState::default(),
             pulls: BTreeMap::new(),
@@ -157,6 +167,7 @@ impl Scenario {
             self.drive(Mono(0).after(Duration::from_secs(tick)))?;
             self.host.tick(&mut self.rng);
             self.check_users()?;
+            self.check_urls()?;
             if !self.release.is_open() {
                 return self.check_end();
             }
@@ -179,6 +190,7 @@ impl Scenario {
             .instances
             .retain(|it| it.definition.component.kind != Kind::Job);
         self.release.stage = stage;
+        self.routes.checks.clear();
         self.driver = DriverState::default();
     }
 
@@ -196,6 +208,7 @@ impl Scenario {
             .map(|name| {
                 let mut observed = self.host.observe(name, self.goal());
                 observed.pull = self.pulls.get(name).cloned().unwrap_or_default();
+                observed.moved_routes = self.moved_routes(name);
                 (name.clone(), observed)
             })
             .collect();
@@ -208,6 +221,7 @@ impl Scenario {
             if self.rng.below(15) == 0 {
                 self.driver = DriverState::default();
                 self.pulls.clear();
+                self.routes.checks.clear();
                 break;
             }
         }
@@ -220,15 +234,15 @@ impl Scenario {
                 let has_image = !self.new[&name].lacks_image();
                 self.pulls.insert(name, result(has_image));
             }
-            ReleaseAction::Snapshot | ReleaseAction::Probe(_) | ReleaseAction::CheckRoutes(_) => {
-                unreachable!("none is planned")
-            }
+            ReleaseAction::Snapshot | ReleaseAction::Probe(_) => unreachable!("none is planned"),
+            ReleaseAction::CheckRoutes(name) => self.check_routes(name),
             ReleaseAction::Lock => self.release.is_locked = true,
             ReleaseAction::Stop(name) => {
                 self.host.stopped.insert(name.clone());
                 self.release.stopped.insert(name);
             }
             ReleaseAction::Put(name) => {
+                self.follow(&name);
                 match self.goal().get(&name).cloned() {
                     Some(definition) => self.host.definitions.insert(name.clone(), definition),
                     None => self.host.definitions.remove(&name),
@@ -250,7 +264,7 @@ impl Scenario {
             ReleaseAction::Tolerate(name, reason) => {
                 _ = self.release.tolerated.insert(name, reason.text)
             }
-            ReleaseAction::Route => self.driver.is_routed = true,
+            ReleaseAction::Route => self.route(),
             ReleaseAction::Enter(stage) => self.enter(stage),
         }
     }
@@ -366,7 +380,8 @@ impl Scenario {
                 format!("{name} has restarted when the release is done")
             })?;
         }
-        let is_broken = self.new.values().any(|it| it.lacks_image() || it.crashes());
+        let is_broken =
+            self.new.values().any(|it| it.lacks_image() || it.crashes()) || self.is_misrouted();
         if let Stage::Halted(_) = self.release.stage {
             self.check_halt(is_broken)?;
         } else {
@@ -379,6 +394,16 @@ impl Scenario {
         }
         if let Stage::Failed(_) = self.release.stage {
             self.check_formats()?;
+            for name in self.old.keys() {
+                check(
+                    self.plan.scope == Scope::Component || self.host.outdated(name).is_empty(),
+                    || {
+                        format!(
+                            "the failed version of {name} has stopped when the release is rolled back"
+                        )
+                    },
+                )?;
+            }
         }
         if is_broken && self.release.stage == Stage::Done {
             return check(self.plan.scope == Scope::Component, || {
@@ -388,7 +413,9 @@ impl Scenario {
         for _ in 0..TICKS_MAX / 5 {
             self.host.tick(&mut self.rng);
             self.check_users()?;
+            self.check_urls()?;
         }
+        self.check_final_urls()?;
         if self.release.stage == Stage::Done {
             self.check_followers()?;
         }
@@ -512,7 +539,7 @@ impl Scenario {
 /// Runs one scenario, and returns how it ended.
 fn simulate(seed: u64) -> &'static str {
     let mut rng = Rng::from_seed(seed);
-    let (facts, request) = random_request(&mut rng);
+    let (facts, request, routes) = random_request(&mut rng);
     let plan = match plan(&facts, &request) {
         Ok(plan) => plan,
         Err(Refusal::Orphan { from, .. }) if !request.removed.contains(&from) => return "refused",
@@ -526,7 +553,7 @@ fn simulate(seed: u64) -> &'static str {
         return "removed one";
     }
     let has_handover = plan.forward.components(Operation::Stop).next().is_some();
-    let mut scenario = Scenario::new(rng, facts, request, plan);
+    let mut scenario = Scenario::new(rng, facts, request, plan, routes);
     if let Err(rule) = scenario.run() {
         let Scenario { release, plan, .. } = scenario;
         panic!("seed {seed}: {rule}\n{release:?}\n{plan:?}");

@@ -35,6 +35,8 @@ pub struct Observation {
     pub moved_routes: Option<Health>,
     /// Whether the current definition has done nothing but exit at each start.
     pub only_exits: bool,
+    /// Whether instances of another definition have yet to be replaced.
+    pub has_outdated: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,6 +70,8 @@ pub struct DriverState {
     pub is_routed: bool,
     /// Set by the driver after any [`ReleaseAction::Route`].
     pub is_handed_over: bool,
+    /// Whether a rollback has seen the last instance of the failed release go.
+    is_replaced: bool,
 }
 
 /// An action for the release controller to execute.
@@ -312,12 +316,21 @@ impl Pass<'_> {
         }
     }
 
-    fn roll_back(&mut self, cause: &ReleaseFailure, driver: &DriverState) {
+    /// Ends once the failed version has stopped serving, unless the restored one cannot take its place.
+    fn roll_back(&mut self, cause: &ReleaseFailure, driver: &mut DriverState) {
         let rollback = &self.plan.rollback;
-        if self.advance(&rollback.updates) >= Progress::Applied
-            && self.route(driver)
-            && self.advance(&rollback.removals) == Progress::Done
-        {
+        if self.advance(&rollback.updates) < Progress::Applied {
+            return;
+        }
+
+        let mut observed = self.observations.values();
+        let is_replaced = !observed.any(|it| it.has_outdated && it.health == Health::Pending);
+        if is_replaced && !std::mem::replace(&mut driver.is_replaced, true) {
+            // The routes no longer need the ports of the failed version.
+            driver.is_routed = false;
+        }
+
+        if self.route(driver) && self.advance(&rollback.removals) == Progress::Done && is_replaced {
             let stage = Stage::Failed(cause.clone());
             self.actions.push(ReleaseAction::Enter(stage));
         }

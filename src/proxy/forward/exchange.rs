@@ -10,6 +10,7 @@ use std::time::Duration;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use maelstrom_model::Component;
+use maelstrom_model::source::former_ports;
 use maelstrom_supervisor::{BUSY_HEADER, SECRET_HEADER};
 use maelstrom_sys::error::with_causes;
 
@@ -60,7 +61,7 @@ impl HttpSender<'_> {
         let pool = self
             .forwarder
             .pool
-            .instance(instance, self.port, self.tls.as_deref());
+            .instance(instance, self.port(permit), self.tls.as_deref());
         // An upgraded connection never returns to the pool, so open a fresh one, which cannot be
         // stale.
         let mut started = admission.now();
@@ -185,7 +186,17 @@ impl HttpSender<'_> {
     }
 
     fn destination(&self, permit: &Permit) -> UpstreamAddress {
-        UpstreamAddress::new(permit.endpoint().address, self.port)
+        UpstreamAddress::new(permit.endpoint().address, self.port(permit))
+    }
+
+    /// The port on which the permit's instance serves the route. `None` is its main port.
+    fn port(&self, permit: &Permit) -> Option<u16> {
+        let text = self.former_ports.as_ref().and_then(|it| it.to_str().ok());
+        let mut former = text.into_iter().flat_map(former_ports);
+        match former.find(|(version, _)| *version == permit.endpoint().version) {
+            Some((_, port)) => port.map(u16::from),
+            None => self.port,
+        }
     }
 
     async fn over_http2(&mut self, permit: &Permit, request: Request<Payload>) -> ExchangeResult {
@@ -193,7 +204,7 @@ impl HttpSender<'_> {
         let to = self.destination(permit);
         let pool = self.forwarder.pool.instance(
             &permit.endpoint().instance,
-            self.port,
+            self.port(permit),
             self.tls.as_deref(),
         );
 

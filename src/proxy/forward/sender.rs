@@ -47,6 +47,8 @@ pub(super) struct HttpSender<'a> {
     pub(super) forwarder: &'a Forwarder,
     /// The port of the instances; `None` for their main port.
     pub(super) port: Option<u16>,
+    /// The value of [`headers::FORMER_PORTS`].
+    pub(super) former_ports: Option<Box<HeaderValue>>,
     /// The server name, if the instances expect TLS.
     pub(super) tls: Option<Box<HeaderValue>>,
     pub(super) is_grpc: bool,
@@ -108,14 +110,12 @@ impl Forwarder {
             && !(delivery.is_internal || delivery.is_connection)
             && dispatch.instance().is_none();
 
+        let header = |name| request.headers().get(name).cloned().map(Box::new);
         let sender = HttpSender {
             forwarder: self,
             port,
-            tls: request
-                .headers()
-                .get(upstream_tls::HEADER)
-                .cloned()
-                .map(Box::new),
+            former_ports: header(headers::FORMER_PORTS),
+            tls: header(upstream_tls::HEADER),
             is_grpc: request.version() == Version::HTTP_2,
             is_upgrade: !is_function && request.headers().contains_key(http::header::UPGRADE),
             may_stream_events: !is_function && request.method() == Method::GET,

@@ -25,9 +25,11 @@ use super::projects::ReleaseOwner;
 use super::{Definitions, Rows};
 
 mod manual;
+mod trial;
 mod volumes;
 
-pub use manual::{PAUSE_FIELDS, PROTECTION_FIELDS, is_same_trigger, set_field};
+pub use manual::{PAUSE_FIELDS, PROTECTION_FIELDS, set_field};
+pub use trial::Trial;
 
 /// The project states of releases, keyed by [`ReleaseSide::row_name`].
 #[derive(Debug, Default)]
@@ -158,6 +160,11 @@ impl SettingRow {
 }
 
 impl ProjectState {
+    pub fn parsed_sources(&self) -> impl Iterator<Item = Source> {
+        let all = self.sources.iter();
+        all.filter_map(|(name, doc)| Source::parse_stored(name, doc).ok())
+    }
+
     /// Decodes the target of a release and its owner, if `write` stores one.
     pub(crate) fn target_of(write: &Write) -> Option<(ReleaseOwner, Self)> {
         if write.key.kind() != ReleaseRows::KIND {
@@ -336,7 +343,7 @@ impl Definitions {
     }
 
     /// Returns a component's current project-owned settings by name.
-    pub(crate) fn member_settings(
+    pub fn member_settings(
         &self,
         component: &ComponentName,
         members: &ProjectResources,

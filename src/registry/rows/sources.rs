@@ -209,6 +209,20 @@ pub fn apply(wanted: Vec<Source>, dropped: Vec<SourceName>) -> Edit {
     })
 }
 
+/// Adds `routes` to the edit that writes their component. They are stored ones with another port, which
+/// only the new definition may declare, so they are not validated against the old one.
+pub fn follow(put: Edit, routes: Vec<Source>) -> Edit {
+    Edit::new(move |definitions, now| {
+        let mut outcome = put.check(definitions, now)?;
+        for route in &routes {
+            let write = SourceRows::write(&route.name, Some(json_row(&route.to_doc())))?;
+            outcome.writes.insert(0, write);
+            outcome.audit.push(put_audit(definitions, route));
+        }
+        Ok(outcome)
+    })
+}
+
 fn put_audit(definitions: &Definitions, source: &Source) -> AuditEntry {
     let before = definitions.sources.get(&source.name);
     let fields = before.map(|before| changed_fields(&flat(&before.value), &flat(source)));

@@ -409,8 +409,8 @@ services:
     // The main port moves, which a route follows unless it names its own.
     laptop.edit("compose.yaml", "two}", "three}");
     fails(&deploy(9229, 9000), "left in place");
-    node.until("the new version has taken over", || {
-        node.instances().len() == 2 && node.states() == ["ready", "ready"]
+    node.until("the new version has failed to start again", || {
+        node.get_json("/v1/components/p-web/rollout")["failures"].as_u64() >= Some(2)
     });
     assert_eq!(node.ask("a.test", "/passwd").0, 200);
 
@@ -457,7 +457,6 @@ services:
     for host in ["a.test", "b.test"] {
         node.until(host, || node.ask(host, "/passwd").0 == 200);
     }
-    assert_has(&node.log(), &["moved the routes of a halted release"]);
 }
 
 #[test]

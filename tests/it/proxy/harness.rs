@@ -337,6 +337,7 @@ impl ProxyHarness {
             name: "web".parse().expect("a name"),
             component: component.name.clone(),
             enabled: true,
+            former_ports: Default::default(),
             trigger: Trigger::Http(Http {
                 guards: Default::default(),
                 options: Default::default(),

@@ -58,7 +58,9 @@ impl InstanceTask {
             .into_iter()
             .map(|(service, mut condition)| async move {
                 // A job gets no second attempt.
-                if component.kind == Kind::Job && !self.is_in_release() {
+                if component.kind == Kind::Job
+                    && !agent.ports(&self.id, component).trial().is_ordered
+                {
                     condition = Condition::Ready;
                 }
                 if !self.await_service(&service, condition).await {
@@ -124,19 +126,6 @@ impl InstanceTask {
             tokio::time::sleep(WAKE_POLL_INTERVAL.max(waited / 100)).await;
         }
         true
-    }
-
-    fn is_in_release(&self) -> bool {
-        let definitions = self.agent.context.catalog.read();
-        let project = definitions.projects.containing(&self.id.component());
-        project.is_some_and(|(_, project)| project.release.is_open())
-    }
-
-    pub(super) fn is_changed_by_release(&self) -> bool {
-        let name = self.id.component();
-        let definitions = self.agent.context.catalog.read();
-        let project = definitions.projects.containing(&name);
-        project.is_some_and(|(_, it)| it.release.is_open() && it.release.put.contains(&name))
     }
 
     fn note(&self, text: &str) {

@@ -36,6 +36,8 @@ pub(super) enum HealthError {
         "nothing is listening on port {0}, which the previous release served; if this is intended, remove the port from `ports`, `expose` and the routes"
     )]
     PortClosed(u16),
+    #[error("nothing is listening on port {0}, to which a route has moved")]
+    MovedPortClosed(u16),
     #[error(transparent)]
     Check(#[from] CheckError),
     #[error(transparent)]

@@ -4,20 +4,20 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use maelstrom_base::id::InstanceId;
-use maelstrom_deploy::ChangeReason;
-use maelstrom_deploy::release::Stage;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, Workload};
 use maelstrom_model::source::{Http, Tcp, Trigger};
-use maelstrom_registry::rows::{observations, revisions};
+use maelstrom_registry::rows::observations;
+use maelstrom_registry::rows::releases::Trial;
 use tokio::net::TcpStream;
 
 use super::PORT_POLL_INTERVAL;
+use super::health::HealthError;
 use crate::agent::Agent;
-use crate::agent::kept_routes::KeptRoute;
 use crate::context::Context;
 
 /// Stands for the undeclared ports in a record, because they may differ from run to run.
@@ -132,35 +132,43 @@ impl InstancePorts<'_> {
         }
     }
 
-    /// Whether a release moves a URL to the main port, for which no other port may then stand in.
-    pub(super) fn takes_over_url(&self) -> bool {
-        let routes = KeptRoute::moved(&self.context.catalog.read(), &self.component.name);
-        routes.iter().any(|route| route.port.is_none())
+    /// The ports to which routes have moved while an earlier version may still serve them on others.
+    /// `None` is the main port.
+    pub(super) fn moved(&self) -> Vec<Option<NonZeroU16>> {
+        let definitions = self.context.catalog.read();
+        let own = definitions.sources.of(&self.component.name);
+        let sources = own.filter_map(|name| Some(&definitions.sources.get(name)?.value));
+        let moved = sources.filter(|source| !source.former_ports.is_empty());
+        moved.map(|source| source.port()).collect()
     }
 
-    /// Returns a port that gets traffic, and that the previous revision listened on but this new one
-    /// does not.
-    pub(super) async fn missing(&self, main: SocketAddr) -> Option<u16> {
-        if !self.is_new_revision() {
-            return None;
+    /// Returns a closed port that gets traffic, and that the previous version has served.
+    pub(super) async fn missing(&self, main: SocketAddr) -> Option<HealthError> {
+        let trial = self.trial();
+        let mut required = BTreeSet::new();
+        if trial.is_strict {
+            required = self.named_by_sources();
+            // The service mesh sends its calls to each instance that is ready.
+            if self.must_listen() || !self.component.locality().is_direct() {
+                required.insert(main.port());
+                required.extend(self.component.named_port().map(u16::from));
+            }
+            required = &required & &self.declared();
+
+            // A port that has left the file still counts if a route to it stays.
+            let file = trial.file.iter().filter(|_| trial.is_successor);
+            let routes = file.flat_map(|it| it.parsed_sources());
+            let own = routes.filter(|it| it.component == self.component.name);
+            required.extend(own.filter_map(|it| it.port().map(u16::from)));
+        }
+        if let Some(port) = self.closed(&(&required & &self.recorded())).await.first() {
+            return Some(HealthError::PortClosed(*port));
         }
 
-        let mut used = self.named_by_sources();
-        // The service mesh sends its calls to each instance that is ready.
-        if self.must_listen() || !self.component.locality().is_direct() {
-            used.insert(main.port());
-            used.extend(self.component.named_port().map(u16::from));
-        }
-
-        // The sources are still those of the previous release. A port that has left the file
-        // counts only if the new release keeps a route to it.
-        let routes = KeptRoute::all(&self.context.catalog.read(), &self.component.name);
-        let kept: BTreeSet<_> = routes.iter().filter_map(|route| route.port).collect();
-        let required = &(&used & &self.declared()) | &kept;
-
-        self.closed(&(&required & &self.recorded()))
-            .await
-            .pop_first()
+        let moved = self.moved().into_iter().flatten().map(u16::from);
+        let moved = moved.filter(|_| trial.is_unproven).collect();
+        let port = self.closed(&moved).await.pop_first()?;
+        Some(HealthError::MovedPortClosed(port))
     }
 
     /// The ports that the component's routes and TCP sources name.
@@ -205,9 +213,6 @@ impl InstancePorts<'_> {
         let recorded = self.recorded();
         let mut declared = &self.declared() | &recorded;
         declared.extend(self.named_by_sources());
-        // These routes move once their port is recorded as open.
-        let waiting = KeptRoute::halted(&self.context.catalog.read(), &component.name);
-        declared.extend(waiting.iter().filter_map(|route| route.port));
         if let Workload::Image(image) = &component.workload
             && !open.is_subset(&declared)
         {
@@ -231,7 +236,7 @@ impl InstancePorts<'_> {
     /// Records what has changed since the last health check. A new revision may be stopped because
     /// it lacks a port.
     pub(super) async fn record_before_sleep(&self) {
-        if self.component.sleeps_with_project() && !self.is_new_revision() {
+        if self.component.sleeps_with_project() && !self.trial().is_strict {
             // A hung disk must not delay the stop.
             _ = tokio::time::timeout(PORT_POLL_INTERVAL, self.record()).await;
         }
@@ -250,21 +255,7 @@ impl InstancePorts<'_> {
         Some(reachable.map(SocketAddr::port).collect())
     }
 
-    /// Whether the revision has yet to become healthy. A rollback does not count, and nor does a
-    /// failure that its release has left in place, because nothing would replace the revision.
-    pub(super) fn is_new_revision(&self) -> bool {
-        let definitions = self.context.catalog.read();
-        let name = &self.component.name;
-
-        let is_left = definitions
-            .projects
-            .containing(name)
-            .is_some_and(|(_, it)| {
-                matches!(it.release.stage, Stage::Halted(_))
-                    || it.release.tolerated.contains_key(name)
-            });
-        !is_left
-            && revisions::current_revision(&definitions, name)
-                .is_some_and(|revision| revision.why == ChangeReason::Put && !revision.is_healthy())
+    pub(super) fn trial(&self) -> Trial {
+        self.context.catalog.read().trial(&self.component.name)
     }
 }

@@ -80,6 +80,7 @@ impl InstanceTask {
                     None => ActivationInput::Ready(id),
                 })
                 .await;
+                self.agent.sample_usage(self.id.clone());
 
                 let agent = Arc::clone(&self.agent);
                 let id = self.id.clone();
@@ -158,7 +159,7 @@ impl InstanceTask {
         let retries = image_patience.max(health.interval * health.failures.get());
         let mut listening_since = None;
 
-        while agent.ports(&self.id, component).is_new_revision() {
+        while agent.ports(&self.id, component).trial().is_strict {
             tokio::time::sleep(PORT_POLL_INTERVAL).await;
             let now = clock.mono();
             if listening_since.is_none() && self.has_opened_port(component, address).await {
@@ -241,11 +242,10 @@ impl InstanceTask {
         let agent = &self.agent;
         let name = &component.name;
         let ports = agent.ports(&self.id, component);
-        let is_new_revision = ports.is_new_revision();
-        let is_new_version = is_new_revision || self.is_changed_by_release();
+        let trial = ports.trial();
         let is_health_awaited = agent.context.catalog.read().is_health_awaited(name);
 
-        if is_new_version {
+        if trial.is_new_version {
             agent.on_demand_ports.lock().remove(name);
         }
         let on_demand = agent.on_demand_ports.lock().get(name).cloned();
@@ -253,9 +253,9 @@ impl InstanceTask {
         Facts {
             main_port: address.port(),
             gets_requests: ports.gets_requests(),
-            is_new_revision,
-            is_new_version,
-            takes_over_url: ports.takes_over_url(),
+            is_new_revision: trial.is_strict,
+            is_new_version: trial.is_new_version,
+            takes_over_url: trial.is_unproven && ports.moved().contains(&None),
             is_health_awaited,
             recorded: ports.recorded(),
             on_demand: on_demand.unwrap_or_default(),
@@ -345,7 +345,8 @@ impl InstanceTask {
 
             if health.policy == HealthPolicy::Report
                 && (self.is_adopted || is_overdue || elapsed >= limit)
-                && !agent.ports(&self.id, component).is_new_revision()
+                && !agent.ports(&self.id, component).trial().is_strict
+                && !matches!(problem, HealthError::MovedPortClosed(_))
             {
                 // An adopted instance has failed only once.
                 return Ok((!self.is_adopted).then_some(problem));
@@ -380,8 +381,8 @@ impl InstanceTask {
         } else {
             own.reachable().await.unwrap_or_default()
         };
-        if let Some(port) = own.missing(address).await {
-            return Err(HealthError::PortClosed(port));
+        if let Some(error) = own.missing(address).await {
+            return Err(error);
         }
 
         let health = &component.health;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Mono;
+use maelstrom_deploy::release::routes::Move;
 use maelstrom_deploy::release::{Health, Release};
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
@@ -25,7 +26,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{ROW_TIMEOUT, put_component, record};
 use crate::agent::Agent;
-use crate::agent::kept_routes::KeptRoute;
 use crate::agent::route_probe::{PROBE_INTERVAL, RouteProbe};
 use crate::agent::rpc::FindJob;
 use crate::agent::rpc::PullImage;
@@ -67,7 +67,7 @@ pub(super) struct Tasks {
     jobs: BTreeMap<ComponentName, Task>,
     probes: BTreeMap<ComponentName, Task>,
     /// One for each URL that moves to the component.
-    route_checks: BTreeMap<ComponentName, Vec<(KeptRoute, Task)>>,
+    route_checks: BTreeMap<ComponentName, Vec<(Move, Task)>>,
     /// When the rollback began to terminate the jobs.
     terminating_since: Option<Mono>,
 }
@@ -85,10 +85,15 @@ impl Tasks {
         result(self.probes.get(name))
     }
 
-    /// The first failure, but only once all checks have ended: a halt needs the result of each.
-    pub(super) fn routes_result(&self, name: &ComponentName) -> Health {
+    /// The first failure, but only once all checks have ended: a halt needs the result of each. `None` if
+    /// none has begun, and there are no `moves` to check.
+    pub(super) fn routes_result(
+        &self,
+        name: &ComponentName,
+        moves: impl FnOnce() -> Vec<Move>,
+    ) -> Option<Health> {
         let Some(checks) = self.route_checks.get(name) else {
-            return Health::Pending;
+            return (!moves().is_empty()).then_some(Health::Pending);
         };
 
         let mut overall = Health::Ready;
@@ -98,11 +103,11 @@ impl Tasks {
                 overall = health;
             }
         }
-        overall
+        Some(overall)
     }
 
     /// The routes whose new port has yet to accept a connection, with the state of their checks.
-    pub(super) fn unproven_routes(&self) -> Vec<(&KeptRoute, Health)> {
+    pub(super) fn unproven_routes(&self) -> Vec<(&Move, Health)> {
         let checks = self.route_checks.values().flatten();
         checks
             .map(|(route, task)| (route, result(Some(task))))
@@ -110,10 +115,14 @@ impl Tasks {
             .collect()
     }
 
-    pub(super) fn check_routes(&mut self, agent: &Arc<Agent>, name: ComponentName) {
+    pub(super) fn check_routes(
+        &mut self,
+        agent: &Arc<Agent>,
+        name: ComponentName,
+        moves: Vec<Move>,
+    ) {
         self.route_checks.entry(name).or_insert_with_key(|name| {
-            let routes = KeptRoute::moved(&agent.context.catalog.read(), name);
-            let checks = routes.into_iter().map(|route| {
+            let checks = moves.into_iter().map(|route| {
                 let check = check_moved_route(Arc::clone(agent), name.clone(), route.clone());
                 (route, spawn(check))
             });
@@ -231,7 +240,7 @@ impl Tasks {
 async fn check_moved_route(
     agent: Arc<Agent>,
     name: ComponentName,
-    route: KeptRoute,
+    route: Move,
 ) -> Result<(), String> {
     let live = agent.context.catalog.live(&name);
     let Some(live) = live.filter(|(component, _)| component.kind == Kind::Service) else {
@@ -250,13 +259,7 @@ async fn check_moved_route(
     }
 
     // An instance of the previous version may still serve, and its main port proves nothing.
-    let named_port = route.port.or_else(|| component.named_port().map(u16::from));
-    let port = if route.previous.component == name {
-        named_port
-    } else {
-        route.port
-    };
-
+    let port = route.port.or_else(|| component.named_port()).map(u16::from);
     let accepts = async {
         loop {
             match agent.forwarder.connect(&live, port, None, true).await {
@@ -270,7 +273,7 @@ async fn check_moved_route(
         return Ok(());
     }
 
-    let port = named_port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
+    let port = port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
     let url = route.url;
     Err(format!(
         "nothing is listening on {port}, to which {url} would move"

@@ -8,9 +8,7 @@ use maelstrom_model::Source;
 use maelstrom_model::source::{Http, Trigger};
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::projects::ReleaseOwner;
-use maelstrom_registry::rows::releases::{
-    PAUSE_FIELDS, ProjectState, dropped_sources, is_same_trigger,
-};
+use maelstrom_registry::rows::releases::{PAUSE_FIELDS, ProjectState, dropped_sources};
 use maelstrom_registry::rows::sources::flat;
 use maelstrom_router::pattern::is_localhost;
 use maelstrom_router::table::conflict;
@@ -118,7 +116,7 @@ pub(super) fn plan(
         if manual
             .iter()
             .any(|(field, _)| !PAUSE_FIELDS.contains(field))
-            && !new.iter().any(|source| is_same_trigger(old, source))
+            && !new.iter().any(|source| old.has_same_trigger(source))
         {
             let name = &old.name;
             let message = format!(

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::num::NonZeroU16;
 use std::rc::Rc;
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::rng::Rng;
-use maelstrom_model::Component;
 use maelstrom_model::component::{Kind, ProjectNetwork, Workload};
+use maelstrom_model::{Component, Source};
 
-use super::project::{CRASH, MISSING_IMAGE};
+use super::project::{CRASH, LISTENS, MISSING_IMAGE};
 use crate::plan::Services;
 use crate::release::{Health, Observation, Presence};
 
@@ -49,6 +50,15 @@ impl Definition {
         volumes.map(|it| (it, image.reference.clone())).collect()
     }
 
+    pub(super) fn listens_on(&self, port: Option<NonZeroU16>) -> bool {
+        self.component.env[LISTENS].parse().ok() == port
+    }
+
+    /// Whether its instances listen where a route sends their requests.
+    pub(super) fn serves(&self, route: &Source) -> bool {
+        self.listens_on(route.port_of(&self.fingerprint))
+    }
+
     pub(super) fn crashes(&self) -> bool {
         self.component.env[CRASH] == "true"
     }
@@ -80,6 +90,7 @@ pub(super) struct Host {
     pub(super) definitions: Definitions,
     pub(super) stopped: BTreeSet<ComponentName>,
     pub(super) instances: Vec<Instance>,
+    pub(super) routes: Vec<Source>,
     /// The fingerprints that have been started, and those that have failed.
     started: BTreeSet<String>,
     failed: BTreeSet<String>,
@@ -92,8 +103,9 @@ pub(super) struct Host {
 
 impl Host {
     /// A host on which all services of `definitions` are ready.
-    pub(super) fn running(definitions: Definitions) -> Self {
+    pub(super) fn running(definitions: Definitions, routes: Vec<Source>) -> Self {
         let mut host = Self {
+            routes,
             definitions: definitions.clone(),
             ..Self::default()
         };
@@ -150,7 +162,7 @@ impl Host {
                         .insert(name.clone(), result(!definition.crashes()));
                     continue;
                 }
-                Phase::Started if definition.crashes() => {
+                Phase::Started if definition.crashes() || self.lacks_moved_port(&definition) => {
                     self.failed.insert(definition.fingerprint.clone());
                     continue;
                 }
@@ -170,6 +182,24 @@ impl Host {
         for name in names.iter().filter(|_| rng.below(3) == 0) {
             self.reconcile(name);
         }
+    }
+
+    /// The readiness check of a route that has moved.
+    fn lacks_moved_port(&self, definition: &Definition) -> bool {
+        let own = self.routes.iter();
+        let mut own = own.filter(|it| it.component == definition.component.name);
+        own.any(|route| !route.former_ports.is_empty() && !definition.serves(route))
+    }
+
+    /// The fingerprints of the live instances that are not of the current definition.
+    pub(super) fn outdated(&self, name: &ComponentName) -> BTreeSet<String> {
+        let current = self.definitions.get(name).map(|it| &it.fingerprint);
+        let live = self.of(name).filter(|it| it.phase != Phase::Stopping);
+        let versions = live.map(|it| &it.definition.fingerprint);
+        versions
+            .filter(|it| Some(*it) != current)
+            .cloned()
+            .collect()
     }
 
     /// Does what `activation` does for one component.
@@ -251,6 +281,7 @@ impl Host {
             pull: Health::Pending,
             probe: Health::Ready,
             moved_routes: None,
+            has_outdated: current.is_some() && !self.outdated(name).is_empty(),
             job: self.jobs.get(name).cloned().unwrap_or_default(),
             only_exits: current.is_some_and(|it| self.failed.contains(&it.fingerprint)),
         }

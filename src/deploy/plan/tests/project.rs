@@ -1,10 +1,11 @@
 //! Random projects and edits.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
 
 use maelstrom_base::rng::Rng;
-use maelstrom_model::Component;
 use maelstrom_model::component::MTU_OPTION;
+use maelstrom_model::{Component, Source};
 use serde_json::json;
 
 use crate::plan::{Condition, Dependency, Facts, Request, Service, Services, plan};
@@ -14,6 +15,9 @@ pub(super) const MISSING_IMAGE: &str = "app:typo";
 
 /// The environment variable with which a service or job exits after its start.
 pub(super) const CRASH: &str = "CRASH";
+
+/// The environment variable that holds the only port on which a service listens.
+pub(super) const LISTENS: &str = "LISTENS";
 
 /// One service of a Compose file.
 #[derive(Debug, Clone, Default)]
@@ -29,6 +33,12 @@ struct Entry {
     alias: Option<String>,
     volumes: BTreeSet<u64>,
     port: Option<u64>,
+    /// Added to 9000, the port on which it listens.
+    listens: u64,
+    /// The numbers of the hostnames that lead to it.
+    urls: BTreeSet<u64>,
+    /// Whether its routes name a port on which it does not listen.
+    is_misrouted: bool,
     /// The last byte of its static address on the network that has a subnet.
     address: Option<u64>,
     has_container_name: bool,
@@ -95,7 +105,7 @@ impl File {
         let Some(mut entry) = self.entries[at].take() else {
             return self.add(at, rng);
         };
-        match rng.below(17) {
+        match rng.below(22) {
             0 if at > 0 => return,
             1 | 2 => {
                 entry.alias = (rng.below(2) == 0).then(|| entry.name());
@@ -153,16 +163,27 @@ impl File {
                 }
                 entry.has_container_name = true;
             }
+            17..=19 if !entry.is_job => {
+                let url = rng.below(2);
+                for other in self.entries.iter_mut().flatten() {
+                    other.urls.remove(&url);
+                }
+                entry.urls.insert(url);
+            }
+            20 | 21 => entry.listens += 1,
             _ => entry.version += 1,
         }
         self.entries[at] = Some(entry);
     }
 
-    /// Mistypes the image of one service, or makes it crash.
+    /// Mistypes the image or the routes of one service, or makes it crash.
     pub(super) fn sabotage(&mut self, rng: &mut Rng) {
         let mut entries: Vec<_> = self.entries.iter_mut().flatten().collect();
         let at = rng.below(entries.len() as u64) as usize;
         match rng.below(3) {
+            _ if !entries[at].urls.is_empty() && rng.below(2) == 0 => {
+                entries[at].is_misrouted = true
+            }
             0 => entries[at].image = MISSING_IMAGE.to_owned(),
             _ => entries[at].crashes = true,
         }
@@ -176,6 +197,19 @@ impl File {
             (service.component.name.clone(), service)
         })
         .collect()
+    }
+
+    pub(super) fn routes(&self) -> Vec<Source> {
+        let entries = self.entries.iter().flatten();
+        let routes = entries.flat_map(|entry| entry.urls.iter().map(move |url| (entry, url)));
+        let routes = routes.map(|(entry, url)| {
+            let port = 9000 + entry.listens + 100 * u64::from(entry.is_misrouted);
+            let http = json!({"host": format!("url{url}.test"), "port": port});
+            let name = format!("{}-{url}", entry.name()).parse().expect("a name");
+            let doc = json!({"component": entry.name(), "http": http});
+            Source::parse(&name, &doc).expect("a valid route")
+        });
+        routes.collect()
     }
 
     fn service(&self, entry: &Entry) -> Service {
@@ -196,7 +230,8 @@ impl File {
         let mut doc = json!({
             "image": entry.image,
             "kind": if entry.is_job { "job" } else { "worker" },
-            "env": {"VERSION": entry.version.to_string(), CRASH: entry.crashes.to_string()},
+            "env": {"VERSION": entry.version.to_string(), CRASH: entry.crashes.to_string(),
+                LISTENS: (9000 + entry.listens).to_string()},
             "max": replicas,
             "project": "shop", "direct": true,
             "peers": peers.collect::<Vec<_>>(),
@@ -222,8 +257,13 @@ impl File {
             Some((name.parse().expect("a name"), *dependency))
         });
         let name = entry.name().parse().expect("a name");
+        let mut component = Component::parse(&name, &doc).expect("a valid definition");
+        // The model's workers stand for services too.
+        component
+            .expose
+            .extend(NonZeroU16::new(9000 + entry.listens as u16));
         Service {
-            component: Component::parse(&name, &doc).expect("a valid definition"),
+            component,
             depends_on: depends_on.collect(),
             runs: entry.is_job,
             settings: 0,

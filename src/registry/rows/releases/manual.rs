@@ -38,17 +38,6 @@ pub fn set_field(doc: &mut Value, pointer: &str, value: Option<&Value>) {
     }
 }
 
-/// Whether two sources get the same events, as before and after their service is renamed.
-pub fn is_same_trigger(left: &Source, right: &Source) -> bool {
-    match (&left.trigger, &right.trigger) {
-        (Trigger::Http(left), Trigger::Http(right)) => {
-            (&left.host, &left.path, &left.method) == (&right.host, &right.path, &right.method)
-        }
-        (Trigger::Tcp(left), Trigger::Tcp(right)) => left.listen == right.listen,
-        (left, right) => left == right,
-    }
-}
-
 impl Definitions {
     /// What the file of the release in place says about a source.
     fn last_applied(&self, owner: &ReleaseOwner, source: &Source) -> Option<&Value> {
@@ -95,7 +84,7 @@ impl Definitions {
             let new = Source::parse_stored(name, doc)?;
             let has_moved = |old: &&Source| {
                 let is_exclusive = matches!(old.trigger, Trigger::Http(_) | Trigger::Tcp(_));
-                is_same_trigger(old, &new)
+                old.has_same_trigger(&new)
                     && (is_exclusive || !content.sources.contains_key(&old.name))
             };
             let old = stored.clone().find(has_moved);

@@ -26,7 +26,7 @@ pub(super) struct Facts {
     pub(super) is_new_revision: bool,
     /// Whether this start is the first of a version, as it is after a rollback too.
     pub(super) is_new_version: bool,
-    /// Whether a release moves a URL to the main port.
+    /// Whether a URL has moved to the main port, for which no other port may then stand in.
     pub(super) takes_over_url: bool,
     /// Whether another service waits for it to be healthy.
     pub(super) is_health_awaited: bool,
