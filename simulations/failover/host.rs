@@ -130,6 +130,7 @@ impl Host {
             component: Component::parse(&component(), &doc).expect("a component"),
             precondition: WritePrecondition::Any,
             ends_instances: false,
+            restarted: None,
             node_binding: Some(NodeBinding {
                 node: self.id,
                 name: self.id.to_string(),

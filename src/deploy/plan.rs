@@ -97,6 +97,9 @@ pub struct Request {
     pub removed: BTreeSet<ComponentName>,
     /// Whether the definitions are those of an earlier release, whose jobs have already run.
     pub is_rollback: bool,
+    /// Whether the services get new instances although they are unchanged. Their dependents do not: the
+    /// client restarts those, so that they keep their containers.
+    pub is_restart: bool,
     /// Whether the steps are only shown, and so may include some that cannot start now.
     pub is_dry_run: bool,
 }
@@ -302,6 +305,7 @@ pub fn plan(facts: &Facts, request: &Request) -> Result<Plan, Refusal> {
     let starts = starts(facts, request);
     let mut launched = jobs.clone();
     launched.extend(restarts.keys().chain(&starts));
+    launched.extend(request.services.keys().filter(|_| request.is_restart));
 
     if request.scope == Scope::Project {
         refuse_stopped(facts, &new, &launched, &starts)?;
@@ -475,10 +479,7 @@ fn restarts(facts: &Facts, new: &Services) -> BTreeMap<ComponentName, Restart> {
     let mut staying = BTreeSet::new();
     for (name, service) in new {
         match old.get(name) {
-            // `maelctl restart` restarts the dependents itself, so that they keep their containers.
-            Some(was) if service.replaces(was) => {
-                !service.component.is_restart_of(&was.component) && replaced.insert(name)
-            }
+            Some(was) if service.replaces(was) => replaced.insert(name),
             // A service that has failed for good counts as stopped.
             Some(was) if facts.failed.contains(name) && was.component.kind != Kind::Job => {
                 staying.insert(name)

@@ -59,9 +59,6 @@ pub(crate) use values::component_name;
 pub(crate) use volumes::absolute_path;
 pub use volumes::check_name as check_volume_name;
 
-/// Label whose value is changed to trigger a rollout, as `kubectl rollout restart` does.
-pub const RESTART_LABEL: &str = "restarted-at";
-
 /// Label of the idle job that `maelctl run` defines for a service that is not deployed. The value is
 /// the service's own kind.
 pub const ONE_OFF_LABEL: &str = "one-off-kind";

@@ -19,6 +19,10 @@ pub struct OperatorOverrides {
     /// Time of the latest request to terminate all instances. Strictly increasing.
     #[serde(default)]
     pub ended: Wall,
+    /// Time of the latest restart that replaces the instances, as an update does. It is part of the
+    /// fingerprint, but not of the definition.
+    #[serde(default, skip_serializing_if = "is_never")]
+    pub restarted: Wall,
     /// Set while a job has yet to run again on restored data. Its dependents do not start meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rerun: Option<Rerun>,
@@ -37,6 +41,16 @@ pub struct OperatorOverrides {
     /// Whether the lease of the component's project lets it run on this node.
     #[serde(skip)]
     pub lease_fence: LeaseFence,
+}
+
+/// The time of a request that follows the one at `last`, whatever the clocks of their nodes say.
+pub fn later(last: Wall, now: Wall) -> Wall {
+    now.max(Wall(last.0.saturating_add(1)))
+}
+
+/// Whether a time in the overrides is unset.
+pub fn is_never(time: &Wall) -> bool {
+    *time == Wall::default()
 }
 
 /// A run of a job that a restore has asked for.
@@ -60,6 +74,7 @@ impl OperatorOverrides {
         Some(others.fold(latest, |all, sibling| Self {
             is_stopped: all.is_stopped || sibling.is_stopped,
             ended: all.ended.max(sibling.ended),
+            restarted: all.restarted.max(sibling.restarted),
             rerun: all.rerun.max(sibling.rerun),
             ..all
         }))
@@ -69,7 +84,7 @@ impl OperatorOverrides {
     #[must_use]
     pub fn end(self, now: Wall) -> Self {
         Self {
-            ended: now.max(Wall(self.ended.0.saturating_add(1))),
+            ended: later(self.ended, now),
             ..self
         }
     }

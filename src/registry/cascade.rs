@@ -107,6 +107,7 @@ mod tests {
             component: Component::parse(&name.expect("a name"), &doc).expect("valid"),
             precondition: WritePrecondition::Any,
             ends_instances: false,
+            restarted: None,
             node_binding: None,
             is_serving: false,
             reason: maelstrom_deploy::ChangeReason::Put,

@@ -55,6 +55,7 @@ fn put_component(component: Component) -> PutComponent {
         component,
         precondition: Any,
         ends_instances: false,
+        restarted: None,
         node_binding: None,
         is_serving: false,
         reason: ChangeReason::Put,

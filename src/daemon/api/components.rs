@@ -21,8 +21,9 @@ use maelstrom_deploy::release::{Presence, Release};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::alert::ProblemKind;
-use maelstrom_model::component::{Kind, RESTART_LABEL};
+use maelstrom_model::component::Kind;
 use maelstrom_model::failure::Phase;
+use maelstrom_model::overrides::later;
 use maelstrom_node::status::StatusView;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState};
@@ -195,8 +196,7 @@ pub(super) async fn restart_component(
     }
 
     // A rollout replaces the instances without downtime.
-    let label = json!({"labels": {RESTART_LABEL: rfc3339(Clock::wall())}});
-    let change = ComponentUpdate::Patch(label);
+    let change = ComponentUpdate::Restart;
     let precondition = VersionPrecondition::Any;
     let query = PutQuery {
         allow_empty,
@@ -266,6 +266,8 @@ enum ComponentUpdate {
     Replace(Value),
     /// A merge patch on the current definition.
     Patch(Value),
+    /// The current definition, with new instances.
+    Restart,
 }
 
 /// A validated definition.
@@ -302,10 +304,13 @@ async fn put(
         )?;
     }
 
-    let wanted = DesiredComponent {
+    let mut wanted = DesiredComponent {
         doc: new.to_doc_with_kind(),
         ..DesiredComponent::default()
     };
+    if let (ComponentUpdate::Restart, Some(old)) = (&change, &old) {
+        wanted.restarted = later(old.value.overrides.restarted, Clock::wall());
+    }
     let target = ProjectState {
         components: [(name.clone(), wanted)].into(),
         call: calls::chosen_id(headers)?,
@@ -343,7 +348,7 @@ async fn put(
     }
 
     // A patch holds only for the definition that it was merged with.
-    let is_patch = matches!(change, ComponentUpdate::Patch(_));
+    let is_patch = !matches!(change, ComponentUpdate::Replace(_));
     let merged_with = old
         .as_ref()
         .filter(|_| is_patch && precondition == VersionPrecondition::Any)
@@ -391,11 +396,11 @@ async fn put(
     })
 }
 
-/// Whether a deploy keeps the change from `old` to `new`, as it does a restart and a registry login.
+/// Whether a deploy keeps the change from `old` to `new`, as it does a registry login.
 fn outlasts_deploy(old: &Component, new: &Component) -> bool {
     let (removed, changed) = old.differences(new);
     let mut fields = removed.iter().chain(&changed);
-    new.is_restart_of(old) || fields.all(|field| field.starts_with("credentials."))
+    fields.all(|field| field.starts_with("credentials."))
 }
 
 /// Refuses to multiply the only writer of a volume, because two database servers on the same files
@@ -474,7 +479,10 @@ impl ApiContext {
         let mut doc = match (change, &old) {
             (ComponentUpdate::Replace(doc), _) => doc.clone(),
             (ComponentUpdate::Patch(changes), Some(old)) => old.value.merged(changes),
-            (ComponentUpdate::Patch(_), None) => return Err(self.unknown_component(name)),
+            (ComponentUpdate::Restart, Some(old)) => old.value.merged(&json!({})),
+            (ComponentUpdate::Patch(_) | ComponentUpdate::Restart, None) => {
+                return Err(self.unknown_component(name));
+            }
         };
         if let Some(before) = &old {
             before.value.unmask(&mut doc);

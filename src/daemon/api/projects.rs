@@ -27,7 +27,7 @@ use crate::monitor::project_status::project_status;
 use crate::releases::planner::{ReleasePlanner, is_affected, listens_to, past_changes};
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
-use crate::releases::target::{check_spec, keep_current_secrets, keep_restart_labels, undo_target};
+use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
 use crate::releases::{held_tags, locks, status, waiting};
 use crate::volumes::failover;
 use crate::volumes::snapshots::rpc::GetOperation;
@@ -276,7 +276,6 @@ pub(super) async fn roll_back_project(
     let (to, mut target) = undo_target(&context.catalog.read(), &owner, &project, query.to)?;
     target.preview = context.catalog.read().previews.0.get(&name).cloned();
     let kept = keep_current_secrets(&context.catalog.read(), &mut target);
-    keep_restart_labels(&context.catalog.read(), &mut target);
 
     let mut plan = context.release(owner, target, Some(to), &query).await?;
     plan.undo_to = Some(to);

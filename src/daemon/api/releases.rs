@@ -204,7 +204,6 @@ impl ApiContext {
             let definitions = self.catalog.read();
             let new = definitions.fingerprint(&put.component);
             match definitions.component(name) {
-                Some(old) if put.component.is_restart_of(&old.value) => false,
                 Some(old) => is_undo || definitions.fingerprint(&old.value) != new,
                 None => begin.base.0.is_some(),
             }

@@ -530,6 +530,7 @@ pub(crate) fn put_component(
         component,
         precondition: WritePrecondition::Any,
         ends_instances: content.ends_instances && !content.plan.restarts.contains_key(name),
+        restarted: content.components.get(name).map(|it| it.restarted),
         node_binding: binding,
         is_serving: Service::find(context, name)
             .is_some_and(|it| it.status(context).counts.ready > 0),

@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use maelstrom_admin::api::{
-    ApiError, ErrorCode, EventView, PlannedAction, PlannedChange, ProjectPlan, rfc3339,
+    ApiError, ErrorCode, EventView, PlannedAction, PlannedChange, ProjectPlan,
 };
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, NodeId};
@@ -36,10 +36,9 @@ use maelstrom_deploy::plan::{self, Facts, Refusal, Request, Scope, Service};
 use maelstrom_deploy::release::{Project, ProjectResources};
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
-use maelstrom_model::component::{
-    Kind, ONE_OFF_LABEL, RESTART_LABEL, RestartLimit, UpdateOrder, VolumeKind, merge,
-};
+use maelstrom_model::component::{Kind, ONE_OFF_LABEL, RestartLimit, UpdateOrder, VolumeKind};
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::overrides::later;
 use maelstrom_node::ClusterView;
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState};
@@ -212,7 +211,7 @@ impl<'a> ReleasePlanner<'a> {
         let base = json_hash(&(release, &was, docs, changes.collect::<Vec<_>>()));
         plan.base = format!("{base:016x}");
 
-        label_restarts(&before, target);
+        mark_restarts(&before, target);
         if owner.scope() == Scope::Component {
             before
                 .components
@@ -492,15 +491,21 @@ fn refused(refusal: Refusal) -> ApiError {
     }
 }
 
-/// Gives the services that the plan restarts a new label, which replaces their instances.
-fn label_restarts(before: &ProjectState, target: &mut ProjectState) {
-    let time = rfc3339(Clock::wall());
+/// Gives the services that the plan restarts a new time of restart, which replaces their instances. The
+/// others keep theirs, also in a rollback to a release from before it.
+fn mark_restarts(before: &ProjectState, target: &mut ProjectState) {
     for name in target.plan.restarts.keys() {
-        let wanted = target
-            .components
-            .entry(name.clone())
-            .or_insert_with(|| before.components[name].clone());
-        merge(&mut wanted.doc, &json!({"labels": {RESTART_LABEL: time}}));
+        let wanted = target.components.entry(name.clone());
+        wanted.or_insert_with(|| before.components[name].clone());
+    }
+
+    let now = Clock::wall();
+    for (name, wanted) in &mut target.components {
+        let old = before.components.get(name).map(|it| it.restarted);
+        wanted.restarted = wanted.restarted.max(old.unwrap_or_default());
+        if target.plan.restarts.contains_key(name) {
+            wanted.restarted = later(wanted.restarted, now);
+        }
     }
 }
 

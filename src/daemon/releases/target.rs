@@ -15,7 +15,7 @@ use maelstrom_catalog::Catalog;
 use maelstrom_catalog::image_digest::{UnresolvedDigest, pin};
 use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_model::cfg::CfgKey;
-use maelstrom_model::component::{Kind, RESTART_LABEL};
+use maelstrom_model::component::Kind;
 use maelstrom_model::failover::LEASE_RANGE;
 use maelstrom_model::{Component, Source};
 use maelstrom_registry::rows::projects::ReleaseOwner;
@@ -145,7 +145,9 @@ async fn check_component(
     let mut component = Component::parse(name, &doc)
         .map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
 
-    // Dropping the label would replace the instances and run their migrations again.
+    // Versions up to d7917fb2 stored a restart as this label. Dropping it would replace the instances, and
+    // run their migrations again.
+    const RESTART_LABEL: &str = "restarted-at";
     if let Some(before) = context.catalog.read().component(name)
         && let Some(time) = before.value.labels.get(RESTART_LABEL)
         && Wall::parse(time).is_some()
@@ -163,6 +165,7 @@ async fn check_component(
     }
 
     let mut wanted = DesiredComponent {
+        restarted: Wall::default(),
         service: spec.service,
         doc: component.to_doc_with_kind(),
         depends_on: spec
@@ -249,19 +252,6 @@ pub(crate) fn keep_current_secrets(
         }
     }
     kept
-}
-
-/// Keeps the restarts since a release out of the rollback to it, which would otherwise replace
-/// services that have not changed.
-pub(crate) fn keep_restart_labels(definitions: &Definitions, target: &mut ProjectState) {
-    for (name, wanted) in &mut target.components {
-        if let Some(current) = definitions.component(name)
-            && let Some(time) = current.value.labels.get(RESTART_LABEL)
-            && Wall::parse(time).is_some()
-        {
-            wanted.doc["labels"][RESTART_LABEL] = time.as_str().into();
-        }
-    }
 }
 
 /// The number of the release that an undo restores, and its state.

@@ -11,7 +11,6 @@ use std::time::Duration;
 use maelstrom_base::id::NodeId;
 use maelstrom_base::rng::Rng;
 use maelstrom_base::time::{Mono, Wall};
-use maelstrom_model::component::RESTART_LABEL;
 
 use self::host::{Definitions, Host, Phase, definitions, differs, result};
 use self::project::File;
@@ -135,8 +134,9 @@ impl Scenario {
         new.extend(request.services.clone());
         for (name, service) in &mut new {
             if plan.restarts.contains_key(name) {
+                // The model's fingerprints cover only definitions.
                 let labels = &mut service.component.labels;
-                labels.insert(RESTART_LABEL.to_owned(), "now".to_owned());
+                labels.insert("restarted".to_owned(), "now".to_owned());
             }
         }
         let old = definitions(&facts.deployed);
@@ -788,9 +788,11 @@ fn a_dependent_is_replaced_with_a_changed_service_but_not_with_a_restarted_one()
         deployed: shop(&same, &same),
         ..Facts::default()
     };
-    for (label, restarts) in [("version", 1), (RESTART_LABEL, 0)] {
+    let changed = serde_json::json!({"labels": {"version": "2"}});
+    for (db, is_restart, restarts) in [(&changed, false, 1), (&same, true, 0)] {
         let request = Request {
-            services: shop(&same, &serde_json::json!({"labels": {label: "2"}})),
+            services: shop(&same, db),
+            is_restart,
             ..Request::default()
         };
         assert_eq!(plan(&facts, &request).unwrap().restarts.len(), restarts);

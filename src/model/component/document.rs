@@ -10,8 +10,7 @@ use serde_json::{Map, Value, json};
 
 use crate::check_size;
 use crate::component::{
-    Command, Component, Credentials, HealthPolicy, Image, Kind, RESTART_LABEL, Singleton, Volume,
-    Workload,
+    Command, Component, Credentials, HealthPolicy, Image, Kind, Singleton, Volume, Workload,
 };
 use crate::fields::{FieldSet, ToDocValue as _};
 use crate::image::ImageRef;
@@ -325,17 +324,11 @@ impl Component {
     }
 
     /// Whether the fingerprint or setting references differ from those of `old`. Labels are
-    /// ignored, because a restart changes a label.
+    /// ignored, because they do not change what a program does.
     pub fn is_new_version_of(&self, old: &Self) -> bool {
         let mut relabelled = self.clone();
         relabelled.labels.clone_from(&old.labels);
         relabelled.fingerprint(None) != old.fingerprint(None) || self.cfg != old.cfg
-    }
-
-    /// Whether this is `old` with another time of its last restart, and nothing else.
-    pub fn is_restart_of(&self, old: &Self) -> bool {
-        let (removed, changed) = old.differences(self);
-        removed.is_empty() && changed == [format!("labels.{RESTART_LABEL}")]
     }
 
     /// Whether this is a service whose definition says nothing of a port.

@@ -11,10 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
+use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register, Version};
 use maelstrom_model::cfg::CfgName;
 use maelstrom_model::component::NetworkAlias;
 use maelstrom_model::constraint::Constraint;
+use maelstrom_model::overrides::is_never;
 use maelstrom_model::{Component, ValidationErrors};
 use serde::Deserialize;
 
@@ -399,15 +401,28 @@ impl Definitions {
     }
 
     /// A hash of what a running instance depends on: the definition of its component and the
-    /// settings. Encrypting stored values does not change it.
+    /// settings, and its last restart. Encrypting stored values does not change it.
     pub fn fingerprint(&self, component: &Component) -> String {
-        let hash = self.hash(component);
+        self.fingerprint_after(component, self.overrides.of(&component.name).restarted)
+    }
+
+    /// The fingerprint after the restart at `restarted`.
+    pub fn fingerprint_after(&self, component: &Component, restarted: Wall) -> String {
+        let hash = self.hash_after(component, restarted);
         let former = self.observations.former_fingerprint(&component.name, &hash);
         former.cloned().unwrap_or(hash)
     }
 
     /// The fingerprint of a definition that has always been stored as it is now.
     pub(super) fn hash(&self, component: &Component) -> String {
-        component.fingerprint(self.settings.mark(component).as_deref())
+        self.hash_after(component, self.overrides.of(&component.name).restarted)
+    }
+
+    fn hash_after(&self, component: &Component, restarted: Wall) -> String {
+        let mut mark = self.settings.mark(component);
+        if !is_never(&restarted) {
+            *mark.get_or_insert_default() += &format!("\nrestarted {}", restarted.0);
+        }
+        component.fingerprint(mark.as_deref())
     }
 }

@@ -144,6 +144,7 @@ impl Cluster {
             component,
             precondition: Any,
             ends_instances: false,
+            restarted: None,
             node_binding: (!is_bound).then_some(binding),
             is_serving: true,
             reason: ChangeReason::Put,

@@ -664,8 +664,9 @@ impl ObservedRelease {
         let both = Edit::new(move |definitions, now| {
             let mut edit_outcome = put.check(definitions, now)?;
             if let Some(is_stopped) = is_stopped {
-                let write =
-                    overrides::write(&name, definitions.overrides.of(&name).stop(is_stopped))?;
+                let mut overrides = definitions.overrides.of(&name).stop(is_stopped);
+                overrides.restarted = wanted.restarted;
+                let write = overrides::write(&name, overrides)?;
                 edit_outcome.writes.retain(|other| other.key != write.key);
                 edit_outcome.writes.push(write);
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use maelstrom_base::id::{CallId, ComponentName, NodeId, SourceName};
+use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register, Row, Write};
 use maelstrom_deploy::plan::{Dependency, Plan};
 use maelstrom_deploy::release::ProjectResources;
@@ -14,6 +15,7 @@ use maelstrom_model::Source;
 use maelstrom_model::blob::Artifact;
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::{self, NodeBinding, Volume};
+use maelstrom_model::overrides::is_never;
 use maelstrom_model::seed::{Resolution, Seed};
 use maelstrom_model::snapshot::PolicyUpdate;
 use maelstrom_model::{Component, ValidationErrors};
@@ -138,6 +140,9 @@ pub struct DesiredComponent {
     pub udp: bool,
     /// Component-scoped setting rows by name.
     pub settings: BTreeMap<String, SettingRow>,
+    /// See [`maelstrom_model::overrides::OperatorOverrides::restarted`].
+    #[serde(skip_serializing_if = "is_never")]
+    pub restarted: Wall,
 }
 
 /// The row of a setting, still encrypted: its format, and its bytes in base64.
@@ -379,7 +384,8 @@ impl Definitions {
         if is_undo {
             new.inherit_credentials(&current.value);
         }
-        current.value.to_doc() != new.to_doc()
+        current.value.overrides.restarted != wanted.restarted
+            || current.value.to_doc() != new.to_doc()
             || self.member_settings(name, members) != wanted.settings
     }
 
@@ -403,6 +409,7 @@ impl Definitions {
                 DesiredComponent {
                     doc,
                     settings,
+                    restarted: self.overrides.of(name).restarted,
                     ..known
                 },
             ))

@@ -102,14 +102,14 @@ pub(super) fn write(name: &ComponentName, revisions: &Revisions) -> Result<Write
     RevisionRows::write(name, Some(row(revisions.encode(ROW_MAX))))
 }
 
-/// Builds the history write that accompanies a definition update. `None` if the fingerprint is
+/// Builds the history write that accompanies a definition and its fingerprint. `None` if that is
 /// unchanged or this is the first definition. A rollback also records the failure.
 ///
 /// If `serves`, the current definition has serving instances and is a valid rollback target even
 /// before its rollout is evaluated.
 pub(crate) fn replaced(
     definitions: &Definitions,
-    new: &Component,
+    (new, after): (&Component, String),
     reason: ChangeReason,
     serves: bool,
     now: Wall,
@@ -118,7 +118,6 @@ pub(crate) fn replaced(
         return Ok(None);
     };
     let before = definitions.fingerprint(&current.value);
-    let after = definitions.fingerprint(new);
     if before == after {
         return Ok(None);
     }

@@ -88,7 +88,7 @@ impl Pass<'_> {
 
         let members = &self.observed.project.members;
         let definitions = context.catalog.read();
-        let is_replaced = definitions.fingerprint(new) != old.fingerprint
+        let is_replaced = definitions.fingerprint_after(new, wanted.restarted) != old.fingerprint
             || definitions.member_settings(&new.name, members) != wanted.settings;
         drop(definitions);
         if !is_replaced {

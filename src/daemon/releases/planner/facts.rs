@@ -80,7 +80,12 @@ impl ReleasePlanner<'_> {
             definitions.require_unused_job(name, is_known)?;
         }
 
+        let is_restart = before.components.iter().any(|(name, old)| {
+            let new = target.components.get(name);
+            new.is_some_and(|new| new.restarted > old.restarted)
+        });
         Ok(Request {
+            is_restart,
             scope: owner.scope(),
             services,
             removed,

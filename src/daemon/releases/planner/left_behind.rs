@@ -366,12 +366,11 @@ impl ReleasePlanner<'_> {
             let Some(new) = new.or(old) else { continue };
 
             let [was, wanted] = [&before.components, &target.components]
-                .map(|all| all.get(name).map(|it| &it.settings));
+                .map(|all| all.get(name).map(|it| (&it.settings, it.restarted)));
             let keeps_replicas = old.is_some_and(|old| {
                 old.per_replica_image_volumes().next().is_some()
                     && old.fingerprint(None) == new.fingerprint(None)
                     && (&old.cfg, &old.constraints, was) == (&new.cfg, &new.constraints, wanted)
-                    && !plan.restarts.contains_key(name)
             });
             let has_own_volumes = new.per_replica_image_volumes().next().is_some();
             let has_data = old.is_some_and(Component::is_stateful);

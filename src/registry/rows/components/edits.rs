@@ -8,6 +8,7 @@ use maelstrom_model::Component;
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::NodeBinding;
 use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::overrides::OperatorOverrides;
 use maelstrom_model::reason::Reason;
 
 use super::ComponentRows;
@@ -27,6 +28,8 @@ pub struct PutComponent {
     pub precondition: WritePrecondition,
     /// Whether to terminate the running instances.
     pub ends_instances: bool,
+    /// The time of the last restart. `None` keeps the current one.
+    pub restarted: Option<Wall>,
     /// The new node binding, if the definition requires one.
     pub node_binding: Option<NodeBinding>,
     /// Whether instances of the current definition are serving.
@@ -52,9 +55,14 @@ impl From<PutComponent> for Edit {
             }
 
             let is_undo = matches!(new.reason, ChangeReason::Undo { .. });
+            let mut overrides = definitions.overrides.of(name);
+            overrides.restarted = new.restarted.unwrap_or(overrides.restarted);
+            if new.ends_instances {
+                overrides = overrides.end(now);
+            }
             let mut writes = put(
                 definitions,
-                &component,
+                (&component, overrides),
                 new.precondition,
                 new.reason,
                 new.is_serving,
@@ -72,18 +80,15 @@ impl From<PutComponent> for Edit {
                 );
             }
 
-            let overrides = overrides::write(name, definitions.overrides.of(name).end(now))?;
-            if new.ends_instances && writes.iter().all(|write| write.key != overrides.key) {
-                writes.insert(0, overrides);
-            }
-
             let before = definitions.component(name).map(|entry| &*entry.value);
             let created = before.is_none();
             let fields = before.map(|before| changed_fields(&before.to_doc(), &component.to_doc()));
             let text = match fields.as_deref() {
                 // The release has only stopped the component, or changed its settings.
                 Some("") if is_undo => "rolled back".to_owned(),
-                _ if before.is_some_and(|old| component.is_restart_of(old)) => {
+                Some("")
+                    if before.is_some_and(|it| it.overrides.restarted != overrides.restarted) =>
+                {
                     "restarted".to_owned()
                 }
                 fields => format!("{}{}", verb(created), fields.unwrap_or_default()),
@@ -272,7 +277,7 @@ fn roll_back(
     };
     let mut writes = put(
         definitions,
-        &component,
+        (&component, definitions.overrides.of(name)),
         WritePrecondition::Any,
         why,
         false,
@@ -286,7 +291,7 @@ fn roll_back(
 /// history.
 fn put(
     definitions: &Definitions,
-    component: &Component,
+    (component, mut overrides): (&Component, OperatorOverrides),
     expect: WritePrecondition,
     reason: ChangeReason,
     is_serving: bool,
@@ -303,7 +308,7 @@ fn put(
         component.inherit_credentials(before);
     }
 
-    let fingerprint = definitions.fingerprint(&component);
+    let fingerprint = definitions.fingerprint_after(&component, overrides.restarted);
     // Deploying an earlier definition runs it again, but rolling back to it does not.
     let runs_again = reason == ChangeReason::Put
         && definitions.completions(&component) > 0
@@ -316,7 +321,13 @@ fn put(
             .reset_completions(&component.name, &fingerprint)
     });
 
-    let replaced = revisions::replaced(definitions, &component, reason, is_serving, now)?;
+    let replaced = revisions::replaced(
+        definitions,
+        (&component, fingerprint),
+        reason,
+        is_serving,
+        now,
+    )?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
 
@@ -326,9 +337,13 @@ fn put(
         |component: &Component| component.persistent_image_volumes().next().is_some();
     let had_own = before.is_some_and(|before| before.max_instances.get() > 1);
     let name = &component.name;
-    let ends = (had_own && keeps_volumes(&component))
-        .then(|| overrides::write(name, definitions.overrides.of(name).end(now)));
-    Ok(ends
+    if had_own && keeps_volumes(&component) {
+        overrides = overrides.end(now);
+    }
+
+    let overridden =
+        (overrides != definitions.overrides.of(name)).then(|| overrides::write(name, overrides));
+    Ok(overridden
         .transpose()?
         .into_iter()
         .chain(reset.transpose()?)
@@ -370,6 +385,7 @@ mod tests {
                 component,
                 precondition: WritePrecondition::Any,
                 ends_instances: false,
+                restarted: None,
                 node_binding: None,
                 is_serving: false,
                 reason: ChangeReason::Put,
