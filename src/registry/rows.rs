@@ -134,6 +134,7 @@ macro_rules! kinds {
         pub struct Definitions {
             $(pub $field: $rows,)+
             pub unknown: UnknownRows,
+            parsed: releases::ParsedDefinitions,
         }
 
         #[derive(Debug)]

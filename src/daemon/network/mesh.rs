@@ -79,6 +79,7 @@ struct MeshState {
     invoke_admission: Arc<Admission>,
     connection_limit: Arc<Semaphore>,
     requests: Arc<Connections>,
+    fixed_addresses: parking_lot::Mutex<discovery::FixedAddresses>,
     /// Canceled to stop accepting connections. New connections then wait in the listen backlog for
     /// the next daemon process.
     stop: CancellationToken,
@@ -121,6 +122,7 @@ impl MeshServer {
         let shared = Arc::new(MeshState {
             agent,
             runtime: Handle::current(),
+            fixed_addresses: Default::default(),
             invoke_api,
             call_admission: options.admission(),
             invoke_admission: admin::admission("Invoke API", INVOKE_CONNECTIONS_MAX),

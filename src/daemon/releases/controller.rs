@@ -20,7 +20,6 @@ use maelstrom_deploy::release::{
     DriverState, Health, Observation, Project, Release, ReleaseAction, ReleaseFailure,
     RollbackSkipReason, Stage,
 };
-use maelstrom_model::Component;
 use maelstrom_model::component::WAKE_TIMEOUT;
 use maelstrom_node::sleep::SleepPhase;
 use maelstrom_placement::controller::Scope;
@@ -499,23 +498,24 @@ pub(crate) fn put_component(
     name: &ComponentName,
     is_undo: bool,
 ) -> Result<PutComponent, EditError> {
-    let (new, co_deployed) = {
-        let definitions = context.catalog.read();
-        let wanted = content.components.get(name).ok_or(EditError::Conflict)?;
+    let definitions = context.catalog.read();
+    let wanted = content.components.get(name).ok_or(EditError::Conflict)?;
+    let new = definitions
+        .wanted(name, wanted)
+        .map_err(EditError::Invalid)?;
+
+    // The other services matter only if they share a volume with this one.
+    let mut co_deployed = Vec::new();
+    if new.named_volumes().next().is_some() {
         let others = content
             .components
             .iter()
-            .filter(|(other, _)| *other != name)
-            .filter_map(|(other, wanted)| definitions.wanted(other, wanted).ok());
-        (
-            definitions
-                .wanted(name, wanted)
-                .map_err(EditError::Invalid)?,
-            others.collect::<Vec<Component>>(),
-        )
-    };
+            .filter(|(other, _)| *other != name);
+        co_deployed.extend(others.filter_map(|(other, it)| definitions.wanted(other, it).ok()));
+    }
+    let planned = definitions.binding_in(content, name);
+    drop(definitions);
 
-    let planned = context.catalog.read().binding_in(content, name);
     let (component, binding) = context
         .node_bindings()
         .bind(new, &co_deployed, planned.as_ref())
@@ -530,7 +530,7 @@ pub(crate) fn put_component(
         component,
         precondition: WritePrecondition::Any,
         ends_instances: content.ends_instances && !content.plan.restarts.contains_key(name),
-        restarted: content.components.get(name).map(|it| it.restarted),
+        restarted: Some(wanted.restarted),
         node_binding: binding,
         is_serving: Service::find(context, name)
             .is_some_and(|it| it.status(context).counts.ready > 0),

@@ -32,6 +32,7 @@ impl Rows for ImageVolumeRows {
 
     fn set(definitions: &mut Definitions, name: ComponentName, volumes: Option<Vec<Volume>>) {
         definitions.components.invalidate(&name);
+        definitions.parsed.forget(&name);
         super::set(&mut definitions.image_volumes.0, name, volumes);
     }
 

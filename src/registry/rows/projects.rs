@@ -138,8 +138,12 @@ impl Rows for ProjectRows {
     }
 
     fn set(definitions: &mut Definitions, owner: ReleaseOwner, project: Option<Arc<Project>>) {
-        let rows = &mut definitions.projects;
         let open = project.clone().filter(|row| row.release.is_open());
+        if open.is_none() {
+            definitions.parsed = Default::default();
+        }
+
+        let rows = &mut definitions.projects;
         super::set(&mut rows.open, owner.clone(), open);
         match owner {
             ReleaseOwner::Project(name) => super::set(&mut rows.projects, name, project),
@@ -222,7 +226,7 @@ impl Definitions {
 
             let content = self.releases.get(owner, project.release.id, side);
             for (name, wanted) in content.into_iter().flat_map(|content| &content.components) {
-                self.wanted(name, wanted)
+                self.parse(name, &wanted.doc)
                     .map_err(|_| EditError::Unreadable(name.clone()))?;
             }
         }
@@ -299,7 +303,7 @@ impl Definitions {
         let wanted = self
             .rolling()
             .find_map(|state| state.components.get(name))?;
-        self.wanted(name, wanted).ok().map(Arc::new)
+        self.parse(name, &wanted.doc).ok()
     }
 
     /// Returns the binding that an in-progress release has planned for a component.

@@ -27,10 +27,12 @@ use super::projects::ReleaseOwner;
 use super::{Definitions, Rows};
 
 mod manual;
+mod parsed;
 mod trial;
 mod volumes;
 
 pub use manual::{PAUSE_FIELDS, PROTECTION_FIELDS, set_field};
+pub use parsed::ParsedDefinitions;
 pub use trial::Trial;
 
 /// The project states of releases, keyed by [`ReleaseSide::row_name`].
@@ -328,7 +330,7 @@ impl Definitions {
         name: &ComponentName,
         wanted: &DesiredComponent,
     ) -> Result<Component, ValidationErrors> {
-        let new = Component::parse_stored(name, &wanted.doc, self.image_volumes.of(name))?;
+        let new = Arc::unwrap_or_clone(self.parse(name, &wanted.doc)?);
         let Some(old) = self.component(name).map(|entry| &entry.value) else {
             return Ok(new);
         };
@@ -376,16 +378,21 @@ impl Definitions {
         members: &ProjectResources,
         is_undo: bool,
     ) -> bool {
-        let Some((current, mut new)) = self.component(name).zip(self.wanted(name, wanted).ok())
-        else {
+        let Some(current) = self.component(name) else {
             return true;
         };
+        let compare = || {
+            let Ok(mut new) = self.wanted(name, wanted) else {
+                return true;
+            };
+            if is_undo {
+                new.inherit_credentials(&current.value);
+            }
+            current.value.to_doc() != new.to_doc()
+        };
 
-        if is_undo {
-            new.inherit_credentials(&current.value);
-        }
         current.value.overrides.restarted != wanted.restarted
-            || current.value.to_doc() != new.to_doc()
+            || self.compare_once(current, &wanted.doc, is_undo, compare)
             || self.member_settings(name, members) != wanted.settings
     }
 

@@ -64,7 +64,11 @@ impl Agent {
         let agent = Arc::clone(self);
         telemetry::spawn("health check", async move {
             let ports = agent.ports(&id, &component);
-            let probed = ports.substitute(address).await.unwrap_or(address);
+            // Listing sockets is costly, and the record is renewed after each check.
+            let mut probed = address;
+            if !ports.recorded().contains(&address.port()) {
+                probed = ports.substitute(address).await.unwrap_or(address);
+            }
             let target = agent.probe_target(&component, probed);
             let _no_idle_connections = agent.forwarder.pool().pause(&id);
 

@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
 
 use super::super::listeners::BACKLOG;
-use super::discovery::Directory;
+use super::discovery::{Callees, Directory};
 use super::redirect::{self, Namespace};
 use super::socket_holder::{self, SocketHolderClient};
 use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshState};
@@ -34,9 +34,10 @@ use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshState};
 /// Interval for polling instance exit and replicas, and for retrying failures.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A release changes the definitions many times, and every instance then reads all of its names. The
-/// more it has, the more changes it therefore takes in one refresh.
-const REFRESH_PAUSE_PER_NAME: Duration = Duration::from_millis(5);
+/// A release changes the names many times, and every instance then rewrites all of its own. So the more it
+/// has, the more changes it takes in one refresh, which keeps its cost per second constant.
+const REFRESH_PAUSE_PER_NAME: Duration = Duration::from_millis(10);
+const REFRESH_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Marker file in the instance directory: the [`redirect`] rules are installed in its network
 /// namespace.
@@ -63,6 +64,8 @@ struct CallerSockets {
     network: Option<Namespace>,
     /// The source of the current routes and DNS table.
     directory: Option<Directory>,
+    /// The callees, and the number of changes to the definitions at which they were read.
+    callees: Option<(u64, Arc<Callees>)>,
     /// Bound sockets, each with the drop guard of its accept task while listening.
     bound: BTreeMap<SocketAddrV4, (OwnedFd, Option<DropGuard>)>,
     unbound: Vec<OwnedFd>,
@@ -102,6 +105,7 @@ pub(super) async fn serve(
         holder: None,
         network: None,
         directory: None,
+        callees: None,
         bound: BTreeMap::new(),
         unbound: Vec::new(),
         is_incomplete: false,
@@ -134,10 +138,9 @@ impl CallerSockets {
         let mut yielded = agent.host_ports.yielded.subscribe();
 
         while self.is_running() {
-            self.update_names();
-            let names = self.directory.as_ref().map_or(0, Directory::name_count);
+            let pause = self.update_names();
             let next_change = async {
-                tokio::time::sleep((REFRESH_PAUSE_PER_NAME * names).min(POLL_INTERVAL / 2)).await;
+                tokio::time::sleep(pause).await;
                 // This cannot fail: the watch senders live as long as the daemon.
                 _ = changes.changed().await;
             };
@@ -170,7 +173,7 @@ impl CallerSockets {
                 }
                 () = next_change => {}
                 _ = yielded.changed(), if self.names.is_on_host => {}
-                () = tokio::time::sleep(POLL_INTERVAL) => if !self.is_incomplete {
+                () = tokio::time::sleep(POLL_INTERVAL.max(pause)) => if !self.is_incomplete {
                     continue;
                 },
             }
@@ -182,12 +185,22 @@ impl CallerSockets {
         Ok(())
     }
 
-    /// Updates the routes, and then the DNS table, so that every answer has a route.
-    fn update_names(&mut self) {
+    /// Updates the routes, and then the DNS table, so that every answer has a route. Returns the pause
+    /// before the next update.
+    fn update_names(&mut self) -> Duration {
         let caller = self.client.id.component();
-        let directory = Directory::read(&self.shared.agent.context, &caller, &self.names);
+        let context = &self.shared.agent.context;
+        let changes = *context.catalog.changes().borrow();
+        self.callees.take_if(|(read_at, _)| *read_at != changes);
+        let (_, callees) = self.callees.get_or_insert_with(|| {
+            let callees = Callees::read(&self.shared, changes, &caller, &self.names);
+            (changes, Arc::new(callees))
+        });
+
+        let directory = Directory::read(context, Arc::clone(callees), &self.names);
+        let pause = (REFRESH_PAUSE_PER_NAME * directory.name_count()).min(REFRESH_PAUSE_MAX);
         if self.directory.as_ref() == Some(&directory) {
-            return;
+            return pause.min(POLL_INTERVAL);
         }
 
         let stored = DnsTable::read(&self.dir);
@@ -204,6 +217,7 @@ impl CallerSockets {
         if let Err(error) = written {
             tracing::debug!(instance = %self.client.id, %error, "cannot update the service mesh DNS table; will retry");
         }
+        pause
     }
 
     async fn until_gone(&self, limit: Duration) {

@@ -3,16 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, ProjectName};
 use maelstrom_model::component::Locality;
-use maelstrom_model::instance::InstanceState;
 use maelstrom_registry::access::{shared_aliases, visible_names};
 use maelstrom_registry::rows::Definitions;
 use maelstrom_runtime::mesh_names::{MeshNames, dynamic_address};
 use maelstrom_supervisor::dns::{DnsTable, OWN_ADDRESS};
 
-use super::MeshDestination;
+use super::{MeshDestination, MeshState};
 use crate::context::Context;
 
 /// Maximum addressable replicas per component.
@@ -23,16 +23,43 @@ pub(super) type Routes = BTreeMap<Ipv4Addr, MeshDestination>;
 /// The services that an instance may call.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Directory {
-    names: BTreeMap<String, ComponentName>,
-    shared_aliases: BTreeMap<String, BTreeSet<ComponentName>>,
+    callees: Arc<Callees>,
     replicas: BTreeMap<ComponentName, BTreeSet<InstanceId>>,
-    /// The callees that the instance reaches without the mesh, at these addresses.
-    direct: BTreeMap<ComponentName, Ipv4Addr>,
 }
 
-impl Directory {
-    /// Returns the current directory of an instance of `caller`.
-    pub(super) fn read(context: &Context, caller: &ComponentName, mesh: &MeshNames) -> Self {
+/// The part of a directory that follows from the definitions.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Callees {
+    names: BTreeMap<String, ComponentName>,
+    shared_aliases: BTreeMap<String, BTreeSet<ComponentName>>,
+    /// Each callee, with the address at which the instance reaches it without the mesh, if it does.
+    direct: BTreeMap<ComponentName, Option<Ipv4Addr>>,
+}
+
+/// The fixed addresses of the direct services on this node, which all callers share.
+#[derive(Debug, Default)]
+pub(super) struct FixedAddresses {
+    /// The number of changes to the definitions at which these were read.
+    changes: u64,
+    services: BTreeMap<ComponentName, Option<DirectService>>,
+}
+
+#[derive(Debug)]
+struct DirectService {
+    project: ProjectName,
+    /// The host part of its address, by network name.
+    addresses: Vec<(String, Ipv4Addr)>,
+}
+
+impl Callees {
+    /// The callees of an instance of `caller`, after this number of `changes` to the definitions.
+    pub(super) fn read(
+        state: &MeshState,
+        changes: u64,
+        caller: &ComponentName,
+        mesh: &MeshNames,
+    ) -> Self {
+        let context = &state.agent.context;
         let definitions = context.catalog.read();
         let current = if mesh.peers.is_empty() {
             None
@@ -51,50 +78,47 @@ impl Directory {
             .iter()
             .filter(|callee| mesh.peers.get(&callee.name) != Some(&callee.component));
         names.extend(fixed.map(|callee| (callee.name.clone(), callee.component.clone())));
-
-        let direct = names
-            .values()
-            .filter_map(|callee| {
-                let address = fixed_address(&definitions, context.me.node, mesh, callee)?;
-                Some((callee.clone(), address))
-            })
-            .collect();
         let shared = current.map(|entry| shared_aliases(&definitions, &entry.value, &names));
-        drop(definitions);
 
-        let status = context.view.status();
-        let replicas = if mesh.is_on_host {
-            BTreeMap::new()
-        } else {
-            names
-                .values()
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-                .map(|component| {
-                    let ids = status
-                        .instance_reports(component)
-                        .filter(|report| {
-                            matches!(report.state, InstanceState::Ready | InstanceState::Frozen)
-                        })
-                        .filter_map(|report| report.id.parse::<InstanceId>().ok());
-                    (
-                        component.clone(),
-                        ids.take(REPLICAS_MAX).collect::<BTreeSet<_>>(),
-                    )
-                })
-                .collect()
-        };
+        let mut known = state.fixed_addresses.lock();
+        if known.changes < changes {
+            known.changes = changes;
+            known.services.clear();
+        }
+        let mut direct = BTreeMap::new();
+        for callee in names.values().collect::<BTreeSet<_>>() {
+            let entry = known.services.entry(callee.clone());
+            let service =
+                entry.or_insert_with(|| DirectService::read(&definitions, context.me.node, callee));
+            direct.insert(
+                callee.clone(),
+                service.as_ref().and_then(|it| it.address(mesh)),
+            );
+        }
 
         Self {
             names,
             shared_aliases: shared.unwrap_or_default(),
-            replicas,
             direct,
         }
     }
+}
+
+impl Directory {
+    /// Adds the replicas that serve now.
+    pub(super) fn read(context: &Context, callees: Arc<Callees>, mesh: &MeshNames) -> Self {
+        let status = context.view.status();
+        let mut replicas = BTreeMap::new();
+        for callee in callees.direct.keys().filter(|_| !mesh.is_on_host) {
+            let serving = status.instance_reports(callee).filter(|it| it.serves());
+            let ids = serving.filter_map(|it| it.id.parse().ok());
+            replicas.insert(callee.clone(), ids.take(REPLICAS_MAX).collect());
+        }
+        Self { callees, replicas }
+    }
 
     pub(super) fn name_count(&self) -> u32 {
-        u32::try_from(self.names.len()).unwrap_or(u32::MAX)
+        u32::try_from(self.callees.names.len()).unwrap_or(u32::MAX)
     }
 
     /// Updates `table` and returns the matching routes. A name keeps its address, because clients
@@ -135,21 +159,27 @@ impl Directory {
         };
 
         let mut address_of = BTreeMap::new();
-        for (name, callee) in &self.names {
+        let mut short_names = BTreeMap::<_, Vec<_>>::new();
+        for (name, callee) in &self.callees.names {
             // As in Docker, so that a server can bind to its own name.
             let address = if callee == caller && !mesh.is_temporary {
                 OWN_ADDRESS
             } else {
                 // The mesh address stays valid for clients that have cached it.
                 let in_mesh = route(name, callee, None);
-                self.direct.get(callee).copied().unwrap_or(in_mesh)
+                self.callees.direct[callee].unwrap_or(in_mesh)
             };
             table.names.insert(name.clone(), vec![address]);
             address_of.insert(callee, address);
+
+            // Skip qualified names: `tasks.example.com` may exist in public DNS.
+            if !name.contains('.') {
+                short_names.entry(callee).or_default().push(name);
+            }
         }
 
         table.shared_aliases.clear();
-        for (name, callees) in &self.shared_aliases {
+        for (name, callees) in &self.callees.shared_aliases {
             // As in Docker, a stopped service drops out.
             let running = callees.iter().filter(|callee| {
                 self.replicas
@@ -173,12 +203,7 @@ impl Directory {
                 addresses.push(address);
             }
 
-            // Skip qualified names: `tasks.example.com` may exist in public DNS.
-            for (name, _) in self
-                .names
-                .iter()
-                .filter(|(name, of)| *of == callee && !name.contains('.'))
-            {
+            for name in short_names.get(callee).into_iter().flatten() {
                 table
                     .names
                     .entry(format!("tasks.{name}"))
@@ -189,25 +214,33 @@ impl Directory {
     }
 }
 
-/// The fixed address of `callee`, if it is on a Docker network of an instance on the node `me`. It
-/// need not be running: Docker would pass the name of a stopped service to public DNS.
-fn fixed_address(
-    definitions: &Definitions,
-    me: NodeId,
-    mesh: &MeshNames,
-    callee: &ComponentName,
-) -> Option<Ipv4Addr> {
-    let project = mesh.project.as_ref()?;
-    let callee = definitions.current_or_planned(callee)?;
-    let is_neighbor = callee.locality() == Locality::Direct(project)
-        && callee.home.as_ref().is_none_or(|home| home.node == me);
-    if !is_neighbor {
-        return None;
+impl DirectService {
+    /// `None` unless the service has fixed addresses on the node `me`. It need not be running: Docker would
+    /// pass the name of a stopped service to public DNS.
+    fn read(definitions: &Definitions, me: NodeId, name: &ComponentName) -> Option<Self> {
+        let service = definitions.current_or_planned(name)?;
+        let Locality::Direct(project) = service.locality() else {
+            return None;
+        };
+        if service.home.as_ref().is_some_and(|home| home.node != me) {
+            return None;
+        }
+
+        let number = service.fixed_host_number()?;
+        let endpoints = service.endpoints().into_iter();
+        let addresses = endpoints.map(|it| (it.network.name.clone(), it.fixed_address(number)));
+        Some(Self {
+            project: project.clone(),
+            addresses: addresses.collect(),
+        })
     }
 
-    let number = callee.fixed_host_number()?;
-    callee.endpoints().iter().find_map(|endpoint| {
-        let subnet = mesh.subnets.get(&endpoint.network.name)?;
-        Some(subnet | endpoint.fixed_address(number))
-    })
+    /// Its address on a Docker network of the instance with these names.
+    fn address(&self, mesh: &MeshNames) -> Option<Ipv4Addr> {
+        if mesh.project.as_ref() != Some(&self.project) {
+            return None;
+        }
+        let mut all = self.addresses.iter();
+        all.find_map(|(network, host)| Some(mesh.subnets.get(network)? | host))
+    }
 }
