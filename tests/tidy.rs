@@ -46,7 +46,7 @@ fn paths(text: &str, first: &str) -> Vec<(usize, String)> {
         .collect()
 }
 
-/// The module path of a file in `src/daemon/`.
+/// The module path of a file in `src/daemon/` or `bin/maelctl/`.
 fn module_of(file: &str) -> Vec<&str> {
     file.trim_end_matches(".rs").split('/').skip(2).collect()
 }
@@ -74,6 +74,24 @@ fn daemon_modules_import_only_from_lower_layers() {
         }
         for (line, path) in imports {
             if !may_import(&file.path, &path) {
+                violations.push(format!("{}:{line}: {path}", file.path));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{violations:#?}");
+}
+
+#[test]
+fn shared_code_of_maelctl_imports_no_command() {
+    let roots = ["commands", "doc_examples", "docs", "main", "parser"];
+    let mut violations = Vec::new();
+    for file in rust_files(&["bin/maelctl"]) {
+        let is_shared = !roots.contains(&module_of(&file.path)[0]);
+        for (line, path) in paths(&file.text, "crate").into_iter().filter(|_| is_shared) {
+            if roots
+                .iter()
+                .any(|root| path.split("::").next() == Some(root))
+            {
                 violations.push(format!("{}:{line}: {path}", file.path));
             }
         }

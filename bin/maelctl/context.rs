@@ -11,9 +11,10 @@ use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::cli::{Format, GlobalOptions};
+use crate::cli::GlobalOptions;
 use crate::config::{ClientConfig, DEFAULT};
 use crate::exit::{Exit, Failure};
+use crate::output::Format;
 use crate::output::{Style, Table, age};
 
 /// Age of the node's cluster view above which lists print a staleness warning. Nodes normally

@@ -10,7 +10,7 @@ use clap::{Arg, Command, CommandFactory as _, value_parser};
 use maelstrom_testing::markdown;
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TextMergeStream};
 
-use crate::cli::Cli;
+use crate::parser::Cli;
 
 /// Splits the first simple command of a script into words, without expanding anything.
 fn words(script: &str) -> Vec<String> {

@@ -8,8 +8,8 @@ use maelstrom_model::{Component, Source};
 use maelstrom_testing::{clap_markdown, reference};
 use serde_json::{Value, json};
 
-use crate::cli::{Cli, layout};
 use crate::exit::Exit;
+use crate::parser::{Cli, layout};
 use clap_markdown::{code_list, split_default};
 use reference::{check_page, table};
 

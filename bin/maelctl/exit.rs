@@ -8,7 +8,10 @@ use maelstrom_admin::{ApiError, ErrorCode};
 use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
 
-use crate::cli::Format;
+use crate::output::Format;
+
+/// Exit code for failures of `maelctl` rather than the job, as with `docker run`.
+pub(crate) const CLIENT_FAILURE_EXIT_CODE: u8 = 125;
 
 /// The exit codes. Scripts use them, so their meaning never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

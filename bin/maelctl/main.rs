@@ -20,18 +20,22 @@ mod document;
 mod exit;
 mod input;
 mod interrupt;
+mod local_project;
 #[path = "../man.rs"]
 mod man;
 mod names;
 mod output;
+mod parser;
 mod provision;
+mod release;
+mod targets;
 mod terminal;
 mod time_spec;
 mod wait;
 
-use cli::Cli;
 use context::Context;
 use exit::Exit;
+use parser::Cli;
 
 fn main() -> ExitCode {
     match clap_complete::CompleteEnv::with_factory(Cli::command)
@@ -50,7 +54,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    let cli = cli::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let cli = parser::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let format = cli.global.output;
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -10,6 +10,23 @@ mod details;
 
 pub(crate) use details::DetailView;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+pub(crate) enum Format {
+    #[default]
+    Table,
+    Wide,
+    Json,
+    Yaml,
+    Name,
+}
+
+impl Format {
+    /// Whether the output is a single machine-readable document.
+    pub(crate) fn is_for_scripts(self) -> bool {
+        matches!(self, Self::Json | Self::Yaml)
+    }
+}
+
 /// The space between two columns.
 const COLUMN_GAP: &str = "  ";
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::cli;
 use crate::exit::{Exit, Failure};
 
+pub(crate) mod operation;
 pub(crate) mod progress;
 pub(crate) mod services;
 

@@ -1,20 +1,14 @@
 //! Plans and executes releases, watches rollouts and removes expired previews.
 
 pub(crate) mod controller;
-pub(crate) mod held_tags;
 pub(crate) mod image_volumes;
 pub(crate) mod locks;
 pub(crate) mod login_files;
 pub(crate) mod planner;
-pub(crate) mod planning;
 pub(crate) mod previews;
 pub(crate) mod project_nodes;
 pub(crate) mod removal;
 pub(crate) mod rollout;
 pub(crate) mod rpc;
-pub(crate) mod seeds;
 pub(crate) mod status;
-pub(crate) mod taken_ports;
-pub(crate) mod target;
-pub(crate) mod volume_checks;
 pub(crate) mod waiting;

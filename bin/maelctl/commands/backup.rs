@@ -9,11 +9,11 @@ use maelstrom_admin::client::ClientError;
 use maelstrom_sys::atomic_file;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use super::volume::operation::watch;
 use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::{DetailView, optional};
+use crate::wait::operation::watch;
 
 mod file;
 

@@ -4,10 +4,10 @@ use clap::Subcommand;
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::cfg::{CfgKey, CfgName};
 
-use super::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::targets;
 
 mod ls;
 mod put;

@@ -8,9 +8,9 @@ use maelstrom_session::{Exec, FileCopy};
 use tokio::task::spawn_blocking;
 
 use super::exec::session;
-use super::targets;
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::targets;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -17,10 +17,11 @@ use maelstrom_model::seed::OnConflict;
 use strum::VariantNames as _;
 
 use super::lifecycle::Waiting;
-use super::release::{self, Detail};
 use crate::cli::{self, Confirmation};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::local_project::{permissions, report_diagnostics};
+use crate::release::{self, Detail};
 
 mod consent;
 mod git;
@@ -34,7 +35,6 @@ mod source;
 mod upload;
 
 use notes::Notes;
-pub(super) use source::local_project;
 use source::{ServiceArgs, Source};
 use upload::LocalArtifacts;
 pub(super) use upload::upload_local_image;
@@ -309,7 +309,7 @@ impl DeployArgs {
 
         files.consent = Consent {
             rules: with_environment(self.allow.clone())?,
-            granted: consent::granted(&files.dir),
+            granted: permissions::granted(&files.dir),
         };
 
         let translate = |files: &mut ComposeFiles, notes: &mut Notes| {
@@ -346,7 +346,7 @@ impl DeployArgs {
             for permission in &project.permissions {
                 notes.print(&permission.granted(), context);
             }
-            if let Err(error) = consent::remember(&files.dir, &project.permissions) {
+            if let Err(error) = permissions::remember(&files.dir, &project.permissions) {
                 context.print_status(&format!(
                     "warning: cannot save the permissions that you granted to this project, so you may be asked again: {error}"
                 ));
@@ -454,18 +454,6 @@ fn show_dry_run(
     } else {
         Err(Failure::silent(Exit::Diff))
     }
-}
-
-/// Prints the diagnostics. Fails if `result` is `None`.
-pub(super) fn report_diagnostics<T>(
-    result: Option<T>,
-    diagnostics: &Diagnostics,
-    context: &Context,
-) -> Result<T, Failure> {
-    for diagnostic in diagnostics.take() {
-        context.print_status(&diagnostic.to_string());
-    }
-    result.ok_or_else(|| Failure::other("nothing was changed; fix the errors above"))
 }
 
 /// Adds the rules in `MAEL_ALLOW`, which clap would ignore if the flag is also given.

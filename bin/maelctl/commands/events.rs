@@ -4,11 +4,11 @@ use maelstrom_admin::api::{EVENTS_MAX, EventQuery, EventView, List};
 use maelstrom_base::id::{ComponentName, NodeName};
 use maelstrom_model::terminal::sanitized;
 
-use crate::cli::Format;
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::output::Format;
+use crate::targets;
 use crate::time_spec::{self, TimeSpec};
 
 const EXAMPLES: &str = "\

@@ -13,11 +13,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::run::CLIENT_FAILURE_EXIT_CODE;
-use super::targets;
 use crate::context::Context;
+use crate::exit::CLIENT_FAILURE_EXIT_CODE;
 use crate::exit::{Exit, Failure};
 use crate::names;
+use crate::targets;
 use crate::terminal::{self, RawMode};
 
 const EXAMPLES: &str = "\

@@ -3,11 +3,11 @@
 use maelstrom_admin::api::{LogQuery, NodePlacementView, error_line};
 use maelstrom_model::terminal::sanitized;
 
-use super::targets;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
 use crate::output::{DetailView, optional};
+use crate::targets;
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl explain 5c1e09a7d3b8f246\n  maelctl explain hello\n")]

@@ -2,9 +2,9 @@
 
 mod runbook;
 
-use crate::cli;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::parser;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -33,7 +33,7 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 
     // clap reports both the help and an unknown topic as an error.
     let topic = args.topic.iter().map(String::as_str);
-    match cli::parse(["maelctl"].into_iter().chain(topic).chain(["--help"])) {
+    match parser::parse(["maelctl"].into_iter().chain(topic).chain(["--help"])) {
         Ok(_) => Ok(()),
         Err(error) => error.exit(),
     }

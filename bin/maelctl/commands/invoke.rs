@@ -9,11 +9,11 @@ use maelstrom_admin::client::InvokeResponse;
 use maelstrom_base::time::Wall;
 
 use crate::cli;
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::input;
 use crate::names;
+use crate::targets;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -2,11 +2,11 @@
 
 use maelstrom_admin::api::{ComponentView, PutResponse};
 
-use super::targets::{self, Kind, Named, Scope};
-use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::output::Format;
+use crate::targets::{self, Kind, Named, Scope};
 use crate::wait::WaitOptions;
 use crate::wait::services::Wait;
 

@@ -11,11 +11,11 @@ use maelstrom_base::id::InstanceId;
 use maelstrom_model::terminal::sanitized;
 
 use super::ps::Selection;
-use super::targets::Scope;
-use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
+use crate::output::Format;
+use crate::targets::Scope;
 use crate::time_spec::{self, TimeSpec};
 
 const EXAMPLES: &str = "\

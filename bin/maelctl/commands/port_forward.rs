@@ -8,10 +8,10 @@ use maelstrom_admin::client::{Client, ClientError};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::targets;
 
 const EXAMPLES: &str = "\
 Examples:

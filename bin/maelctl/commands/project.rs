@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Subcommand;
 use maelstrom_admin::api::{ProjectStatus, ProjectView, ReleaseQuery, ReleaseView, SnapshotView};
 
-use super::deploy::local_project;
-use super::release::{
-    abort, begun, confirm_plan, follow, has_address, print_restore_advice, problem, report_outcome,
-    sources, unchanged, url_lines,
-};
-use super::targets::{self, Kind, Scope};
 use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::local_project::local_project;
 use crate::names;
 use crate::output::{DetailView, Table, optional};
+use crate::release::{
+    abort, begun, confirm_plan, follow, has_address, print_restore_advice, problem, report_outcome,
+    sources, unchanged, url_lines,
+};
+use crate::targets::{self, Kind, Scope};
 use crate::wait::WaitOptions;
 
 /// Maximum width of the problem column without `-o wide`.

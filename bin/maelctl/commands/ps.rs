@@ -3,11 +3,11 @@
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::instance::InstanceState;
 
-use super::targets::{self, Scope};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 use crate::output::{age, bytes, optional};
+use crate::targets::{self, Scope};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -14,13 +14,16 @@ use maelstrom_model::shell_words;
 use maelstrom_session::Exec;
 
 use crate::cli;
-use crate::commands::deploy::{local_project, one_off, report_diagnostics};
-use crate::commands::{exec, invoke, targets};
+use crate::commands::deploy::one_off;
+use crate::commands::{exec, invoke};
 use crate::context::Context;
+use crate::exit::CLIENT_FAILURE_EXIT_CODE;
 use crate::exit::{Exit, Failure};
 use crate::input;
 use crate::interrupt;
+use crate::local_project::{local_project, report_diagnostics};
 use crate::names;
+use crate::targets;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -38,9 +41,6 @@ const AFTER: &str = "\
     a release that starts nothing. maelctl exits with the command's exit code, or with 125 if it \
     could not start. Press Ctrl-C to cancel a job and wait for it to stop, and again to exit \
     immediately.";
-
-/// Exit code for failures of `maelctl` rather than the job, as with `docker run`.
-pub(super) const CLIENT_FAILURE_EXIT_CODE: u8 = 125;
 
 /// Interval between polls for the job's exit code after a disconnect. The node terminates a job
 /// that has had no caller for 15 seconds.

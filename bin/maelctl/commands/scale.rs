@@ -4,11 +4,11 @@ use maelstrom_admin::api::{PutOutcome, PutQuery, PutResponse, VersionPreconditio
 use serde_json::{Value, json};
 
 use super::lifecycle::{self, Waiting};
-use super::targets::{self, Kind, Scope};
 use super::{comp, stop};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::targets::{self, Kind, Scope};
 use crate::wait::services::{Awaited, Goal, Wait};
 
 #[derive(Debug, clap::Args)]

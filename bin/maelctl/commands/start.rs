@@ -6,10 +6,10 @@ use maelstrom_admin::api::{Condition, PutOutcome, RestartQuery};
 
 use super::comp;
 use super::lifecycle::{self, Services, Waiting};
-use super::targets::{self, Named, Scope, Target};
 use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::targets::{self, Named, Scope, Target};
 use crate::wait::services::{Awaited, Goal, Wait};
 
 #[derive(Debug, clap::Args)]

@@ -4,9 +4,9 @@ use maelstrom_admin::api::{HealthView, ProblemView, RotationView, Verdict};
 use serde::Serialize;
 
 use super::cluster::describe_rotation;
-use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::output::Format;
 use crate::terminal;
 
 mod screen;

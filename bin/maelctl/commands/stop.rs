@@ -8,10 +8,10 @@ use maelstrom_admin::client::ClientError;
 use maelstrom_base::id::InstanceId;
 
 use super::lifecycle::{Services, Waiting};
-use super::targets::{self, Kind, Named, Scope};
 use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::targets::{self, Kind, Named, Scope};
 use crate::wait::WaitOptions;
 
 #[derive(Debug, clap::Args)]

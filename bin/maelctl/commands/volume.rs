@@ -14,7 +14,6 @@ use crate::names;
 use crate::output::{bytes, optional};
 
 pub(super) mod move_to;
-pub(crate) mod operation;
 mod restore;
 mod show;
 mod snapshot;

@@ -36,8 +36,8 @@ use super::releases::{busy, lost_race};
 use super::{ApiContext, ApiResult, ApiState, calls, change};
 use crate::agent::task::ComponentStatus;
 use crate::releases::controller::health::presence;
+use crate::releases::planner::gather::{PlannedRelease, plan_release};
 use crate::releases::planner::{ReleasePlanner, describe_ports};
-use crate::releases::planning::{PlannedRelease, plan_release};
 use crate::releases::status::Service;
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);

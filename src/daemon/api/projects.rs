@@ -24,11 +24,12 @@ use maelstrom_registry::rows::{Definitions, previews};
 use super::{ApiContext, ApiResult, ApiState, encryption};
 use crate::agent::rpc::GetLastUse;
 use crate::monitor::project_status::project_status;
+use crate::releases::planner::held_tags;
+use crate::releases::planner::target::{check_spec, keep_current_secrets, undo_target};
 use crate::releases::planner::{ReleasePlanner, is_affected, listens_to, past_changes};
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
-use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
-use crate::releases::{held_tags, locks, status, waiting};
+use crate::releases::{locks, status, waiting};
 use crate::volumes::failover;
 use crate::volumes::snapshots::rpc::GetOperation;
 

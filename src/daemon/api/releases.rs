@@ -22,8 +22,8 @@ use crate::agent::Agent;
 use crate::agent::route_probe::RouteProbe;
 use crate::releases::controller::put_component;
 use crate::releases::locks::{check_unlocked, replaceable};
-use crate::releases::planning::{Api, PlannedRelease, plan_release};
-use crate::releases::seeds;
+use crate::releases::planner::gather::{Api, PlannedRelease, plan_release};
+use crate::releases::planner::seeds;
 
 impl Api for ApiContext {
     fn agent(&self) -> &Agent {

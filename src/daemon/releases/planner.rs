@@ -12,15 +12,21 @@ mod differences;
 mod facts;
 mod failover;
 mod file_keys;
+pub(crate) mod gather;
+pub(crate) mod held_tags;
 mod history;
 pub(super) mod left_behind;
 mod networking;
 mod notes;
 mod placement;
 mod protection;
+pub(crate) mod seeds;
 mod sources;
+pub(crate) mod taken_ports;
+pub(crate) mod target;
 #[cfg(test)]
 mod tests;
+pub(crate) mod volume_checks;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -137,6 +143,7 @@ impl<'a> ReleasePlanner<'a> {
             for (name, wanted) in &mut target.components {
                 let mut kept = before.components.get(name).cloned().unwrap_or_default();
                 kept.doc = wanted.doc.take();
+                kept.restarted = wanted.restarted;
                 *wanted = kept;
             }
         }

@@ -8,10 +8,10 @@ use maelstrom_model::cfg::{CfgName, VALUE_MAX};
 
 use super::ScopeArgs;
 use crate::cli::Precondition;
-use crate::commands::deploy::report_diagnostics;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::input;
+use crate::local_project::report_diagnostics;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -10,16 +10,17 @@ use maelstrom_admin::api::{PutQuery, PutResponse, RolloutView, VersionPreconditi
 use maelstrom_admin::client::{ClientError, DefinitionKind};
 use serde_json::Value;
 
-use crate::cli::{self, Format};
+use crate::cli;
 use crate::commands::comp::flags::FieldFlags;
 use crate::commands::deploy::upload_local_image;
-use crate::commands::release::with_restore_advice;
-use crate::commands::targets;
 use crate::context::Context;
 use crate::document::{Document, PutFlags, is_merged_list};
 use crate::exit::Failure;
 use crate::interrupt;
 use crate::names;
+use crate::output::Format;
+use crate::release::with_restore_advice;
+use crate::targets;
 use crate::wait::WaitOptions;
 use crate::wait::services::{Awaited, Goal, Wait, has_failed};
 

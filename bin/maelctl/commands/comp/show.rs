@@ -6,11 +6,12 @@ use serde_json::Value;
 
 use crate::commands::comp::ls;
 use crate::commands::comp::metrics::ComponentMetrics;
-use crate::commands::{events, targets};
+use crate::commands::events;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 use crate::output::{DetailView, optional};
+use crate::targets;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -1,61 +1,18 @@
 //! Obtains and remembers consent to the permissions that a compose file requests.
 //!
-//! A deployed component is the record of its permissions on the nodes. Permissions on this machine
-//! are recorded here, because no other user of the cluster may grant them.
+//! A deployed component is the record of its permissions on the nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::collections::BTreeSet;
 
 use maelstrom_admin::ErrorCode;
 use maelstrom_admin::api::ProjectPlan;
 use maelstrom_admin::client::ClientError;
 use maelstrom_compose::{Consent, Permission, PermissionKind};
 use maelstrom_model::{Component, Source};
-use maelstrom_sys::atomic_file::{self, Durability};
 
 use super::notes::Notes;
 use crate::context::Context;
 use crate::exit::Failure;
-
-fn file() -> Option<PathBuf> {
-    Some(crate::config::xdg_dir("XDG_CONFIG_HOME", ".config")?.join("consent.json"))
-}
-
-/// The local permissions of the project in `dir`. An unreadable file grants nothing.
-pub(super) fn granted(dir: &Path) -> BTreeSet<Permission> {
-    let stored = || load(&file()?).ok()?.remove(dir);
-    stored().unwrap_or_default()
-}
-
-/// The local permissions by project directory.
-fn load(file: &Path) -> io::Result<BTreeMap<PathBuf, BTreeSet<Permission>>> {
-    match fs::read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-        bytes => Ok(serde_json::from_slice(&bytes?)?),
-    }
-}
-
-/// Records the local permissions among `granted` for the project in `dir`. An unreadable file stays as
-/// it is, because it has those of the other projects.
-pub(super) fn remember(dir: &Path, granted: &BTreeSet<Permission>) -> io::Result<()> {
-    let mut local = granted.clone();
-    local.retain(|permission| permission.kind.is_local());
-    let Some(file) = file().filter(|_| !local.is_empty()) else {
-        return Ok(());
-    };
-
-    let unreadable = |error| io::Error::other(format!("cannot read {}: {error}", file.display()));
-    let mut all = load(&file).map_err(unreadable)?;
-    let known = all.entry(dir.to_owned()).or_default();
-    if local.is_subset(known) {
-        return Ok(());
-    }
-    known.extend(local);
-
-    fs::create_dir_all(file.with_file_name(""))?;
-    atomic_file::write(&file, &serde_json::to_vec_pretty(&all)?, Durability::Synced)
-}
 
 /// The permissions that only the cluster can tell, because they depend on what other projects own.
 pub(super) fn outside(plan: &ProjectPlan) -> BTreeSet<Permission> {

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use maelstrom_base::hash::hash64;
 use maelstrom_compose::Diagnostics;
 
-use super::report_diagnostics;
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::local_project::report_diagnostics;
 
 #[derive(Debug, Default)]
 pub(super) struct Notes {

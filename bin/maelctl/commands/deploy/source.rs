@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use maelstrom_compose::{
-    AllowRule, ComposeFiles, Diagnostics, FILE_NAMES, Options, PermissionKind,
-};
+use maelstrom_compose::{AllowRule, ComposeFiles, Diagnostics, Options, PermissionKind};
 use maelstrom_model::component::merge;
 use maelstrom_model::shell_words;
 use serde_json::{Value, json};
@@ -16,6 +14,7 @@ use super::lambda::Runtime;
 use crate::cli;
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::local_project::{compose_file, local_project, report_diagnostics, uses_compose_files};
 
 const NOTHING_TO_DEPLOY_HINT: &str = "\
 to deploy an example, save these lines as compose.yaml and run the command again:
@@ -183,63 +182,13 @@ fn print_merged(options: &Options, args: &DeployArgs, context: &Context) -> Resu
     let diagnostics = Diagnostics::default();
     let merged = ComposeFiles::open(options, &diagnostics).and_then(|mut files| {
         files.consent.rules.clone_from(&args.allow);
-        files.consent.granted = super::consent::granted(&files.dir);
+        files.consent.granted = super::permissions::granted(&files.dir);
         Some((files.merged(&diagnostics)?, files.name))
     });
 
-    let (file, name) = super::report_diagnostics(merged, &diagnostics, context)?;
+    let (file, name) = report_diagnostics(merged, &diagnostics, context)?;
     let text = serde_saphyr::to_string(&file).map_err(|error| Failure::other(error.to_string()))?;
     context.show(&file, name, text.trim_end())
-}
-
-/// Returns the project that a deployment of the current directory selects.
-///
-/// # Errors
-/// Its files are invalid, so that its name is unknown, and `-p` gives none either.
-pub(in crate::commands) fn local_project(
-    context: &Context,
-) -> Result<Option<ComposeFiles>, Failure> {
-    let Ok(working_dir) = std::env::current_dir() else {
-        return Ok(None);
-    };
-    let mut options = Options {
-        name: context.project.clone(),
-        environment: crate::input::environment(),
-        working_dir,
-        ..Options::default()
-    };
-    if !uses_compose_files(&options, true) {
-        // The flags of a deployment change neither the name of its project nor that of its service.
-        options.generated = Some("services: {app: {}}".to_owned());
-    }
-
-    let diagnostics = Diagnostics::default();
-    let Some(mut files) = ComposeFiles::open(&options, &diagnostics) else {
-        if options.generated.is_some() || options.name.is_some() {
-            return Ok(None);
-        }
-        return super::report_diagnostics(None, &diagnostics, context)
-            .map_err(|failure| failure.hint("or name the project with -p"));
-    };
-    files.consent.granted = super::consent::granted(&files.dir);
-    Ok(Some(files))
-}
-
-/// Whether Compose files define the project of the working directory. Like Docker Compose, this also
-/// looks in `COMPOSE_FILE` and in the parent directories, but a Dockerfile here is the closer match
-/// than a file up there.
-fn uses_compose_files(options: &Options, searches_parents: bool) -> bool {
-    let dir = &options.working_dir;
-    let is_in_project = searches_parents
-        && !dir.join("Dockerfile").is_file()
-        && dir.ancestors().any(|dir| compose_file(dir).is_some());
-    is_in_project || compose_file(dir).is_some() || options.listed_files().is_some()
-}
-
-/// The Compose file in `dir`. An empty one does not count, because `--print > compose.yaml` creates it.
-fn compose_file(dir: &Path) -> Option<PathBuf> {
-    let mut files = FILE_NAMES.iter().map(|name| dir.join(name));
-    files.find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
 }
 
 /// Returns a Compose file for the code at `path`, in the project directory `dir`.

@@ -7,11 +7,11 @@ use maelstrom_model::source::Trigger;
 use serde::Serialize;
 
 use crate::cli;
-use crate::commands::targets;
 use crate::context::Context;
 use crate::document::{Document, PutFlags, given};
 use crate::exit::Failure;
 use crate::names;
+use crate::targets;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,10 +3,10 @@
 use maelstrom_admin::client::DefinitionKind;
 
 use crate::cli::{Confirmation, RmPrecondition};
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::targets;
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl es rm web\n  maelctl es rm web nightly\n")]

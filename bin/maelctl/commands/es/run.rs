@@ -1,9 +1,9 @@
 //! `maelctl es run`: triggers a run of a schedule.
 
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::targets;
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl es run nightly\n")]

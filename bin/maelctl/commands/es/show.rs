@@ -6,11 +6,11 @@ use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
 
 use crate::commands::es::ls;
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 use crate::output::{DetailView, optional};
+use crate::targets;
 
 /// Number of runs, and maximum width of their problem column, without `-o wide`.
 const RUNS_MAX: usize = 10;

@@ -3,10 +3,10 @@
 use maelstrom_admin::api::{PutOutcome, PutResponse, SourceView, VersionPrecondition};
 use maelstrom_admin::client::DefinitionKind;
 
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::targets;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SourceNames {

@@ -2,11 +2,11 @@
 
 use maelstrom_admin::api::{MessageView, PEEK_MAX, PeekQuery};
 
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 use crate::output::bytes;
+use crate::targets;
 
 /// Maximum width of the body column without `-o wide`.
 const BODY_WIDTH: usize = 60;

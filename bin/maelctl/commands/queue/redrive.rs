@@ -4,10 +4,10 @@ use maelstrom_admin::api::{RedriveQuery, RedriveResponse};
 
 use super::messages;
 use crate::cli::Confirmation;
-use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::targets;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -24,10 +24,10 @@ use maelstrom_base::id::check_name;
 use tokio::sync::mpsc;
 
 use super::{NOT_ALLOWED, ProxyResponse, api_error, json_response, own_response};
-use crate::cli;
 use crate::commands::{self, Command};
 use crate::context::Context;
 use crate::exit::Exit;
+use crate::parser;
 
 /// Messages that wait for a slow browser. An action prints a few for each service.
 const BUFFERED_MESSAGES_MAX: usize = 1024;
@@ -84,7 +84,7 @@ fn release_number(text: &str) -> Result<Option<u32>, ApiError> {
 }
 
 fn parse(words: &[&str], name: &str) -> Result<Command, ApiError> {
-    let cli = cli::parse([&["maelctl"], words, &["--", name]].concat());
+    let cli = parser::parse([&["maelctl"], words, &["--", name]].concat());
     let cli = cli.map_err(|error| ApiError::invalid(error.to_string()))?;
     Ok(cli.command)
 }

@@ -5,12 +5,12 @@ use maelstrom_admin::api::{
     rfc3339,
 };
 
-use super::operation;
 use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::time_spec::{self, TimeSpec};
 use crate::wait::WaitOptions;
+use crate::wait::operation;
 use crate::wait::services::{Awaited, Goal, Wait};
 use crate::{interrupt, names};
 

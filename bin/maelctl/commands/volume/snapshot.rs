@@ -6,11 +6,11 @@ use maelstrom_admin::api::{SnapshotPolicyView, SnapshotView};
 use maelstrom_model::snapshot::{PolicyUpdate, RETIRED_RETENTION, SnapshotPolicy};
 use maelstrom_model::units::format_duration;
 
-use super::operation;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 use crate::output::age;
+use crate::wait::operation;
 
 #[derive(Debug, clap::Args)]
 #[command(

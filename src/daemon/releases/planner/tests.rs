@@ -19,7 +19,7 @@ use maelstrom_transport::token::Secret;
 
 use super::*;
 use crate::releases::locks::check_unlocked;
-use crate::releases::planning::Findings;
+use crate::releases::planner::gather::Findings;
 
 mod left_behind;
 

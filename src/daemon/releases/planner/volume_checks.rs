@@ -15,7 +15,7 @@ use maelstrom_registry::rows::releases::ProjectState;
 use maelstrom_runtime::ComposeMount;
 use maelstrom_runtime::docker::undeclared_volumes;
 
-use super::planner::DataSearch;
+use super::DataSearch;
 use crate::context::Context;
 use crate::volumes::restore::takeover;
 use crate::volumes::rpc::{FindComposeMounts, FindConflict, FindData};

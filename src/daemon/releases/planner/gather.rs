@@ -14,11 +14,11 @@ use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::{BeginRelease, ReleaseOwner};
 use maelstrom_registry::rows::releases::ProjectState;
 
-use super::planner::{DataSearch, PlanOptions, Planned, ReleasePlanner};
 use super::taken_ports;
 use super::volume_checks::{
     Takeover, check_planned_nodes, find_takeovers, locate_data, plan_conflicts, takeover_conflicts,
 };
+use super::{DataSearch, PlanOptions, Planned, ReleasePlanner};
 use crate::agent::Agent;
 use crate::agent::host_checks::{HostSurvey, host_conflicts};
 use crate::context::Context;

@@ -12,19 +12,19 @@ use maelstrom_base::time::Wall;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_router::pattern::is_localhost;
 
-use super::volume::operation;
-use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::interrupt;
+use crate::output::Format;
 use crate::output::optional;
 use crate::wait::WaitOptions;
+use crate::wait::operation;
 use crate::wait::progress::Progress;
 use crate::wait::services::require_healthy;
 
 mod plan;
 
-pub(super) use plan::{Detail, plan_text};
+pub(crate) use plan::{Detail, plan_text};
 
 /// Number of log lines printed for a failed component, so that a failed release fits one screen.
 const FAILURE_LOG_LINES: usize = 8;
@@ -36,7 +36,7 @@ const SEARCHED_LOG_LINES: u32 = 500;
 const CERTIFICATE_WAIT_SECONDS: u32 = 30;
 
 /// Prints the notes and warnings of a plan.
-pub(super) fn print_advice(plan: &ProjectPlan, context: &Context) {
+pub(crate) fn print_advice(plan: &ProjectPlan, context: &Context) {
     for note in &plan.notes {
         context.print_status(&format!("note: {note}"));
     }
@@ -44,7 +44,7 @@ pub(super) fn print_advice(plan: &ProjectPlan, context: &Context) {
 }
 
 /// Ends the release `open`, which rolls back or halts, and waits for that.
-pub(super) async fn abort(
+pub(crate) async fn abort(
     name: &str,
     open: &str,
     is_replaced: bool,
@@ -62,7 +62,7 @@ pub(super) async fn abort(
 }
 
 /// Prints a plan and asks for confirmation, unless `yes` is set. Returns whether the plan has changes.
-pub(super) fn confirm_plan(
+pub(crate) fn confirm_plan(
     plan: &ProjectPlan,
     yes: bool,
     context: &Context,
@@ -83,7 +83,7 @@ pub(super) fn confirm_plan(
     Ok(true)
 }
 
-pub(super) fn problem(view: &ProjectView) -> String {
+pub(crate) fn problem(view: &ProjectView) -> String {
     optional(view.failed.as_ref().map(|name| format!("{name}: ")))
         + &view
             .output
@@ -100,7 +100,7 @@ fn print_expiry(view: &ProjectView, context: &Context) {
 }
 
 /// Prints the result for an empty plan.
-pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
     let view = context.client.project(&plan.name).await?;
     print_expiry(&view, context);
     let sources = sources(&view, context).await;
@@ -113,7 +113,7 @@ pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(
 }
 
 /// Reports a started release, with any warnings not already `shown`. Follows it if `time` is set.
-pub(super) async fn begun(
+pub(crate) async fn begun(
     shown: &ProjectPlan,
     begun: &ProjectPlan,
     time: Option<WaitOptions>,
@@ -137,7 +137,7 @@ pub(super) async fn begun(
 }
 
 /// Prints the progress of a release until it finishes. `changes` is empty if its plan is unknown.
-pub(super) async fn follow(
+pub(crate) async fn follow(
     name: &str,
     release: &str,
     changes: &[PlannedChange],
@@ -223,7 +223,7 @@ pub(super) async fn follow(
 }
 
 /// The event sources of a project. The outcome of a release matters more than an error from listing them.
-pub(super) async fn sources(view: &ProjectView, context: &Context) -> Vec<SourceView> {
+pub(crate) async fn sources(view: &ProjectView, context: &Context) -> Vec<SourceView> {
     let listed = context.client.sources().await.map(|list| list.items);
     let mut sources = listed.unwrap_or_else(|error| {
         context.print_status(&format!("warning: cannot list the event sources: {error}"));
@@ -234,7 +234,7 @@ pub(super) async fn sources(view: &ProjectView, context: &Context) -> Vec<Source
 }
 
 /// Whether clients connect to an event source.
-pub(super) fn has_address(source: &SourceView) -> bool {
+pub(crate) fn has_address(source: &SourceView) -> bool {
     source.kind == "http" || source.kind == "tcp"
 }
 
@@ -303,7 +303,7 @@ async fn await_certificates(view: &ProjectView, context: &Context) {
 }
 
 /// The project's addresses, each on a new line.
-pub(super) async fn url_lines(
+pub(crate) async fn url_lines(
     view: &ProjectView,
     sources: &[SourceView],
     context: &Context,
@@ -333,7 +333,7 @@ pub(super) async fn url_lines(
 }
 
 /// Prints the outcome of a release: the project's URLs, or the log tail of the failed component.
-pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let ProjectView { name, number, .. } = view;
     print_expiry(view, context);
 
@@ -415,14 +415,14 @@ fn with_next_steps(mut text: String, view: &ProjectView) -> String {
     text
 }
 
-pub(super) fn print_restore_advice(view: &ProjectView, context: &Context) {
+pub(crate) fn print_restore_advice(view: &ProjectView, context: &Context) {
     for command in &view.restore_commands {
         context.print_status(&format!("note: {}", restore_advice(command)));
     }
 }
 
 /// Appends the advice to a hint, so that it follows the error that it is about.
-pub(super) fn with_restore_advice(hint: String, commands: &[String]) -> String {
+pub(crate) fn with_restore_advice(hint: String, commands: &[String]) -> String {
     let advice = commands.iter().map(|command| restore_advice(command));
     [hint]
         .into_iter()

@@ -13,16 +13,16 @@ use maelstrom_admin::client::ClientError;
 use maelstrom_base::id::{ComponentName, InstanceId, NameError, check_name};
 use maelstrom_compose::ComposeFiles;
 
-use super::deploy::local_project;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::local_project::local_project;
 
 /// Ends the name of a component's queue.
 const QUEUE_SUFFIX: &str = ".async";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Component,
     Project,
     Source,
@@ -30,10 +30,10 @@ pub(super) enum Kind {
 
 /// Something that a name could refer to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Named {
-    pub(super) kind: Kind,
+pub(crate) struct Named {
+    pub(crate) kind: Kind,
     /// The full name.
-    pub(super) name: String,
+    pub(crate) name: String,
 }
 
 impl Named {
@@ -44,7 +44,7 @@ impl Named {
 }
 
 /// Parses a name. A service is named as in its file, where capitals and dots are allowed.
-pub(super) fn name(text: &str) -> Result<String, NameError> {
+pub(crate) fn name(text: &str) -> Result<String, NameError> {
     let name = text.to_ascii_lowercase().replace('.', "-");
     let (_, plain) = split_kind(&name);
     // The ID of an instance may be too long for a name.
@@ -55,7 +55,7 @@ pub(super) fn name(text: &str) -> Result<String, NameError> {
 }
 
 /// Like [`name`], for an argument that must be a component.
-pub(super) fn component_name(text: &str) -> Result<ComponentName, NameError> {
+pub(crate) fn component_name(text: &str) -> Result<ComponentName, NameError> {
     name(text)?.parse()
 }
 
@@ -70,7 +70,7 @@ fn split_kind(name: &str) -> (Option<Kind>, &str) {
 }
 
 /// What the names of one command are resolved against.
-pub(super) struct Scope {
+pub(crate) struct Scope {
     /// The name of the current project, which need not be deployed.
     current: Option<String>,
     /// Whether the command line names the current project, which rules out all others.
@@ -80,7 +80,7 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    pub(super) async fn gather(context: &Context) -> Result<Self, Failure> {
+    pub(crate) async fn gather(context: &Context) -> Result<Self, Failure> {
         let projects = context.client.projects().await?.items;
         let files = local_project(context)?;
 
@@ -97,25 +97,25 @@ impl Scope {
         })
     }
 
-    pub(super) fn current(&self) -> Option<&str> {
+    pub(crate) fn current(&self) -> Option<&str> {
         self.current.as_deref()
     }
 
-    pub(super) fn project(&self, name: &str) -> Option<&ProjectView> {
+    pub(crate) fn project(&self, name: &str) -> Option<&ProjectView> {
         self.projects.iter().find(|project| project.name == name)
     }
 
-    pub(super) fn projects(&self) -> &[ProjectView] {
+    pub(crate) fn projects(&self) -> &[ProjectView] {
         &self.projects
     }
 
-    pub(super) fn project_of(&self, component: &str) -> Option<&ProjectView> {
+    pub(crate) fn project_of(&self, component: &str) -> Option<&ProjectView> {
         let mut projects = self.projects.iter();
         projects.find(|project| project.components.contains_key(component))
     }
 
     /// Whether the local Compose file has a service for this component.
-    pub(super) fn is_in_file(&self, component: &str) -> bool {
+    pub(crate) fn is_in_file(&self, component: &str) -> bool {
         self.files.as_ref().is_some_and(|files| {
             let service = component.strip_prefix(&format!("{}-", files.name));
             !files.is_generated && service.is_some_and(|it| files.component(it).is_some())
@@ -124,7 +124,7 @@ impl Scope {
 
     /// Resolves a name to one of `kinds`, or to one of `sources`. A name that matches nothing is passed
     /// on as the first kind, so that the node can say what is similar.
-    pub(super) async fn resolve(
+    pub(crate) async fn resolve(
         &self,
         name: &str,
         kinds: &[Kind],
@@ -218,7 +218,7 @@ impl Scope {
     }
 
     /// Resolves the names of projects and components. No name means the current project, if any.
-    pub(super) async fn resolve_all(
+    pub(crate) async fn resolve_all(
         &self,
         names: &[String],
         context: &Context,
@@ -235,7 +235,7 @@ impl Scope {
     }
 
     /// Replaces each project with its components.
-    pub(super) async fn components(
+    pub(crate) async fn components(
         &self,
         named: &[Named],
         context: &Context,
@@ -266,7 +266,7 @@ async fn exists(component: &str, context: &Context) -> Result<bool, Failure> {
 }
 
 /// Replaces the names of components, and of their queues such as `web.async`, with the full ones.
-pub(super) async fn expand<'a, N: Display + FromStr + 'a>(
+pub(crate) async fn expand<'a, N: Display + FromStr + 'a>(
     names: impl IntoIterator<Item = &'a mut N>,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -295,7 +295,7 @@ pub(super) async fn expand<'a, N: Display + FromStr + 'a>(
 
 /// Replaces the names of event sources with the full ones. A service stands for its event source, whose
 /// name is not in the Compose file. Those that the command `can_act_on` come first.
-pub(super) async fn expand_sources(
+pub(crate) async fn expand_sources(
     names: impl IntoIterator<Item = &mut String>,
     can_act_on: impl Fn(&SourceView) -> bool,
     context: &Context,
@@ -319,14 +319,14 @@ pub(super) async fn expand_sources(
 }
 
 /// A component with what its project says about it.
-pub(super) struct Target {
-    pub(super) name: String,
+pub(crate) struct Target {
+    pub(crate) name: String,
     /// Empty outside a project.
-    pub(super) spec: ComponentSpec,
+    pub(crate) spec: ComponentSpec,
 }
 
 impl Target {
-    pub(super) fn depends_on(&self, other: &Self) -> bool {
+    pub(crate) fn depends_on(&self, other: &Self) -> bool {
         self.spec.depends_on.contains_key(&other.name)
     }
 }
@@ -335,7 +335,7 @@ impl Target {
 ///
 /// # Errors
 /// One of them is a service of the local file that is not deployed.
-pub(super) async fn load(
+pub(crate) async fn load(
     scope: &Scope,
     components: &[String],
     has_dependencies: bool,
@@ -373,7 +373,7 @@ pub(super) async fn load(
 }
 
 /// Sorts topologically, and otherwise keeps the order.
-pub(super) fn sorted(
+pub(crate) fn sorted(
     mut targets: Vec<Target>,
     waits_for: impl Fn(&Target, &Target) -> bool,
 ) -> Vec<Target> {

@@ -110,7 +110,7 @@ fn replacement(root: &Command, words: &[&str], unknown: &str) -> Option<String> 
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::parse;
+    use crate::parser::parse;
 
     fn error(line: &str) -> String {
         let words = ["maelctl"].into_iter().chain(line.split(' '));
