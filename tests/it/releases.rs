@@ -10,6 +10,7 @@ mod operators;
 mod previews;
 mod projects;
 mod rollout;
+mod routes;
 mod shop;
 mod sleep;
 mod source_deploys;

@@ -13,6 +13,7 @@ use super::progress::Progress;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::interrupt;
+use crate::output::optional;
 
 #[cfg(test)]
 mod tests;
@@ -249,9 +250,14 @@ impl<'a> Wait<'a> {
             return Ok(());
         }
 
-        let late = self.services.iter().filter(|it| !is_enough(it));
-        let late: Vec<_> = late.map(|it| it.name.as_str()).collect();
-        Err(time.timed_out(&format!("{} is not ready yet", late.join(", ")), hint))
+        let late = self.services.iter().filter(|it| !is_enough(it)).map(|it| {
+            let status = it
+                .last
+                .as_ref()
+                .map(|view| format!(" ({})", view.status.describe()));
+            format!("component {} is not ready yet{}", it.name, optional(status))
+        });
+        Err(time.timed_out(&late.collect::<Vec<_>>().join("; "), hint))
     }
 
     async fn poll(&mut self) -> Result<(), Failure> {

@@ -35,7 +35,7 @@ pub(crate) fn project_status(context: &Context, project: &Project) -> ProjectSta
         let word = if is_stopped {
             Stopped
         } else {
-            in_a_word(&status, is_due)
+            in_a_word(&status, is_routed, is_due)
         };
         let has_ended = service.component.is_completed() && word == Stopped;
         if service.component.kind == Kind::Job || (has_ended && !is_routed) {
@@ -53,7 +53,7 @@ pub(crate) fn project_status(context: &Context, project: &Project) -> ProjectSta
 }
 
 /// `is_due` says that a release or a wake is about to start the service.
-fn in_a_word(status: &ServiceStatus, is_due: bool) -> ProjectStatus {
+fn in_a_word(status: &ServiceStatus, is_routed: bool, is_due: bool) -> ProjectStatus {
     let counts = status.counts;
     match status.phase {
         ServicePhase::Stopped | ServicePhase::Completed | ServicePhase::Removed => Stopped,
@@ -63,7 +63,9 @@ fn in_a_word(status: &ServiceStatus, is_due: bool) -> ProjectStatus {
             Degraded
         }
         _ if counts.serving > 0 => Running,
-        _ if status.failures > 0 || status.is_unschedulable => Down,
+        _ if status.failures > 0 || (status.is_unschedulable && (is_routed || status.min > 0)) => {
+            Down
+        }
         _ if status.min == 0 => Running,
         _ if is_due || counts.live() + counts.stopping > 0 => Starting,
         ServicePhase::Waiting

@@ -95,7 +95,7 @@ fn summary(component: &Component, status: &ServiceStatus) -> String {
         ServicePhase::Running | ServicePhase::Idle if component.overrides.rerun.is_some() => {
             "job must run again after a restore"
         }
-        ServicePhase::Running => "job is running",
+        ServicePhase::Running => "the job is running",
         ServicePhase::Idle if is_job => "job",
         ServicePhase::Idle => "scaled to zero",
         ServicePhase::Failing => "failing to start",

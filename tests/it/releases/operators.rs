@@ -106,7 +106,7 @@ fn a_deploy_starts_a_stopped_project_and_its_rollback_stops_it_again() {
     write_site(laptop, "web", &json!({"EXIT_AT_ONCE": "1"}));
     laptop.expect(1, node, "deploy");
     assert_eq!(
-        node.get_json("/v1/projects/shop")["components"]["shop-web"],
+        node.get_json("/v1/projects/shop")["components"]["shop-web"]["phase"],
         "stopped"
     );
 

@@ -355,9 +355,9 @@ fn a_slow_start_is_not_called_failing() {
     laptop.expect(0, node, "deploy --detach");
     node.until("the reason is shown", || {
         let view = node.get_json("/v1/projects/shop");
-        let state = view["components"]["shop-api"].to_string();
-        assert!(!state.contains("failing to start"), "{view}");
-        state.contains("not ready yet: ")
+        let status = &view["components"]["shop-api"];
+        assert_ne!(status["phase"], "failing", "{view}");
+        status["phase"] == "starting" && status["problem"].is_string()
     });
 }
 
@@ -532,7 +532,7 @@ fn a_waiting_release_names_its_job_and_an_unchanged_service_without_a_node() {
     let mut lines = BufReader::new(child.stderr.take().expect("a pipe")).lines();
     let mut missing = vec![
         "waiting: shop-migrate: the job is running",
-        "waiting: shop-db: no node can run the component",
+        "waiting: shop-db: no instance: no node can run the component",
     ];
     while !missing.is_empty() {
         let line = lines.next().expect("both reasons").expect("text");

@@ -46,6 +46,29 @@ pub(super) fn must_listen(component: &Component, gets_requests: bool) -> bool {
     }
 }
 
+/// Where events reach a service.
+struct Traffic {
+    main: u16,
+    gets_requests: bool,
+    /// The ports that its sources name now.
+    routed: BTreeSet<u16>,
+    /// Those that they name once its release is done.
+    planned: BTreeSet<u16>,
+}
+
+impl Traffic {
+    /// The ports that a new version must open, if the previous one did. One that has left the file counts
+    /// only if a route to it stays.
+    fn ports(mut self, component: &Component) -> BTreeSet<u16> {
+        // The service mesh sends its calls to each instance that is ready.
+        if must_listen(component, self.gets_requests) || !component.locality().is_direct() {
+            self.routed.insert(self.main);
+            self.routed.extend(component.named_port().map(u16::from));
+        }
+        &(&self.routed & &declared(component)) | &self.planned
+    }
+}
+
 /// The ports of one instance.
 pub(super) struct InstancePorts<'a> {
     context: &'a Context,
@@ -145,24 +168,21 @@ impl InstancePorts<'_> {
     /// Returns a closed port that gets traffic, and that the previous version has served.
     pub(super) async fn missing(&self, main: SocketAddr) -> Option<HealthError> {
         let trial = self.trial();
-        let mut required = BTreeSet::new();
         if trial.is_strict {
-            required = self.named_by_sources();
-            // The service mesh sends its calls to each instance that is ready.
-            if self.must_listen() || !self.component.locality().is_direct() {
-                required.insert(main.port());
-                required.extend(self.component.named_port().map(u16::from));
-            }
-            required = &required & &self.declared();
-
-            // A port that has left the file still counts if a route to it stays.
             let file = trial.file.iter().filter(|_| trial.is_successor);
             let routes = file.flat_map(|it| it.parsed_sources());
             let own = routes.filter(|it| it.component == self.component.name);
-            required.extend(own.filter_map(|it| it.port().map(u16::from)));
-        }
-        if let Some(port) = self.closed(&(&required & &self.recorded())).await.first() {
-            return Some(HealthError::PortClosed(*port));
+            let traffic = Traffic {
+                main: main.port(),
+                gets_requests: self.gets_requests(),
+                routed: self.named_by_sources(),
+                planned: own.filter_map(|it| it.port().map(u16::from)).collect(),
+            };
+
+            let required = &traffic.ports(self.component) & &self.recorded();
+            if let Some(port) = self.closed(&required).await.pop_first() {
+                return Some(HealthError::PortClosed(port));
+            }
         }
 
         let moved = self.moved().into_iter().flatten().map(u16::from);
@@ -257,5 +277,41 @@ impl InstancePorts<'_> {
 
     pub(super) fn trial(&self) -> Trial {
         self.context.catalog.read().trial(&self.component.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_new_version_must_keep_the_ports_that_get_traffic() {
+        let doc = json!({
+            "image": "app", "expose": [80, 9000, 9229], "port_variable": false,
+            "project": "p", "direct": true, "min": 1, "max": 1,
+        });
+        let web = Component::parse(&"p-web".parse().expect("a name"), &doc).expect("valid");
+
+        for (routed, planned, expected) in [
+            (&[][..], &[][..], &[][..]),
+            (&[9000], &[9000], &[80, 9000]),
+            // The port has left the file, with its route or without.
+            (&[7000], &[], &[80]),
+            (&[7000], &[7000], &[80, 7000]),
+        ] {
+            let traffic = Traffic {
+                main: 80,
+                gets_requests: !routed.is_empty(),
+                routed: routed.iter().copied().collect(),
+                planned: planned.iter().copied().collect(),
+            };
+            assert_eq!(
+                Vec::from_iter(traffic.ports(&web)),
+                expected,
+                "{routed:?} {planned:?}"
+            );
+        }
     }
 }
