@@ -156,6 +156,12 @@ fn add_api(lines: &mut Lines) {
     let document: Value = serde_json::from_str(&read("docs/openapi.json")).expect("JSON");
     for (name, schema) in entries(&document["components"]["schemas"]) {
         add_schema(lines, &format!("api {name}"), schema);
+
+        // The fields of a flattened type are the outer type's too.
+        for part in items(&schema["allOf"]).filter_map(|part| part["$ref"].as_str()) {
+            let flattened = document.pointer(&part[1..]).expect("a schema");
+            add_schema(lines, &format!("api {name}"), flattened);
+        }
     }
 
     for (path, item) in entries(&document["paths"]) {

@@ -8,7 +8,7 @@
 //! after a failed reload. Either way its row is *unreadable*, so this node does not write it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
 use maelstrom_base::time::Wall;
@@ -133,6 +133,8 @@ struct Parsed {
     entry: Option<Arc<Entry<Component>>>,
     /// Whether `entry` has all that its row says.
     is_complete: bool,
+    /// The last hash of `entry`, with the mark of the settings that it includes. Every status needs it.
+    hash: Mutex<Option<(Option<String>, String)>>,
 }
 
 /// The subset of a component's definition that the node needs before the first event. Missing
@@ -251,7 +253,11 @@ impl LazyComponent {
         };
 
         let entry = entry(self.runnable_row(), parse, name.as_str()).map(Arc::new);
-        Parsed { entry, is_complete }
+        Parsed {
+            entry,
+            is_complete,
+            hash: Mutex::default(),
+        }
     }
 
     /// Whether the row has turned out to be unreadable. This does not parse it.
@@ -423,6 +429,22 @@ impl Definitions {
         if !is_never(&restarted) {
             *mark.get_or_insert_default() += &format!("\nrestarted {}", restarted.0);
         }
-        component.fingerprint(mark.as_deref())
+
+        let lazy = self.components.0.get(&component.name);
+        let is_current = |parsed: &&Parsed| {
+            parsed
+                .entry
+                .iter()
+                .any(|it| std::ptr::eq(&*it.value, component))
+        };
+        let Some(parsed) = lazy.and_then(|it| it.parsed.get()).filter(is_current) else {
+            return component.fingerprint(mark.as_deref());
+        };
+
+        let mut known = parsed.hash.lock().unwrap_or_else(PoisonError::into_inner);
+        known.take_if(|(hashed, _)| *hashed != mark);
+        let (_, hash) =
+            known.get_or_insert_with(|| (mark.clone(), component.fingerprint(mark.as_deref())));
+        hash.clone()
     }
 }
