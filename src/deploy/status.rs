@@ -256,6 +256,17 @@ impl ServiceStatus {
         of_start.or_else(|| delay.map(Reason::from))
     }
 
+    /// Whether it lacks instances, and is not simply on its way to them. Starts and stops have their own
+    /// timeouts.
+    pub fn is_below_minimum(&self) -> bool {
+        let expected = if self.has_failed_start {
+            self.counts.serving
+        } else {
+            self.counts.live() + self.counts.stopping
+        };
+        expected < self.min
+    }
+
     /// The state of the rollout of `revision`, which has been the current one for `age`.
     pub fn rollout(&self, revision: &Revision, age: Duration) -> State {
         let Counts {

@@ -152,7 +152,7 @@ impl Node {
             }
 
             let status = self.view.status();
-            if status.is_asleep(&member) || status.instance_reports(name).any(|it| it.serves()) {
+            if status.is_asleep(&member) || status.is_serving(name) {
                 state.awaited.insert(name.clone());
             }
         }

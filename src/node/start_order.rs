@@ -39,7 +39,7 @@ impl StatusView {
         let name = &service.name;
         if service.is_completed() {
             StartState::Unneeded
-        } else if self.instance_reports(name).any(|it| it.serves()) {
+        } else if self.is_serving(name) {
             StartState::Ready(now)
         } else if self.start_failures(name).any(|it| it.count > 0) {
             StartState::Down

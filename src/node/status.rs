@@ -828,6 +828,11 @@ impl StatusView {
         Some(BakeReport::sum(fingerprint, reports?))
     }
 
+    /// Whether an instance of any version is serving.
+    pub fn is_serving(&self, name: &ComponentName) -> bool {
+        self.instance_reports(name).any(|report| report.serves())
+    }
+
     /// Whether any instance with this fingerprint is serving.
     pub fn serves(&self, name: &ComponentName, fingerprint: &str) -> bool {
         self.instance_reports(name)

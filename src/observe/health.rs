@@ -1,5 +1,4 @@
-//! Sans-IO health evaluation: compares a component's desired and actual state, and attributes a
-//! failure to a dependency.
+//! Sans-IO health evaluation: names the faults of a component, and attributes a failure to a dependency.
 
 mod outage;
 
@@ -104,43 +103,6 @@ impl Fault {
     }
 }
 
-/// A component's desired and actual state across the cluster.
-#[derive(Debug, Clone, Default)]
-pub struct ComponentState {
-    pub is_stopped: bool,
-    pub min: u32,
-    /// Instances that are ready or frozen.
-    pub available: u32,
-    /// Instances that are starting or terminating. Both phases have their own timeouts.
-    pub in_transition: u32,
-    /// Whether the last start on some node failed.
-    pub has_start_failure: bool,
-    /// The reason why no node can start an instance.
-    pub placement_fault: Option<Fault>,
-}
-
-impl ComponentState {
-    /// Returns `None` if the state is as desired, or is converging normally.
-    pub fn fault(self) -> Option<Fault> {
-        if self.is_stopped {
-            return Some(Fault::Stopped);
-        }
-        if self.available == 0 && self.placement_fault.is_some() {
-            return self.placement_fault;
-        }
-
-        let expected = if self.has_start_failure {
-            0
-        } else {
-            self.in_transition
-        };
-        (self.available + expected < self.min).then_some(Fault::BelowMinimum {
-            actual: self.available,
-            min: self.min,
-        })
-    }
-}
-
 /// Names the limit that keeps an overloaded component from scaling. `instances` holds the count on
 /// each node that can run the component. `standalone` is its name, unless it belongs to a project.
 pub fn scaling_limit(
@@ -223,42 +185,6 @@ mod tests {
             node: "n3".to_owned(),
             since: Wall((14 * 60 + 5) * 60_000),
         }
-    }
-
-    #[test]
-    fn starting_instances_count_towards_the_minimum_unless_starts_fail() {
-        let fault = |in_transition, has_start_failure| {
-            ComponentState {
-                min: 2,
-                available: 1,
-                in_transition,
-                has_start_failure,
-                ..ComponentState::default()
-            }
-            .fault()
-        };
-        let below = Some(Fault::BelowMinimum { actual: 1, min: 2 });
-        assert_eq!(fault(1, false), None);
-        assert_eq!(fault(0, false), below);
-        assert_eq!(fault(1, true), below);
-    }
-
-    #[test]
-    fn scaled_to_zero_is_healthy_only_if_an_instance_can_start() {
-        let fault = |available, placement_fault| {
-            ComponentState {
-                available,
-                placement_fault,
-                ..ComponentState::default()
-            }
-            .fault()
-        };
-        assert_eq!(fault(0, None), None);
-        assert_eq!(fault(0, Some(node_down())), Some(node_down()));
-        assert_eq!(
-            fault(1, Some(Fault::Unschedulable("cordoned".to_owned()))),
-            None
-        );
     }
 
     #[test]

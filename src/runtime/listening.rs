@@ -212,7 +212,7 @@ fn table(pid: &str) -> Vec<Listener> {
 pub enum PortDiagnosis {
     /// Keep waiting: the instance listens on the expected address, or is not listening yet.
     Wait,
-    /// Send requests to this address instead, the only one the instance listens on.
+    /// Send requests to this address instead, which has the expected port.
     Use(SocketAddr),
     /// The instance listens on a different address, possibly on purpose. Holds a hint for the user.
     Warn(String),
@@ -222,13 +222,11 @@ pub enum PortDiagnosis {
 }
 
 /// Diagnoses a mismatch between an instance's listening addresses and `expected`, the address that
-/// requests are sent to. `is_chosen` means that the component sets the port explicitly;
-/// `is_container` means that the instance has its own network namespace, so its loopback is
-/// unreachable.
+/// requests are sent to. `is_container` means that the instance has its own network namespace, so its
+/// loopback is unreachable.
 pub fn advise(
     expected: SocketAddr,
     listening: &[SocketAddr],
-    is_chosen: bool,
     is_container: bool,
     is_compose: bool,
 ) -> PortDiagnosis {
@@ -265,27 +263,17 @@ pub fn advise(
         )
     };
     let mut inside = listening.iter().map(SocketAddr::port);
-    match (first, ports.len()) {
-        (None, _) if inside.any(|port| port == expected.port()) => {
+    match first {
+        None if inside.any(|port| port == expected.port()) => {
             PortDiagnosis::Unreachable(text(expected.port()))
         }
-        (None, _) => PortDiagnosis::Warn(text(listening[0].port())),
-        (Some(port), 1) if !is_chosen => {
-            let found = outside
-                .iter()
-                .find(|found| reaches(found.ip()))
-                .or_else(|| outside.first());
-            found.map_or(PortDiagnosis::Wait, |found| {
-                PortDiagnosis::Use(with_port(SocketAddr::new(found.ip(), port), expected))
-            })
-        }
-        _ => {
+        None => PortDiagnosis::Warn(text(listening[0].port())),
+        Some(first) => {
             let list = ports
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
                 .join(", ");
-            let first = first.unwrap_or_default();
             let hint = if is_container {
                 ""
             } else {
@@ -301,7 +289,7 @@ pub fn advise(
 }
 
 /// Tells the user how to send requests to `port`.
-pub fn port_hint(port: u16, is_compose: bool) -> String {
+fn port_hint(port: u16, is_compose: bool) -> String {
     if is_compose {
         format!("use {port} as the container port in `ports`")
     } else {
@@ -391,30 +379,27 @@ mod tests {
 
     #[test]
     fn an_instance_that_listens_elsewhere_is_used_or_explained() {
-        let check = |expected: &str, listening: &[&str], is_chosen: bool, is_container: bool| {
+        let check = |expected: &str, listening: &[&str], is_container: bool| {
             let address = |text: &&str| text.parse().expect("an address");
             let listening: Vec<SocketAddr> = listening.iter().map(address).collect();
             advise(
                 expected.parse().expect("an address"),
                 &listening,
-                is_chosen,
                 is_container,
                 false,
             )
         };
         let at = |text: &str| PortDiagnosis::Use(text.parse().expect("an address"));
-        let program =
-            |listening: &[&str], is_chosen| check("127.0.0.1:4000", listening, is_chosen, false);
-        assert_eq!(program(&[], false), PortDiagnosis::Wait);
+        let program = |listening: &[&str]| check("127.0.0.1:4000", listening, false);
+        assert_eq!(program(&[]), PortDiagnosis::Wait);
         assert_eq!(
-            program(&["127.0.0.1:4000", "127.0.0.1:9"], false),
+            program(&["127.0.0.1:4000", "127.0.0.1:9"]),
             PortDiagnosis::Wait
         );
-        assert_eq!(program(&["[::]:4000"], false), PortDiagnosis::Wait);
-        assert_eq!(program(&["[::1]:4000"], true), at("[::1]:4000"));
-        assert_eq!(program(&["0.0.0.0:8000"], false), at("127.0.0.1:8000"));
-        let PortDiagnosis::Warn(text) = program(&["0.0.0.0:8000"], true) else {
-            panic!("a port that was chosen is kept")
+        assert_eq!(program(&["[::]:4000"]), PortDiagnosis::Wait);
+        assert_eq!(program(&["[::1]:4000"]), at("[::1]:4000"));
+        let PortDiagnosis::Warn(text) = program(&["0.0.0.0:8000"]) else {
+            panic!("no other port is used")
         };
         assert_eq!(
             text,
@@ -422,17 +407,18 @@ mod tests {
              set `--port 8000` on the component"
         );
         assert!(
-            matches!(program(&["0.0.0.0:8000", "0.0.0.0:9000"], false), PortDiagnosis::Warn(text) if text.contains("8000, 9000"))
+            matches!(program(&["0.0.0.0:8000", "0.0.0.0:9000"]), PortDiagnosis::Warn(text) if text.contains("8000, 9000"))
         );
-        let container =
-            |listening: &[&str], is_chosen| check("172.17.0.2:8080", listening, is_chosen, true);
-        assert_eq!(container(&["0.0.0.0:3000"], false), at("172.17.0.2:3000"));
+        let container = |listening: &[&str]| check("172.17.0.2:8080", listening, true);
         assert!(
-            matches!(container(&["127.0.0.1:9", "127.0.0.1:8080"], false), PortDiagnosis::Unreachable(text) if text.contains("0.0.0.0"))
+            matches!(container(&["0.0.0.0:3000"]), PortDiagnosis::Warn(text) if text.contains("--port 3000"))
+        );
+        assert!(
+            matches!(container(&["127.0.0.1:9", "127.0.0.1:8080"]), PortDiagnosis::Unreachable(text) if text.contains("0.0.0.0"))
         );
         // A lone loopback listener may be a debugger, so it only causes a warning.
         assert!(
-            matches!(container(&["127.0.0.1:9229"], false), PortDiagnosis::Warn(text) if text.contains(":9229"))
+            matches!(container(&["127.0.0.1:9229"]), PortDiagnosis::Warn(text) if text.contains(":9229"))
         );
     }
 }

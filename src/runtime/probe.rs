@@ -183,13 +183,6 @@ pub async fn waits_for_event(address: SocketAddr, secret: &str) -> bool {
     response.ok().flatten().unwrap_or(false)
 }
 
-/// Whether the server at this address speaks HTTP, i.e. responds to `GET /` with any status.
-pub async fn speaks_http(address: SocketAddr) -> bool {
-    status(address, LOCALHOST, "/", HTTP_TIMEOUT)
-        .await
-        .is_some()
-}
-
 /// Waits while `GET /` answers 502 or 503, as a proxy does until the application behind it has
 /// started. Gives up after `limit`, because an application may answer so by design, and then
 /// returns false.

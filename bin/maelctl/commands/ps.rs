@@ -1,5 +1,6 @@
 //! `maelctl ps`: lists instances.
 
+use maelstrom_admin::api::ServicePhase;
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::instance::InstanceState;
 
@@ -112,17 +113,16 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .iter()
             .all(|instance| instance.component != *name)
             && let Ok(view) = context.client.component(name).await
-            && (view.stopped || view.completed > 0)
+            && view.stopped
         {
-            let state = if view.failed_with.is_some() {
-                "has failed"
-            } else if view.completed > 0 {
-                "has completed"
+            let phase = view.phase;
+            let verb = if phase == ServicePhase::Stopped {
+                "is"
             } else {
-                "is stopped"
+                "has"
             };
             context.print_status(&format!(
-                "component {name} {state}; start it with `maelctl start {name}`"
+                "component {name} {verb} {phase}; start it with `maelctl start {name}`"
             ));
             empty = "no instances";
         }

@@ -18,6 +18,9 @@ use crate::output::optional;
 #[cfg(test)]
 mod tests;
 
+/// Time for which a service may keep failing on restored data.
+const RECOVERY_TIME: Duration = Duration::from_secs(20);
+
 /// What a command has asked of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Goal {
@@ -27,6 +30,8 @@ pub(crate) enum Goal {
     Restart,
     /// It has as many instances as its definition asks for, which may be none.
     Scale,
+    /// As for a start, but it may crash for a while, such as until a database has recovered.
+    Recover,
     /// Its rollout has a verdict. An instance is started to get one.
     Rollout,
 }
@@ -40,8 +45,8 @@ pub(crate) struct Awaited {
     is_watched: bool,
     /// Whether the command line names it, so that it is required whatever its file says.
     is_named: bool,
-    /// The failed starts at the first poll, which may be from before the command.
-    old_failures: Option<u32>,
+    /// The time of the first poll, and its failed starts, which may be from before the command.
+    first_poll: Option<(Instant, u32)>,
     was_ready: bool,
     /// Since when an instance has existed, without a failure.
     started_at: Option<Instant>,
@@ -70,7 +75,7 @@ impl Awaited {
             goal,
             is_watched: is_changed,
             is_named,
-            old_failures: None,
+            first_poll: None,
             was_ready: false,
             started_at: None,
             reached_at: None,
@@ -80,7 +85,7 @@ impl Awaited {
     }
 
     fn step(&mut self, view: &RolloutView, now: Instant) -> Step {
-        if let Some(step) = self.early_end(view) {
+        if let Some(step) = self.early_end(view, now) {
             return step;
         }
 
@@ -117,20 +122,20 @@ impl Awaited {
     }
 
     /// The end of a wait whose goal is out of reach.
-    fn early_end(&mut self, view: &RolloutView) -> Option<Step> {
+    fn early_end(&mut self, view: &RolloutView, now: Instant) -> Option<Step> {
         let status = &view.status;
-        let is_new = *self.old_failures.get_or_insert(status.failures) != status.failures;
+        let (began, old_failures) = *self.first_poll.get_or_insert((now, status.failures));
+        let keeps_failing = status.failures != old_failures && status.failures >= FAILED_STARTS_MAX;
+        // A check that cannot pass fails a new revision long before three starts do.
+        let is_judged = self.goal == Goal::Restart && view.state == RolloutState::Failed;
         let problem = status.problem_with_output().unwrap_or_default();
 
         let text = match (self.goal, status.phase.known()?) {
             (Goal::Rollout, _) => return has_failed(view).then_some(Step::Done),
             (Goal::Start | Goal::Restart, ServicePhase::Stopped) => "was stopped meanwhile".into(),
-            (Goal::Start | Goal::Restart, ServicePhase::Failed) => problem,
-            (_, ServicePhase::Failing) if is_new && status.failures >= FAILED_STARTS_MAX => {
-                format!("fails to start: {problem}")
-            }
-            // A check that cannot pass fails a new revision long before three starts do.
-            (Goal::Restart, ServicePhase::Failing) if view.state == RolloutState::Failed => {
+            (Goal::Start | Goal::Restart | Goal::Recover, ServicePhase::Failed) => problem,
+            (Goal::Recover, _) if now - began < RECOVERY_TIME => return None,
+            (_, ServicePhase::Failing) if keeps_failing || is_judged => {
                 format!("fails to start: {problem}")
             }
             _ => return None,
@@ -167,7 +172,7 @@ impl Awaited {
                 false
             }
         };
-        is_settled && (self.goal == Goal::Start || status.surplus == 0)
+        is_settled && (matches!(self.goal, Goal::Start | Goal::Recover) || status.surplus == 0)
     }
 
     fn is_required(&self) -> bool {

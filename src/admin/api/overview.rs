@@ -14,7 +14,7 @@ use maelstrom_model::reason::ProgramOutput;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::api::{NodeState, Open, ProjectStatus, Role};
+use crate::api::{NodeState, Open, ProjectStatus, Role, ServicePhase};
 
 /// A snapshot of the cluster. All collections are maps, so updates are small JSON merge patches
 /// (RFC 7396).
@@ -202,6 +202,8 @@ pub struct ComponentSummary {
     /// The names of the component's paused routes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub paused_routes: BTreeSet<String>,
+    #[serde(default)]
+    pub phase: Open<ServicePhase>,
     /// The maximum instance count.
     pub max: u32,
     /// Whether the component was stopped or has completed.

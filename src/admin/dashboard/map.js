@@ -277,9 +277,8 @@ const dotGap = (perSecond) => perSecond && Math.max(10, 160 / 2 ** Math.round(Ma
 export function whyNoInstance(component, schedules = []) {
   const next = Math.min(...schedules.map((schedule) => schedule.next ?? Infinity));
   if (component.completed) return 'completed';
-  if (component.stopped) return 'stopped';
   if (component.unavailable) return 'unavailable';
-  if (component.asleep) return 'asleep';
+  if (['failed', 'stopped', 'asleep'].includes(component.phase)) return component.phase;
   if (component.kind === 'worker') return 'not running';
   if (next < Infinity) return `next run ${when(next)}`;
   return component.kind === 'job' ? 'runs on demand' : 'scaled to zero';

@@ -25,7 +25,9 @@ use super::{ApiContext, ApiResult, ApiState, encryption};
 use crate::agent::rpc::GetLastUse;
 use crate::monitor::project_status::project_status;
 use crate::releases::planner::held_tags;
-use crate::releases::planner::target::{check_spec, keep_current_secrets, undo_target};
+use crate::releases::planner::target::{
+    check_spec, keep_current_secrets, keep_restart_label, undo_target,
+};
 use crate::releases::planner::{ReleasePlanner, is_affected, listens_to, past_changes};
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
@@ -277,6 +279,11 @@ pub(super) async fn roll_back_project(
     let (to, mut target) = undo_target(&context.catalog.read(), &owner, &project, query.to)?;
     target.preview = context.catalog.read().previews.0.get(&name).cloned();
     let kept = keep_current_secrets(&context.catalog.read(), &mut target);
+    for (name, wanted) in &mut target.components {
+        if let Some(current) = context.catalog.read().component(name) {
+            keep_restart_label(&current.value, &mut wanted.doc);
+        }
+    }
 
     let mut plan = context.release(owner, target, Some(to), &query).await?;
     plan.undo_to = Some(to);

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::{Mono, Wall};
+use maelstrom_deploy::ServicePhase;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
 use maelstrom_model::alert::{LocalProblem, ProblemKind};
 use maelstrom_model::component::Singleton;
 use maelstrom_node::sleep::SleepPhase;
-use maelstrom_observe::health::{self, ComponentState, Fault};
+use maelstrom_observe::health::{self, Fault};
 use maelstrom_placement::scheduler::needs;
 
 use super::Monitor;
@@ -79,30 +80,23 @@ impl Monitor {
             return Some(Fault::Missing);
         };
         let component = &service.component;
-        if component.is_completed() {
-            return None;
+        let status = service.status(&self.context);
+        let (actual, min) = (status.counts.serving, status.min);
+        if component.overrides.is_stopped {
+            return (status.phase == ServicePhase::Stopped).then_some(Fault::Stopped);
+        }
+        if let Some(fault) = self.placement_fault(component).filter(|_| actual == 0) {
+            return Some(fault);
         }
 
-        let status = service.status(&self.context);
-        let sleep = self
-            .context
-            .view
-            .status()
-            .sleep_status(component)
-            .cloned()
-            .filter(|status| status.phase != SleepPhase::Awake);
-        let counts = status.counts;
-        let state = ComponentState {
-            is_stopped: component.overrides.is_stopped,
-            min: if sleep.is_some() { 0 } else { status.min },
-            available: counts.serving,
-            in_transition: counts.live() + counts.stopping - counts.serving,
-            has_start_failure: status.has_failed_start,
-            placement_fault: self.placement_fault(component),
+        let sleep = self.context.view.status().sleep_status(component).cloned();
+        let Some(sleep) = sleep.filter(|it| it.phase != SleepPhase::Awake) else {
+            return status
+                .is_below_minimum()
+                .then_some(Fault::BelowMinimum { actual, min });
         };
 
         // One problem stands for the whole project.
-        let failure = sleep.and_then(|status| status.failure);
         let is_first = || {
             let definitions = self.context.catalog.read();
             let members = component
@@ -113,11 +107,7 @@ impl Monitor {
             let mut running = members.filter(|it| !it.is_completed() && !it.overrides.is_stopped);
             running.next().is_some_and(|first| first.name == *name)
         };
-
-        state.fault().or_else(|| match failure {
-            Some(failure) if is_first() => Some(Fault::WakeFailed(failure)),
-            _ => None,
-        })
+        sleep.failure.filter(|_| is_first()).map(Fault::WakeFailed)
     }
 
     fn placement_fault(&self, component: &Component) -> Option<Fault> {

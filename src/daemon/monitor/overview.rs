@@ -9,6 +9,7 @@ use maelstrom_admin::api::{
 };
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::{Mono, Wall, millis};
+use maelstrom_deploy::ServicePhase;
 use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_gossip::State as MemberState;
 use maelstrom_io::clock::Clock;
@@ -21,6 +22,7 @@ use maelstrom_observe::metrics::{MetricCounters, MetricsWindow};
 
 use super::project_status::project_status;
 use super::{Monitor, NodeSample};
+use crate::releases::status::Service;
 use crate::volumes::{failover, status};
 
 /// Number of recent events in the overview.
@@ -331,8 +333,12 @@ impl Monitor {
             let is_migrated = !sources.contains_key(name)
                 && component.overrides.rerun.is_none()
                 && project.is_some_and(|(_, project)| has_run(project, name));
-            let has_failed = definitions.final_failure(component).is_some();
+            let service = Service::read(&definitions, name);
+            let phase = service
+                .map(|it| it.status(&self.context).phase)
+                .unwrap_or_default();
             let summary = ComponentSummary {
+                phase: phase.into(),
                 kind: component.kind.into(),
                 project: project.map(|(project, _)| project.to_string()),
                 image: match &component.workload {
@@ -348,8 +354,8 @@ impl Monitor {
                 paused_routes: BTreeSet::new(),
                 max: component.max_instances.get(),
                 stopped: component.overrides.is_stopped,
-                asleep: self.context.view.status().is_asleep(component),
-                completed: (component.is_completed() && !has_failed) || is_migrated,
+                asleep: phase == ServicePhase::Asleep,
+                completed: phase == ServicePhase::Completed || is_migrated,
                 unavailable: false,
                 limit: None,
             };
@@ -478,6 +484,7 @@ mod tests {
         let mut overview = Overview::default();
         for (index, (succeeded, failed)) in traffic.iter().enumerate() {
             let summary = ComponentSummary {
+                phase: ServicePhase::Ready.into(),
                 kind: Kind::Service.into(),
                 project: None,
                 image: None,

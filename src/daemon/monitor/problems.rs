@@ -354,12 +354,7 @@ impl Monitor {
         component.parse().is_ok_and(|name| {
             let revision = revisions::current_revision(&self.context.catalog.read(), &name);
             revision.is_some_and(|revision| revision.number > 1 && revision.is_pending())
-                && self
-                    .context
-                    .view
-                    .status()
-                    .instance_reports(&name)
-                    .any(|it| it.serves())
+                && self.context.view.status().is_serving(&name)
         })
     }
 

@@ -62,7 +62,9 @@ pub fn follow(stored: &[Source], wanted: &[Source], change: &Replacement<'_>) ->
         let waits = next.is_some_and(|it| it.port().is_some())
             && source.former_ports.is_empty()
             && from.is_some_and(|port| change.can_wait_on(port, wanted));
-        let moves = to != Some(from) && route(source).is_some() && !waits;
+        // All versions get a route's requests with TLS, or all without.
+        let has_tls = |it| route(it).map(|http| http.options.upstream_tls);
+        let moves = to != Some(from) && has_tls(source) == next.and_then(has_tls) && !waits;
 
         let mut followed = source.clone();
         match next.zip(next.and_then(route)) {

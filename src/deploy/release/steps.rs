@@ -331,8 +331,13 @@ impl Pass<'_> {
         }
 
         if self.route(driver) && self.advance(&rollback.removals) == Progress::Done && is_replaced {
-            let stage = Stage::Failed(cause.clone());
-            self.actions.push(ReleaseAction::Enter(stage));
+            let mut cause = cause.clone();
+            for (name, _) in self.observations.iter().filter(|(_, it)| it.has_outdated) {
+                cause.text += &format!(
+                    "; the restored {name} does not start, so the failed version still serves"
+                );
+            }
+            self.act(ReleaseAction::Enter(Stage::Failed(cause)));
         }
     }
 

@@ -127,6 +127,16 @@ fn only_a_failed_start_of_the_current_definition_is_failing() {
 }
 
 #[test]
+fn starting_instances_count_towards_the_minimum_unless_starts_fail() {
+    let is_below = |facts| ServiceStatus::of(&service(2), facts).is_below_minimum();
+    let on_its_way = || facts(&[("new", Ready), ("new", Starting)]);
+
+    assert!(!is_below(on_its_way()));
+    assert!(is_below(facts(&[("new", Ready)])));
+    assert!(is_below(failing("new", 1, on_its_way())));
+}
+
+#[test]
 fn a_serving_instance_that_fails_its_check_makes_the_service_unhealthy() {
     let mut facts = facts(&[("new", Ready), ("new", Ready)]);
     facts.instances[1].is_unhealthy = true;

@@ -166,8 +166,15 @@ impl SourceRows {
 }
 
 /// Creates or replaces an event source.
-pub fn put(source: Source, expect: WritePrecondition) -> Edit {
+pub fn put(mut source: Source, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, now| {
+        // An earlier version may still serve the route, as after a halt.
+        if let Some(old) = definitions.sources.get(&source.name).map(|it| &it.value)
+            && (&old.component, old.port()) == (&source.component, source.port())
+        {
+            source.former_ports.clone_from(&old.former_ports);
+        }
+
         let all = definitions.sources.all();
         Ok(EditOutcome {
             created: !definitions.sources.contains_key(&source.name),

@@ -175,70 +175,21 @@ fn requests_for_a_component_that_cannot_start_fail_with_the_reason() {
 }
 
 #[test]
-#[ignore = "requires Python"]
-fn a_program_that_listens_on_ipv6_only_is_reachable() {
-    let daemon = Daemon::start("process");
-    // Listen on IPv6 only, like Node.js with `ipv6Only`.
-    let six = "import http.server, os, socket
-class Server(http.server.HTTPServer):
-    address_family = socket.AF_INET6
-    def server_bind(self):
-        self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        super().server_bind()
-Server(('::', int(os.environ['PORT'])), http.server.SimpleHTTPRequestHandler).serve_forever()";
-    put(&daemon, "six", json!({"command": ["python3", "-c", six]}));
-    assert_eq!(daemon.ask("six.localhost", "/").0, 200, "{}", daemon.log());
-}
-
-#[test]
-fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() {
+fn a_program_that_ignores_the_given_port_is_reported() {
     let daemon = Daemon::start("process");
     let port = free_port();
-    let stubborn = format!(
-        "PORT={port} exec {} hello",
-        env!("CARGO_BIN_EXE_maelstromd")
-    );
-    put(&daemon, "stubborn", shell(&stubborn));
-    assert_eq!(daemon.ask("stubborn.localhost", "/").0, 200);
-    assert!(
-        daemon
-            .log()
-            .contains(&format!("the process is listening on 127.0.0.1:{port}")),
-        "{}",
-        daemon.log()
-    );
-    // Roll out a new revision, whose instance must wait until the old instance frees the port.
-    let mut changed = shell(&stubborn);
-    changed["env"] = json!({"RELEASE": "2"});
-    let ready = || {
-        let is =
-            |instance: &Value| instance["component"] == "stubborn" && instance["state"] == "ready";
-        let found = daemon.instances().into_iter().find(is);
-        found.map(|instance| instance["id"].clone())
-    };
-    let before = ready();
-    put(&daemon, "stubborn", changed);
-    daemon.until("the new one serves", || {
-        ready().is_some_and(|id| Some(id) != before)
-    });
-    assert_eq!(daemon.ask("stubborn.localhost", "/").0, 200);
-    // If the definition names a port, the program must use that port.
-    let port = free_port();
-    let chosen = free_port();
     let mut wrong = shell(&format!(
         "PORT={port} exec {} hello",
         env!("CARGO_BIN_EXE_maelstromd")
     ));
     // The timeout must be long enough for the process to bind its port, even on a busy machine.
-    wrong["port"] = json!(chosen);
     wrong["start_timeout"] = json!("10s");
     put(&daemon, "wrong", wrong);
     let (status, body) = daemon.ask("wrong.localhost", "/");
     assert_eq!(status, 503);
     assert!(
-        body.contains(&format!(
-            "the process is listening on port {port}, not on {chosen}"
-        )) && body.contains("--port"),
+        body.contains(&format!("the process is listening on port {port}, not on"))
+            && body.contains("--port"),
         "{body}"
     );
 }

@@ -296,9 +296,7 @@ async fn wait_until_ready(
 
         // This also wakes a sleeping project, which shows that it works with this data.
         for name in &step.restarted {
-            if !context.client.component(name).await?.stopped {
-                wait.add(Awaited::new(name, Goal::Start, true, false));
-            }
+            wait.add(Awaited::new(name, Goal::Recover, true, false));
         }
     }
 

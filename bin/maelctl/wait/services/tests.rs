@@ -71,6 +71,15 @@ fn a_crash_during_the_watch_begins_it_again_and_three_end_the_wait() {
 }
 
 #[test]
+fn a_service_may_crash_for_a_while_on_restored_data() {
+    let polls = [(0, starting()), (2, failing(3)), (20, failing(5))];
+    assert!(matches!(
+        steps(Goal::Recover, true, &polls)[..],
+        [Step::Wait, Step::Wait, Step::Fail(_)]
+    ));
+}
+
+#[test]
 fn failures_from_before_the_command_do_not_end_the_wait() {
     let polls = [(0, failing(7)), (1, failing(7))];
     assert_eq!(steps(Goal::Start, false, &polls), [Step::Wait, Step::Wait]);

@@ -155,9 +155,14 @@ impl InstancePorts<'_> {
         }
     }
 
-    /// The ports to which routes have moved while an earlier version may still serve them on others.
+    /// The ports to which routes have moved, and which this version must open before it replaces another.
     /// `None` is the main port.
-    pub(super) fn moved(&self) -> Vec<Option<NonZeroU16>> {
+    pub(super) fn moved(&self, trial: &Trial) -> Vec<Option<NonZeroU16>> {
+        let is_served = self.context.view.status().is_serving(&self.component.name);
+        if !(trial.is_strict || (trial.is_unproven && is_served)) {
+            return Vec::new();
+        }
+
         let definitions = self.context.catalog.read();
         let own = definitions.sources.of(&self.component.name);
         let sources = own.filter_map(|name| Some(&definitions.sources.get(name)?.value));
@@ -185,9 +190,8 @@ impl InstancePorts<'_> {
             }
         }
 
-        let moved = self.moved().into_iter().flatten().map(u16::from);
-        let moved = moved.filter(|_| trial.is_unproven).collect();
-        let port = self.closed(&moved).await.pop_first()?;
+        let moved = self.moved(&trial).into_iter().flatten().map(u16::from);
+        let port = self.closed(&moved.collect()).await.pop_first()?;
         Some(HealthError::MovedPortClosed(port))
     }
 

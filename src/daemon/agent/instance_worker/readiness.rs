@@ -11,14 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_activation::{ActivationInput, START_SLOT_DURATION};
-use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Backoff, Mono};
 use maelstrom_io::clock::Clock;
 use maelstrom_io::telemetry;
 use maelstrom_model::Component;
 use maelstrom_model::component::{HealthPolicy, Kind};
 use maelstrom_model::failure::Phase;
-use maelstrom_model::instance::InstanceState;
 use maelstrom_model::units::format_duration;
 use maelstrom_runtime::probe::{self, AttemptError};
 use tokio::net::TcpStream;
@@ -28,7 +26,7 @@ use self::checks::{Check, Facts, checks};
 use super::health::HealthError;
 use super::ports::ANY_PORT;
 use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, WAKE_POLL_INTERVAL};
-use crate::agent::{Agent, host_ports};
+use crate::agent::host_ports;
 
 /// Time without CPU usage after which a start counts as waiting: more than two of the kernel's
 /// accounting ticks.
@@ -44,16 +42,6 @@ const HEALTH_CHECK_BACKOFF: Backoff =
 /// Delay before warning the user about an unreachable port. Some processes open a debugger port
 /// first.
 const WARN_AFTER: Duration = Duration::from_secs(10);
-
-impl Agent {
-    /// Whether an instance of a component is ready on any node.
-    fn has_ready_instance(&self, name: &ComponentName) -> bool {
-        let status = self.context.view.status();
-        status
-            .instance_reports(name)
-            .any(|it| it.state == InstanceState::Ready)
-    }
-}
 
 impl InstanceTask {
     /// Waits until the instance is ready, and reports that or the failure. Stops the instance if it
@@ -104,6 +92,14 @@ impl InstanceTask {
                 self.abort_start(grace, may_work).await;
             }
         }
+    }
+
+    fn is_served_by_another(&self) -> bool {
+        self.agent
+            .context
+            .view
+            .status()
+            .is_serving(&self.id.component())
     }
 
     /// Resolves once the user has made a worker of this service. That keeps its instances.
@@ -255,7 +251,7 @@ impl InstanceTask {
             gets_requests: ports.gets_requests(),
             is_new_revision: trial.is_strict,
             is_new_version: trial.is_new_version,
-            takes_over_url: trial.is_unproven && ports.moved().contains(&None),
+            takes_over_url: ports.moved(&trial).contains(&None),
             is_health_awaited,
             recorded: ports.recorded(),
             on_demand: on_demand.unwrap_or_default(),
@@ -294,7 +290,7 @@ impl InstanceTask {
                 Check::StaysUp(time) => tokio::time::sleep(time).await,
                 Check::Runs => _ = timeout(limit, self.until_running()).await,
                 Check::Accepts => {
-                    if self.agent.has_ready_instance(&component.name)
+                    if self.is_served_by_another()
                         && (has_served || TcpStream::connect(address).await.is_ok())
                     {
                         self.until_accepting(address, &left).await?;
@@ -340,8 +336,7 @@ impl InstanceTask {
             let elapsed = clock.mono().since(Mono(0));
             let agent = &self.agent;
             let health = &component.health;
-            let is_overdue =
-                elapsed >= health.patience() && !agent.has_ready_instance(&component.name);
+            let is_overdue = elapsed >= health.patience() && !self.is_served_by_another();
 
             if health.policy == HealthPolicy::Report
                 && (self.is_adopted || is_overdue || elapsed >= limit)

@@ -85,19 +85,15 @@ impl HealthTracker {
 
     /// Whether an instance of a component's current definition has been started.
     pub(super) async fn has_started(&mut self, context: &Context, name: &ComponentName) -> bool {
-        let Some(revision) = revisions::current_revision(&context.catalog.read(), name) else {
+        let Some(service) = Service::find(context, name) else {
             return false;
         };
-        let current = revision.fingerprint;
+        let current = service.fingerprint;
         if self.started.get(name) == Some(&current) {
             return true;
         }
 
-        let mut has_started = context
-            .catalog
-            .read()
-            .component(name)
-            .is_some_and(|entry| entry.value.overrides.completed > 0);
+        let mut has_started = service.component.overrides.completed > 0;
         let mut starting = BTreeSet::new();
         {
             let status = context.view.status();
@@ -204,20 +200,11 @@ fn fitting_nodes(context: &Context, component: &Component) -> u32 {
 
 /// Whether the current definition of a component has done nothing but exit.
 pub(super) fn only_exits(context: &Context, name: &ComponentName) -> bool {
-    let definitions = context.catalog.read();
-    let is_completed = definitions
-        .component(name)
-        .is_some_and(|it| it.value.is_completed());
-    let revision = revisions::current_revision(&definitions, name);
-    drop(definitions);
-    revision.is_some_and(|revision| {
-        !revision.is_settled()
-            && (is_completed
-                || context
-                    .view
-                    .status()
-                    .only_exits(name, &revision.fingerprint))
-    })
+    let has_exited = Service::find(context, name).is_some_and(|it| {
+        it.component.is_completed() || context.view.status().only_exits(name, &it.fingerprint)
+    });
+    let revision = || revisions::current_revision(&context.catalog.read(), name);
+    has_exited && revision().is_some_and(|it| !it.is_settled())
 }
 
 /// Starts an instance in the background. A failed start is reported through the node status, and a

@@ -151,12 +151,7 @@ impl ReleasePlanner<'_> {
             facts
                 .obstacles
                 .extend(obstacle.map(|reason| (name.clone(), reason)));
-            if self
-                .view
-                .status()
-                .instance_reports(name)
-                .any(|report| report.serves())
-            {
+            if self.view.status().is_serving(name) {
                 facts.running.insert(name.clone());
             }
         }

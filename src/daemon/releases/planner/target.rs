@@ -15,13 +15,14 @@ use maelstrom_catalog::Catalog;
 use maelstrom_catalog::image_digest::{UnresolvedDigest, pin};
 use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_model::cfg::CfgKey;
-use maelstrom_model::component::Kind;
+use maelstrom_model::component::{Kind, merge};
 use maelstrom_model::failover::LEASE_RANGE;
 use maelstrom_model::{Component, Source};
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState, ReleaseSide, SettingRow};
 use maelstrom_registry::rows::settings::{Setting, SettingRows};
 use maelstrom_registry::rows::{Definitions, Rows as _};
+use serde_json::{Value, json};
 
 use crate::context::Context;
 
@@ -140,22 +141,11 @@ async fn check_component(
     if let Some(before) = context.catalog.read().component(name) {
         before.value.unmask(&mut doc);
         before.value.lend_credentials(&mut doc);
+        keep_restart_label(&before.value, &mut doc);
     }
     let (doc, unpinned) = pin(&context.runtime, &context.catalog, name, doc).await;
     let mut component = Component::parse(name, &doc)
         .map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
-
-    // Versions up to d7917fb2 stored a restart as this label. Dropping it would replace the instances, and
-    // run their migrations again.
-    const RESTART_LABEL: &str = "restarted-at";
-    if let Some(before) = context.catalog.read().component(name)
-        && let Some(time) = before.value.labels.get(RESTART_LABEL)
-        && Wall::parse(time).is_some()
-    {
-        component
-            .labels
-            .insert(RESTART_LABEL.to_owned(), time.clone());
-    }
 
     complete(&mut component)?;
     if spec.runs && component.kind != Kind::Job {
@@ -252,6 +242,19 @@ pub(crate) fn keep_current_secrets(
         }
     }
     kept
+}
+
+/// Versions up to d7917fb2 stored a restart as a label. Dropping it would replace the instances, and run
+/// their migrations again.
+pub(crate) fn keep_restart_label(current: &Component, doc: &mut Value) {
+    const LABEL: &str = "restarted-at";
+    if let Some(time) = current
+        .labels
+        .get(LABEL)
+        .filter(|it| Wall::parse(it).is_some())
+    {
+        merge(doc, &json!({"labels": {LABEL: time}}));
+    }
 }
 
 /// The number of the release that an undo restores, and its state.

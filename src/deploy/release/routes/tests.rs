@@ -91,6 +91,12 @@ fn a_route_of_a_stop_first_service_waits_on_a_port_that_stays_declared() {
 }
 
 #[test]
+fn a_route_that_turns_tls_on_keeps_its_port_until_both_can_change() {
+    let wanted = site("web", json!({"port": 443, "upstream_tls": true}));
+    assert_eq!(ports(&followed(json!({}), &[wanted], [80, 80])), [0, 0]);
+}
+
+#[test]
 fn a_user_cannot_set_former_ports() {
     let doc = json!({"component": "web", "http": {"host": "a.test"}, "former_ports": "v1=22"});
     let source = Source::parse(&"site".parse().expect("a name"), &doc).expect("valid");

@@ -1,14 +1,14 @@
 //! Waits until a server listens and accepts connections, and explains a closed port.
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use maelstrom_activation::ActivationInput;
 use maelstrom_base::time::Backoff;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
-use maelstrom_model::component::{Kind, PORT_VARIABLE, Workload};
-use maelstrom_runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
+use maelstrom_model::component::{Kind, Workload};
+use maelstrom_runtime::listening::{PortDiagnosis, advise, first_port};
 use maelstrom_runtime::probe;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -91,13 +91,10 @@ impl InstanceTask {
             Ok(PortDiagnosis::Warn(text) | PortDiagnosis::Unreachable(text)) => {
                 HealthError::WrongPort(error, text)
             }
-            Ok(PortDiagnosis::Use(found)) => {
-                HealthError::WrongPort(error, other_port(component, found, address))
-            }
             Ok(PortDiagnosis::Wait) if self.looks_like_worker(component).await => {
                 HealthError::WrongPort(error, WORKER_HINT.to_owned())
             }
-            Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
+            Ok(PortDiagnosis::Wait | PortDiagnosis::Use(_)) | Err(_) => error.into(),
         })
     }
 
@@ -156,7 +153,8 @@ impl InstanceTask {
             tokio::time::sleep(PORT_POLL_INTERVAL).await;
             waited += PORT_POLL_INTERVAL;
 
-            let is_free = !component.port_variable && component.named_port().is_none();
+            // A `PORT` from an env file may be meant for another service.
+            let is_free = !component.port_variable && component.port.is_none();
             if is_free && waited >= fallback_delay {
                 let listening = self.listening().await;
                 if let Some(found) = first_port(address, &listening.unwrap_or_default()) {
@@ -165,30 +163,9 @@ impl InstanceTask {
             }
 
             match self.advise(component, address).await {
-                PortDiagnosis::Use(found) if found.port() == address.port() => return found,
-                // Switch ports only after a delay and an HTTP probe, because the process may open a
-                // debugger or metrics port first.
-                PortDiagnosis::Use(found)
-                    if waited >= fallback_delay && probe::speaks_http(found).await =>
-                {
-                    return found;
-                }
-                PortDiagnosis::Wait
-                    if waited >= PORT_FALLBACK_DELAY
-                        && self.is_only_on_ipv6(component, address).await =>
-                {
-                    return (Ipv6Addr::LOCALHOST, address.port()).into();
-                }
+                PortDiagnosis::Use(found) => return found,
                 PortDiagnosis::Warn(text) if waited >= WARN_AFTER && !has_warned => {
                     has_warned = true;
-                    self.report(ActivationInput::NotReady(self.id.clone(), text.into()))
-                        .await;
-                }
-                // The detected port does not speak HTTP and may belong to a database, so warn
-                // instead of switching to it.
-                PortDiagnosis::Use(found) if waited >= WARN_AFTER && !has_warned => {
-                    has_warned = true;
-                    let text = other_port(component, found, address);
                     self.report(ActivationInput::NotReady(self.id.clone(), text.into()))
                         .await;
                 }
@@ -199,26 +176,9 @@ impl InstanceTask {
                     self.report(ActivationInput::Unreachable(self.id.clone(), text))
                         .await;
                 }
-                PortDiagnosis::Use(_)
-                | PortDiagnosis::Wait
-                | PortDiagnosis::Warn(_)
-                | PortDiagnosis::Unreachable(_) => {}
+                PortDiagnosis::Wait | PortDiagnosis::Warn(_) | PortDiagnosis::Unreachable(_) => {}
             }
         }
-    }
-
-    /// Whether the process listens on the IPv6 wildcard address without the usual dual-stack IPv4
-    /// support.
-    async fn is_only_on_ipv6(&self, component: &Component, address: SocketAddr) -> bool {
-        let [any, local] =
-            [Ipv6Addr::UNSPECIFIED, Ipv6Addr::LOCALHOST].map(|ip| (ip, address.port()).into());
-        matches!(component.workload, Workload::Command(_))
-            && self
-                .listening()
-                .await
-                .is_some_and(|listening| listening.contains(&any))
-            && !probe::speaks_http(address).await
-            && probe::speaks_http(local).await
     }
 
     async fn advise(&self, component: &Component, address: SocketAddr) -> PortDiagnosis {
@@ -234,26 +194,10 @@ impl InstanceTask {
 
         let listening = self.listening().await.unwrap_or_default();
         let is_container = matches!(component.workload, Workload::Image(_));
-        // Treat the configured port as authoritative only if the `PORT` variable is not also set.
-        let is_chosen = component.port.is_some() && !component.env.contains_key(PORT_VARIABLE);
-        advise(
-            address,
-            &listening,
-            is_chosen,
-            is_container,
-            !component.port_variable,
-        )
+        advise(address, &listening, is_container, !component.port_variable)
     }
 
     async fn listening(&self) -> Option<Vec<SocketAddr>> {
         self.runtime().listening(&self.id).await
     }
-}
-
-/// Formats the hint for a process that listens on an unexpected port.
-fn other_port(component: &Component, found: SocketAddr, expected: SocketAddr) -> String {
-    let found = found.port();
-    let expected = expected.port();
-    let hint = port_hint(found, !component.port_variable);
-    format!("the process is listening on port {found}, not on {expected}: {hint}")
 }

@@ -31,7 +31,7 @@ impl InstanceTask {
 
         if let Some((probe, before)) = passed.as_ref().filter(|_| trial.is_successor) {
             // It must not replace a version that works, even after the release has failed.
-            while (ports.trial().is_successor || agent.has_ready_instance(&component.name))
+            while (ports.trial().is_successor || self.is_served_by_another())
                 && let Some(status @ (502 | 503)) = probe.send_to(address).await
             {
                 let mut pause = PROBE_INTERVAL;
