@@ -80,7 +80,8 @@ def main():
     table(['Seconds', 'Docker Compose', 'Maelstrom'], [[step, *(f'{it:.2f}' for it in both)] for step, both in medians.items()])
     print()
     longer = {step: ours - theirs for step, (theirs, ours) in medians.items()}
-    met = [target(f'{step}, seconds longer', longer[step], at_most=5.5) for step in DEPLOYS]
+    met = [target(f'{step}, seconds longer', longer[step], at_most=5) for step in DEPLOYS]
+    met += [target(f'{step}, seconds longer', longer[step], at_most=5) for step in ['`restart`', '`start`']]
     met += [target(f'{step}, seconds longer', longer[step], at_most=0) for step in [*STARTING_NOTHING, '`stop`', 'Remove']]
     return not all(met)
 

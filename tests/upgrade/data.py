@@ -267,7 +267,10 @@ services:
         with placing(*NODES):
             deploy('farm', '--host farm.example.com --detach')
             self.check_all_are_ready()
-        ctl('project show farm --wait')
+            ctl('project show farm --wait')
+            # A restart is stored too, and a later deploy must keep it.
+            ctl('restart farm-web')
+            self.check_all_are_ready()
 
     def check_the_mesh_reaches_them(self) -> None:
         expect('hello', ctl('exec farm-client -- busybox wget -qO- http://web:8080/'))
