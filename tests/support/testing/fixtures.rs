@@ -15,6 +15,7 @@ pub const FIXTURES: &[(&str, u64)] = &[
     ("22225e85", 0x785e_40f5_2af8_afc0),
     ("adfbb4a8", 0x4c55_d69f_64c5_91b6),
     ("60e580ae", 0xa32e_668e_f5d6_ad31),
+    ("43691969", 0x5fe6_a1b3_6670_f23b),
 ];
 
 /// The oldest fixture whose nodes can share a cluster with today's.
