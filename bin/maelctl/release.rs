@@ -203,20 +203,16 @@ pub(crate) async fn follow(
     let view = interrupt::detach_on_interrupt(view, &hint).await?;
 
     // A version that has served before is ready even if its check fails, as after a rollback.
-    for (service, status) in &view.components {
-        let is_required = progress.involves(service) && !status.optional;
-        if view.state == ReleaseState::Done
-            && is_required
-            && status.phase == ServicePhase::Unhealthy
-        {
-            let checked = require_healthy(service, time, context).await;
-            checked.map_err(|mut failure| {
-                failure.message = format!(
-                    "release {} is in place, but {}",
-                    view.number, failure.message
-                );
-                failure
-            })?;
+    let unhealthy = view.components.iter().filter(|(_, status)| {
+        view.state == ReleaseState::Done && status.phase == ServicePhase::Unhealthy
+    });
+    for (service, status) in unhealthy {
+        if status.optional || !progress.involves(service) {
+            context.warn_all([format!("{service} runs, but fails its health check")]);
+        } else if let Err(mut failure) = require_healthy(service, time, context).await {
+            let outcome = format!("release {} is in place, but ", view.number);
+            failure.message.insert_str(0, &outcome);
+            return Err(failure);
         }
     }
     Ok(view)

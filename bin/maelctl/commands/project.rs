@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
-use maelstrom_admin::api::{ProjectStatus, ProjectView, ReleaseQuery, ReleaseView, SnapshotView};
+use maelstrom_admin::api::{
+    ProjectStatus, ProjectView, ReleaseQuery, ReleaseState, ReleaseView, SnapshotView,
+};
 
 use crate::cli::Confirmation;
 use crate::context::Context;
@@ -263,6 +265,11 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     };
 
     let undo = if view.undo { " (rollback)" } else { "" };
+    let outcome = match view.state.known() {
+        Some(ReleaseState::Failed) if view.halted => " and left in place",
+        Some(ReleaseState::Failed) => " and rolled back",
+        _ => "",
+    };
     let last_use = view.last_used_by.as_ref().zip(view.last_used_at.as_ref());
     let sleeps = match &view.sleeps_at {
         _ if view.asleep || view.status == ProjectStatus::Stopped => String::new(),
@@ -294,7 +301,7 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
                 context.ago(&view.began_at)
             ),
         )
-        .field("state", &view.state)
+        .field("state", format!("{}{outcome}", view.state))
         .field("expires", optional(view.expires_at.as_ref()))
         .field("problem", problem(view))
         .field("not rolled back", lines(&view.kept))

@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use maelstrom_admin::api::{
     FAILED_STARTS_MAX, MIN_READY_TIME, RolloutState, RolloutView, ServicePhase,
 };
-use maelstrom_model::units::parse_duration;
+use maelstrom_model::units::{format_duration, parse_duration};
 
 use super::WaitOptions;
 use super::progress::Progress;
@@ -314,8 +314,8 @@ pub(crate) async fn require_healthy(
     context: &Context,
 ) -> Result<(), Failure> {
     let is_healthy = async || {
-        let phase = context.client.rollout(name).await?.status.phase;
-        Ok((phase != ServicePhase::Unhealthy).then_some(()))
+        let status = context.client.rollout(name).await?.status;
+        Ok((status.phase != ServicePhase::Unhealthy).then_some(status))
     };
     if is_healthy().await?.is_some() {
         return Ok(());
@@ -327,12 +327,15 @@ pub(crate) async fn require_healthy(
         .filter_map(|field| parse_duration(definition["health"][field].as_str()?).ok())
         .sum();
     context.print_status(&format!(
-        "waiting: {name} is unhealthy; it gets one more health check"
+        "waiting: {name} is unhealthy; it gets {} to pass a health check",
+        format_duration(next_check)
     ));
 
     let recovery = time.at_most(next_check).poll(is_healthy).await?;
-    recovery.ok_or_else(|| {
+    let status = recovery.ok_or_else(|| {
         Failure::other(format!("{name} runs, but fails its health check"))
             .hint(format!("see `maelctl logs {name}`"))
-    })
+    })?;
+    context.print_status(&format!("{name}: {}", status.summary));
+    Ok(())
 }
