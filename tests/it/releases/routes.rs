@@ -196,8 +196,8 @@ services:
         node.get_json("/v1/components/p-web/rollout")["failures"].as_u64() >= Some(2)
     });
     assert_eq!(node.ask("a.test", "/passwd").0, 200);
-    laptop.expect(0, node, "es pause --hold web");
-    laptop.expect(0, node, "es resume web");
+    laptop.expect(0, node, "es pause --hold source/p-web");
+    laptop.expect(0, node, "es resume source/p-web");
     assert_eq!(node.ask("a.test", "/passwd").0, 200);
 
     laptop.expect(0, node, &deploy(8080, 9000));
