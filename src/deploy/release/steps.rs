@@ -332,7 +332,10 @@ impl Pass<'_> {
 
         if self.route(driver) && self.advance(&rollback.removals) == Progress::Done && is_replaced {
             let mut cause = cause.clone();
-            for (name, _) in self.observations.iter().filter(|(_, it)| it.has_outdated) {
+            // A job or a stopped service may have outdated instances too, but nothing replaces those.
+            let is_stuck =
+                |it: &Observation| it.has_outdated && matches!(it.health, Health::Failed(_));
+            for (name, _) in self.observations.iter().filter(|(_, it)| is_stuck(it)) {
                 cause.text += &format!(
                     "; the restored {name} does not start, so the failed version still serves"
                 );
