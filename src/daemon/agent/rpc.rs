@@ -1,5 +1,7 @@
 //! RPCs about the instances and components on a node.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use super::Agent;
 use super::deliveries::{JobLocation, JobSearch};
 use super::task::Message;
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::context::Context;
 
 /// Lists the node's instances of one component, or of all.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,6 +69,29 @@ impl Rpc for ListInstances {
             };
         Ok(instances.map(view).collect())
     }
+}
+
+/// Lists the ports on which others can reach an instance.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListOpenPorts(pub(crate) InstanceId);
+
+impl Rpc for ListOpenPorts {
+    const METHOD: &'static str = "list_open_ports";
+    type Response = Option<BTreeSet<u16>>;
+    type State = Context;
+
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        Ok(open_ports(&context, &self.0).await)
+    }
+}
+
+/// `None` if the instance's sockets cannot be listed.
+pub(super) async fn open_ports(context: &Context, id: &InstanceId) -> Option<BTreeSet<u16>> {
+    let sockets = context.runtime.listening(id).await?;
+    let reachable = sockets
+        .iter()
+        .filter(|socket| !socket.ip().to_canonical().is_loopback());
+    Some(reachable.map(SocketAddr::port).collect())
 }
 
 /// Stops an instance, without waiting for it to exit.

@@ -28,6 +28,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<agent::rpc::GetCounters>(&context.view)
         .route::<agent::rpc::GetLastUse>(agent)
         .route::<agent::rpc::ListInstances>(agent)
+        .route::<agent::rpc::ListOpenPorts>(context)
         .route::<agent::rpc::StopInstance>(agent)
         .route::<agent::warm_up::WarmUp>(agent)
         .route::<cron_store::GetRuns>(&context.catalog)

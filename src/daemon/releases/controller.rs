@@ -45,6 +45,9 @@ use crate::context::event_log::AUTHOR;
 /// release from another node is detected before anything changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Pause after a pass that has taken a new step. Most steps are done by then, and make the next one due.
+const STEP_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Timeout for a release's definition rows to replicate. Covers one anti-entropy round in case a
 /// push was lost.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,6 +55,7 @@ const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 /// In-memory controller state for one release.
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseProgress {
+    first_seen: Option<Mono>,
     /// When the release was first seen, or last polled a pull or snapshot successfully.
     waiting_since: Option<Mono>,
     /// When the release began to wait for its project to wake.
@@ -62,6 +66,8 @@ pub(crate) struct ReleaseProgress {
     log: ReleaseLog,
     /// What the rollback could not restore, apart from components.
     rollback_errors: Vec<String>,
+    /// Whether the last pass took a step that the one before had not.
+    has_stepped: bool,
 }
 
 /// Identifies an open release. Each release, and its rollback, has its own key, and so starts with
@@ -84,6 +90,8 @@ pub(crate) struct ReleaseController {
     changes: watch::Receiver<u64>,
     /// The releases that were in progress at the start of this reconciliation pass.
     open: BTreeMap<ReleaseKey, Arc<Project>>,
+    /// Whether one of them has taken a new step in this pass.
+    has_stepped: bool,
 }
 
 impl ReleaseController {
@@ -92,6 +100,7 @@ impl ReleaseController {
             agent: Arc::clone(agent),
             changes: agent.context.catalog.changes(),
             open: BTreeMap::new(),
+            has_stepped: false,
         }
     }
 }
@@ -148,6 +157,8 @@ impl Controller for ReleaseController {
             context.audited_edit(take_over).await.map(drop)
         };
 
+        self.has_stepped |= std::mem::take(&mut driver.has_stepped);
+
         match result {
             // A write conflict is not an error: the next pass rereads the updated release.
             Ok(()) | Err(EditError::Conflict) => Ok(()),
@@ -159,7 +170,8 @@ impl Controller for ReleaseController {
         if self.open.is_empty() {
             let _ = self.changes.changed().await;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let is_due = std::mem::take(&mut self.has_stepped) || self.open.is_empty();
+        tokio::time::sleep(if is_due { STEP_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }
 
@@ -183,6 +195,7 @@ impl ReleaseProgress {
         let context = &*agent.context;
         let release = &observed.project.release;
         let now = context.clock.mono();
+        let first_seen = *self.first_seen.get_or_insert(now);
         let waited = now.since(*self.waiting_since.get_or_insert(now));
 
         let content = |side| {
@@ -209,7 +222,7 @@ impl ReleaseProgress {
         let may_act = if is_going_back || release.aborted.is_some() {
             self.tasks.terminate_jobs(agent, release, &target).await
         } else {
-            !waited.is_zero() && !self.awaits_wake(context, observed, now)
+            now.since(first_seen) >= POLL_INTERVAL && !self.awaits_wake(context, observed, now)
         };
         if !may_act {
             return Ok(());
@@ -225,7 +238,7 @@ impl ReleaseProgress {
         };
         let observations = self.observe(&pass).await;
         let actions = release.next(&target.plan, &observations, &mut self.driver, now);
-        self.log.record(&pass, &observations, &actions);
+        self.has_stepped = self.log.record(&pass, &observations, &actions);
         for action in actions {
             let mut component = None;
             if let ReleaseAction::Stop(name) | ReleaseAction::Put(name) = &action {
@@ -306,6 +319,14 @@ impl ReleaseProgress {
                 seen.has_started = self.observer.has_started(&pass.agent.context, name).await;
                 seen.only_exits = health::only_exits(&pass.agent.context, name);
                 seen.has_outdated = !pass.outdated_versions(name).is_empty();
+
+                let [_, stored, _] = &sources;
+                let mut own = stored.iter().filter(|it| it.component == *name);
+                if matches!(seen.health, Health::Baking | Health::Ready) {
+                    self.observer.open_ports.remove(name);
+                } else if !pass.is_going_back && own.any(|it| !it.former_ports.is_empty()) {
+                    self.observer.watch_ports(&pass.agent.context, name).await;
+                }
             }
             all.insert(name.clone(), seen);
         }
@@ -366,7 +387,8 @@ impl ReleaseProgress {
             }
             ReleaseAction::Route => {
                 let unproven = self.tasks.unproven_routes();
-                pass.edit(pass.source_edit(unproven.iter().map(|it| it.0).collect())?)
+                let moves = unproven.iter().map(|it| it.0).collect();
+                pass.edit(pass.source_edit(moves, &self.observer.open_ports)?)
                     .await?;
                 self.driver.is_handed_over = true;
                 self.driver.is_routed = unproven.iter().all(|(_, it)| *it != Health::Pending);

@@ -37,14 +37,20 @@ impl Replacement<'_> {
     /// Whether a route had better stay on `port` until its new one has been checked. If that is mistyped,
     /// the new instance would never be ready, and no old one would serve meanwhile.
     fn can_wait_on(&self, port: NonZeroU16, wanted: &[Source]) -> bool {
-        let mut own = wanted.iter().filter(|it| it.component == self.new.name);
-        let becomes_private = own.any(|it| {
-            it.port().or_else(|| self.new.named_port()) == Some(port)
-                && route(it).is_some_and(|http| http.guards.restricts_access())
-        });
         let mut declared = self.new.declared_ports();
-        self.stops_first && declared.any(|it| it == port.get()) && !becomes_private
+        self.stops_first
+            && declared.any(|it| it == port.get())
+            && !is_private(self.new, port, wanted)
     }
+}
+
+/// Whether one of `sources` leads to this port behind a login or an allowlist.
+fn is_private(component: &Component, port: NonZeroU16, sources: &[Source]) -> bool {
+    let mut own = sources.iter().filter(|it| it.component == component.name);
+    own.any(|it| {
+        it.port().or_else(|| component.named_port()) == Some(port)
+            && route(it).is_some_and(|http| http.guards.restricts_access())
+    })
 }
 
 /// The sources to write together with a new definition. `wanted` are those after the release.
@@ -83,6 +89,42 @@ pub fn follow(stored: &[Source], wanted: &[Source], change: &Replacement<'_>) ->
         (followed != *source).then_some(followed)
     });
     changed.collect()
+}
+
+/// Leaves the URLs of a version that has not become ready on their previous ports, if those are `open` and
+/// the new ones are not. Such a port is probably mistyped, and a halt would lose the URL.
+pub fn fall_back(
+    wanted: &mut [Source],
+    before: &[Source],
+    [old, new]: [&Component; 2],
+    open: &BTreeSet<u16>,
+) {
+    let file = wanted.to_vec();
+    let is_open = |port: &NonZeroU16| open.contains(&port.get());
+
+    for source in wanted.iter_mut().filter(|it| it.component == new.name) {
+        let mut own = before.iter().filter(|it| it.component == new.name);
+        let previous = own.find(|it| it.has_same_trigger(source)).and_then(route);
+        let Some((previous, next)) = previous.zip(route(source)) else {
+            continue;
+        };
+
+        let from = previous.port.or_else(|| old.named_port()).filter(is_open);
+        let to = next.port.or_else(|| new.named_port());
+        if let Some(from) = from
+            && to.is_some_and(|it| !is_open(&it))
+            && previous.options.upstream_tls == next.options.upstream_tls
+            && !is_private(new, from, &file)
+            // On the host network, an undeclared port could belong to any process.
+            && (!new.uses_host_network() || new.declared_ports().any(|it| it == from.get()))
+        {
+            let is_public = !next.guards.restricts_access();
+            set_port(source, Some(from));
+            if is_public {
+                protect(source, previous);
+            }
+        }
+    }
 }
 
 fn set_port(source: &mut Source, number: Option<NonZeroU16>) {

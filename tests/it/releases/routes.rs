@@ -192,8 +192,8 @@ services:
     // The main port moves, which a route follows unless it names its own.
     laptop.edit("compose.yaml", "two}", "three}");
     fails(&deploy(9229, 9000), "left in place");
-    node.until("the new version has failed to start again", || {
-        node.get_json("/v1/components/p-web/rollout")["failures"].as_u64() >= Some(2)
+    node.until("the new version has taken over", || {
+        node.get_json("/v1/components/p-web/rollout")["phase"] == "ready"
     });
     assert_eq!(node.ask("a.test", "/passwd").0, 200);
     laptop.expect(0, node, "es pause --hold source/p-web");
@@ -201,6 +201,45 @@ services:
     assert_eq!(node.ask("a.test", "/passwd").0, 200);
 
     laptop.expect(0, node, &deploy(8080, 9000));
+    assert_eq!(node.ask("a.test", "/passwd").0, 200);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn urls_stay_on_their_ports_if_a_stop_first_release_halts_on_mistyped_ones() {
+    let machines = DockerHosts::start("mistyped-ports", 1);
+    let cluster = machines.cluster();
+    let laptop = laptop();
+    let node = &cluster.nodes[0];
+    let deploy = |code, version: u8, site: u16, admin: u16| {
+        let file = format!(
+            "name: p
+volumes: {{data: {{}}}}
+services:
+  web:
+    image: sample-web:1
+    init: true
+    entrypoint: [sh, -c, 'httpd -p 9000 -h /etc; exec httpd -f -p 8080 -h /etc']
+    environment: {{VERSION: {version}}}
+    volumes: ['data:/data']
+    deploy: {{update_config: {{failure_action: pause}}}}
+    x-maelstrom:
+      http: [{{host: a.test, port: {site}}}, {{host: b.test, port: {admin}}}]
+      start_timeout: 10s
+      rollout: {{bake_time: 1s, deadline: 12s}}
+"
+        );
+        laptop.write("compose.yaml", &file);
+        laptop.expect(code, node, "deploy --no-snapshot")
+    };
+    deploy(0, 1, 8080, 9000);
+
+    assert_has(&deploy(1, 2, 8008, 9009), &["left in place"]);
+    for host in ["a.test", "b.test"] {
+        node.until(host, || node.ask(host, "/passwd").0 == 200);
+    }
+
+    deploy(0, 3, 8080, 9000);
     assert_eq!(node.ask("a.test", "/passwd").0, 200);
 }
 

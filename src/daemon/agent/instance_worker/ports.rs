@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use super::PORT_POLL_INTERVAL;
 use super::health::HealthError;
 use crate::agent::Agent;
+use crate::agent::rpc::open_ports;
 use crate::context::Context;
 
 /// Stands for the undeclared ports in a record, because they may differ from run to run.
@@ -127,16 +128,17 @@ impl InstancePorts<'_> {
         ports - &open
     }
 
-    /// Returns the address to probe if the main port is idle and another declared one is open. That
-    /// never receives the idle port's traffic.
+    /// Returns the address to probe if the main port is idle, and another that is declared or routed is
+    /// open. That never receives the idle port's traffic.
     pub(super) async fn substitute(&self, main: SocketAddr) -> Option<SocketAddr> {
         let component = self.component;
-        if component.port_variable || component.expose.is_empty() || component.health.path.is_some()
-        {
+        let routed = self.named_by_sources();
+        let has_others = !component.expose.is_empty() || !routed.is_empty();
+        if component.port_variable || !has_others || component.health.path.is_some() {
             return None;
         }
 
-        let open = &self.reachable().await? & &self.declared();
+        let open = &self.reachable().await? & &(&self.declared() | &routed);
         let is_idle = self.declared().contains(&main.port()) && !open.contains(&main.port());
         is_idle.then_some(SocketAddr::new(main.ip(), *open.first()?))
     }
@@ -272,11 +274,7 @@ impl InstancePorts<'_> {
 
     /// The ports on which others can reach the instance. `None` if its sockets cannot be listed.
     pub(super) async fn reachable(&self) -> Option<BTreeSet<u16>> {
-        let sockets = self.context.runtime.listening(self.id).await?;
-        let reachable = sockets
-            .iter()
-            .filter(|socket| !socket.ip().to_canonical().is_loopback());
-        Some(reachable.map(SocketAddr::port).collect())
+        open_ports(self.context, self.id).await
     }
 
     pub(super) fn trial(&self) -> Trial {

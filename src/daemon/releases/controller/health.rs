@@ -19,7 +19,7 @@ use maelstrom_registry::rows::revisions;
 use tokio::task::JoinHandle;
 
 use crate::agent::Agent;
-use crate::agent::rpc::ListInstances;
+use crate::agent::rpc::{ListInstances, ListOpenPorts};
 use crate::agent::warm_up::PREWARM_TIMEOUT;
 use crate::context::Context;
 use crate::releases::rpc::{HasStopped, is_enabled};
@@ -43,6 +43,8 @@ pub(super) struct HealthTracker {
     started: BTreeMap<ComponentName, String>,
     /// The highest number of ready instances seen for each component, if above zero.
     peak_ready: BTreeMap<ComponentName, u32>,
+    /// The ports that were last seen open in each component that is not ready, and whose routes move.
+    pub(super) open_ports: BTreeMap<ComponentName, BTreeSet<u16>>,
 }
 
 impl HealthTracker {
@@ -120,6 +122,24 @@ impl HealthTracker {
             self.started.insert(name.clone(), current);
         }
         has_started
+    }
+
+    /// Notes the open ports of a component's starting instance. By the time that its start has failed, it
+    /// is gone.
+    pub(super) async fn watch_ports(&mut self, context: &Context, name: &ComponentName) {
+        let starting = Service::find(context, name).and_then(|service| {
+            let status = context.view.status();
+            let mut reports = status.instance_reports(name);
+            let report = reports.find(|it| it.fingerprint == service.fingerprint)?;
+            Some((report.node, report.id.parse().ok()?))
+        });
+
+        if let Some((node, id)) = starting
+            && let Ok(Some(ports)) = context.cluster.call(node, &ListOpenPorts(id)).await
+            && !ports.is_empty()
+        {
+            self.open_ports.insert(name.clone(), ports);
+        }
     }
 
     fn instances(

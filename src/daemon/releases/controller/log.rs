@@ -19,17 +19,15 @@ pub(super) struct ReleaseLog {
 }
 
 impl ReleaseLog {
+    /// Returns whether one of `actions` is new.
     pub(super) fn record(
         &mut self,
         pass: &Pass<'_>,
         observations: &BTreeMap<ComponentName, Observation>,
         actions: &[ReleaseAction],
-    ) {
-        for action in actions {
-            if !self.actions.contains(action) {
-                log_action(action);
-            }
-        }
+    ) -> bool {
+        let new = actions.iter().filter(|it| !self.actions.contains(it));
+        let has_new = new.inspect(|it| log_action(it)).count() > 0;
         self.actions = actions.to_vec();
 
         let context = &pass.agent.context;
@@ -61,6 +59,7 @@ impl ReleaseLog {
                 tracing::info!(reason, "the release is waiting");
             }
         }
+        has_new
     }
 }
 

@@ -1,6 +1,6 @@
 //! Gathers the facts for [`maelstrom_deploy::release::routes`], and builds the edits of event sources.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::id::ComponentName;
 use maelstrom_crdt::WritePrecondition;
@@ -109,7 +109,12 @@ impl Pass<'_> {
     }
 
     /// The edit that reconciles the project's event sources to `content`, as far as its services allow.
-    pub(super) fn source_edit(&self, unproven: Vec<&Move>) -> Result<Edit, EditError> {
+    /// `open_ports` are those of the services that are not ready.
+    pub(super) fn source_edit(
+        &self,
+        unproven: Vec<&Move>,
+        open_ports: &BTreeMap<ComponentName, BTreeSet<u16>>,
+    ) -> Result<Edit, EditError> {
         let Project {
             release, members, ..
         } = &*self.observed.project;
@@ -133,10 +138,18 @@ impl Pass<'_> {
             standing.has_failure |= must_work && revision.is_some_and(|it| it.has_failed());
         }
 
-        let stored = self.stored_sources();
+        let [before, stored, _] = self.sources();
+        let mut wanted = self.wanted_sources()?;
+        for (name, open) in open_ports {
+            let old = self.before.definitions().find(|it| it.name == *name);
+            if let Some((old, new)) = old.zip(Service::find(&self.agent.context, name)) {
+                routes::fall_back(&mut wanted, &before, [&old, &new.component], open);
+            }
+        }
+
         let replaceable = stored.iter().filter(|old| !standing.keeps(old));
         let dropped = dropped_sources(replaceable, self.content).map(|it| it.name.clone());
-        let due = standing.due(&stored, self.wanted_sources()?);
+        let due = standing.due(&stored, wanted);
         Ok(sources::apply(due, dropped.collect()))
     }
 }

@@ -191,6 +191,13 @@ impl Host {
         own.any(|route| !route.former_ports.is_empty() && !definition.serves(route))
     }
 
+    /// Whether a definition has failed although it runs.
+    pub(super) fn lacks_only_a_port(&self, definition: &Definition) -> bool {
+        self.failed.contains(&definition.fingerprint)
+            && !definition.crashes()
+            && !definition.lacks_image()
+    }
+
     /// The fingerprints of the live instances that are not of the current definition.
     pub(super) fn outdated(&self, name: &ComponentName) -> BTreeSet<String> {
         let current = self.definitions.get(name).map(|it| &it.fingerprint);

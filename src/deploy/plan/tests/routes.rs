@@ -3,8 +3,9 @@
 use maelstrom_model::Source;
 
 use super::host::Definition;
+use super::project::LISTENS;
 use super::*;
-use crate::release::routes::{Move, Replacement, Standing, follow, moves};
+use crate::release::routes::{Move, Replacement, Standing, fall_back, follow, moves};
 
 #[derive(Debug, Default)]
 pub(super) struct Routes {
@@ -12,6 +13,8 @@ pub(super) struct Routes {
     pub(super) wanted: Vec<Source>,
     /// The moves that the driver has checked, each with its result.
     pub(super) checks: BTreeMap<ComponentName, Vec<(Move, Health)>>,
+    /// The services that the driver has seen to listen without becoming ready.
+    unready: BTreeSet<ComponentName>,
 }
 
 impl Scenario {
@@ -106,7 +109,20 @@ impl Scenario {
             outdated: goal.keys().map(|it| (it, self.host.outdated(it))).collect(),
             is_going_back: self.is_going_back(),
         };
-        let mut routes = standing.due(&self.host.routes, self.goal_routes().to_vec());
+        let mut wanted = self.goal_routes().to_vec();
+        let mut unready = BTreeSet::new();
+        for (name, new) in &self.host.definitions {
+            if let Some(old) = self.old.get(name).filter(|_| !self.is_going_back())
+                && self.host.lacks_only_a_port(new)
+            {
+                let open = [new.component.env[LISTENS].parse().expect("a port")].into();
+                let versions = [&old.component, &new.component];
+                fall_back(&mut wanted, &self.routes.before, versions, &open);
+                unready.insert(name.clone());
+            }
+        }
+
+        let mut routes = standing.due(&self.host.routes, wanted);
         routes.extend(
             self.host
                 .routes
@@ -116,6 +132,7 @@ impl Scenario {
         );
 
         self.host.routes = routes;
+        self.routes.unready = unready;
         self.driver.is_handed_over = true;
         self.driver.is_routed = pending.is_empty();
     }
@@ -170,10 +187,28 @@ impl Scenario {
         Ok(())
     }
 
+    /// A version that has failed for a mistyped port gets the requests of its URL on the previous one.
+    fn check_halted_urls(&self) -> Checked {
+        for (old, new) in self
+            .kept_urls()
+            .filter(|(old, new)| old.component == new.component)
+        {
+            if self.routes.unready.contains(&new.component)
+                && let Some(version) = self.host.definitions.get(&new.component)
+                && version.serves(old)
+            {
+                let mut stored = self.host.routes.iter();
+                let is_served = stored.any(|it| it.has_same_trigger(old) && version.serves(it));
+                check(is_served, || format!("{old:?} is served after the halt"))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Unless the release has halted, each URL is served in the end, by the file that is in place.
     pub(super) fn check_final_urls(&self) -> Checked {
         if let Stage::Halted(_) = self.release.stage {
-            return Ok(());
+            return self.check_halted_urls();
         }
         for (old, new) in self.kept_urls() {
             let route = if self.is_going_back() { old } else { new };

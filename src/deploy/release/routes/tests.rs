@@ -147,3 +147,37 @@ fn a_url_is_checked_unless_it_has_followed_its_service() {
         &site("web", json!({"redirect": "b.test"}))
     ));
 }
+
+#[test]
+fn a_halt_leaves_a_url_on_its_old_port_if_only_that_is_open() {
+    let login = || json!({"allow": ["10.0.0.0/8"]});
+    let mut admin = site(
+        "web",
+        json!({"port": 80, "path": "/admin", "allow": ["10.0.0.0/8"]}),
+    );
+    admin.name = "admin".parse().expect("a name");
+
+    for (before, others, open, expected) in [
+        (json!({}), None, &[80][..], (80, false)),
+        (json!({}), None, &[80, 81], (0, false)),
+        // It may open the new port later.
+        (json!({}), None, &[], (0, false)),
+        (json!({"port": 9000}), None, &[80, 9000], (9000, false)),
+        (login(), None, &[80], (80, true)),
+        (json!({}), Some(admin), &[80], (0, false)),
+    ] {
+        let mut wanted = vec![site("web", json!({}))];
+        wanted.extend(others);
+        let before = [site("web", before)];
+        let ports = open.iter().copied().collect();
+
+        fall_back(&mut wanted, &before, [&web(80), &web(81)], &ports);
+
+        let port = wanted[0].port().map_or(0, u16::from);
+        assert_eq!(
+            (port, is_protected(&wanted[0])),
+            expected,
+            "{before:?} {open:?}"
+        );
+    }
+}
