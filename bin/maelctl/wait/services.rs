@@ -182,7 +182,9 @@ impl Awaited {
 
 /// Whether a rollout has ended without its definition in service.
 pub(crate) fn has_failed(view: &RolloutView) -> bool {
-    view.state == RolloutState::Failed || view.state == RolloutState::RolledBack
+    view.state == RolloutState::Failed
+        || view.state == RolloutState::RolledBack
+        || view.status.phase == ServicePhase::Failed
 }
 
 /// The wait of one command.

@@ -119,3 +119,14 @@ fn a_rollout_ends_with_its_verdict() {
         );
     }
 }
+
+#[test]
+fn a_rollout_has_failed_if_its_worker_has_exited_with_an_error_for_good() {
+    for (phase, expected) in [("failed", true), ("completed", false), ("stopped", false)] {
+        let view = json!({
+            "name": "web", "state": "stopped", "phase": phase, "message": "", "healthy": false, "nodes": [],
+        });
+        let view = serde_json::from_value(view).expect("a rollout");
+        assert_eq!(has_failed(&view), expected, "{phase}");
+    }
+}
