@@ -29,24 +29,22 @@ pub(crate) async fn run(Args { mut subject }: Args, context: &Context) -> Result
 /// Looks up an error ID. The node that responded to the client logged the reason in the component's
 /// log.
 async fn error(id: &str, context: &Context) -> Result<(), Failure> {
-    let start = error_line(id);
     let query = LogQuery {
-        grep: Some(format!("^{start}")),
+        grep: Some(format!("^{}", error_line(id))),
         stream: Some("system".to_owned()),
         ..LogQuery::default()
     };
     let mut lines = context.client.all_logs(&query).await?;
     while let Some(line) = lines.next().await? {
-        if let Some(reason) = line.text.strip_prefix(&start) {
+        if !line.missing {
             let mut details = DetailView::default();
             details
                 .field("time", &line.at)
                 .field("node", &line.node)
-                .field("reason", sanitized(reason));
+                .field("reason", sanitized(&line.text));
             return context.show(&line, id, details);
-        } else if line.missing {
-            context.print_status(&line.text);
         }
+        context.print_status(&line.text);
     }
 
     Err(Failure::new(

@@ -170,7 +170,7 @@ pub(crate) fn failed(
         component: component.map(|name| name.as_str()),
         id,
     };
-    let mut response = build(status, &problem, format);
+    let mut response = build(status, problem, format);
     if let Some(after) = retry_after(failure) {
         set_retry_after(&mut response, after);
     }
@@ -325,8 +325,8 @@ fn client_message(
 
     match component.map(|component| show(component, reason)) {
         Some(ErrorDisclosure::Reason(reason)) => (reason, None),
-        Some(ErrorDisclosure::Id(Some(id))) => (format!("{general} (error ID {id})"), Some(id)),
-        Some(ErrorDisclosure::Id(None)) | None => (general.to_owned(), None),
+        Some(ErrorDisclosure::Id(id)) => (general.to_owned(), id),
+        None => (general.to_owned(), None),
     }
 }
 
@@ -354,7 +354,7 @@ pub(crate) fn rejected(
         component: None,
         id: None,
     };
-    let mut response = build(status, &problem, format);
+    let mut response = build(status, problem, format);
 
     if let RequestRejection::Unauthorized(scheme) = rejection {
         response
@@ -405,15 +405,19 @@ pub(crate) fn redirect(url: &str) -> Option<Response<Body>> {
 
 fn build(
     status: StatusCode,
-    problem: &ErrorResponseBody<'_>,
+    mut problem: ErrorResponseBody<'_>,
     format: &ErrorFormat,
 ) -> Response<Body> {
-    if format.grpc {
-        return grpc(status, &problem.error);
-    }
-    if format.prefers("text/html") {
+    if !format.grpc && format.prefers("text/html") {
         let page = error_page::render(status, &problem.error, problem.id.as_deref());
         return plain(status, "text/html; charset=utf-8", page.into());
+    }
+
+    if let Some(id) = &problem.id {
+        problem.error = format!("{} (error ID {id})", problem.error);
+    }
+    if format.grpc {
+        return grpc(status, &problem.error);
     }
     if format.prefers("text/") {
         return plain(
@@ -422,7 +426,7 @@ fn build(
             format!("{}\n", problem.error).into(),
         );
     }
-    let json = serde_json::to_vec(problem).unwrap_or_default();
+    let json = serde_json::to_vec(&problem).unwrap_or_default();
     plain(status, "application/json", json.into())
 }
 

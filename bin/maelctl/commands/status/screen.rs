@@ -65,7 +65,7 @@ impl<'a> Screen<'a> {
             let is_told = self
                 .problems
                 .iter()
-                .any(|it| it.subject == *name && it.text.contains(limit));
+                .any(|it| it.subject == *name && it.kind == ProblemKind::Overloaded);
             let text = format!("Events for {name} are waiting. {limit}");
             (!is_told).then(|| wrapped(&text, self.columns.min(TEXT_WIDTH)))
         })

@@ -23,9 +23,6 @@ use crate::volumes::status::{VolumeStatus, outage};
 pub(crate) const SPLIT_DATA: &str = "its data is on several nodes (see `maelctl volume ls`, and \
     bring it together with `maelctl volume move`)";
 
-/// Begins the event of a takeover that has failed.
-const FAILURE_PREFIX: &str = "cannot fail over: ";
-
 /// The number of leases after which a takeover is overdue, even if no attempt has failed.
 const OVERDUE_LEASES: u32 = 2;
 
@@ -165,11 +162,10 @@ fn last_failure(context: &Context, project: &ProjectName, since: Wall) -> Option
         ..Filter::default()
     });
 
-    let newest_first = events.iter().rev().map(|record| &record.entry);
+    let mut newest_first = events.iter().rev().map(|record| &record.entry);
     newest_first
-        .filter(|entry| entry.subject == subject)
-        .find_map(|entry| entry.text.strip_prefix(FAILURE_PREFIX))
-        .map(str::to_owned)
+        .find(|entry| entry.subject == subject && entry.what == EventKind::Failed)
+        .map(|entry| entry.text.clone())
 }
 
 /// Removes from `lost` the volumes that a pending takeover will restore. Returns a sentence that names
@@ -217,7 +213,7 @@ fn note(context: &Context, project: &ProjectName, kind: EventKind, text: &str) {
 
 /// Records why an attempt to take a project over has failed.
 pub(crate) fn note_failure(context: &Context, project: &ProjectName, reason: &str) {
-    let text = format!("{FAILURE_PREFIX}{reason}");
+    let text = format!("cannot fail over: {reason}");
     note(context, project, EventKind::Failed, &text);
 }
 
