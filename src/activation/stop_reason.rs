@@ -2,7 +2,6 @@
 //!
 //! Contains no decision logic.
 
-use std::fmt;
 use std::time::Duration;
 
 use maelstrom_base::id::ComponentName;
@@ -12,41 +11,58 @@ use maelstrom_model::reason::{ProgramOutput, Reason};
 use super::instance::{Instance, State};
 use super::{Activation, Effect};
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, strum::Display)]
 pub(super) enum StopReason {
     /// The instance's component was removed.
+    #[strum(to_string = "component removed")]
     Removed,
     /// An operator stopped the instance or its component.
+    #[strum(to_string = "requested by an operator")]
     OperatorRequest,
     /// An operator is moving or restoring a volume of the instance, or of its project.
+    #[strum(to_string = "a volume that it needs is being moved or restored")]
     VolumeMoves,
     /// Replaced by an instance of the current definition.
+    #[strum(to_string = "replaced by the current release")]
     Replaced,
     /// Replaced because its health checks fail.
+    #[strum(to_string = "replaced after failed health checks")]
     Unhealthy,
     /// There is not enough memory to run the instance and its replacement side by side.
+    #[strum(to_string = "freeing memory for the replacement instance")]
     NoMemoryForReplacement,
     /// The instance was rescheduled to another node.
+    #[strum(to_string = "moved to another node")]
     Rescheduled,
     /// The instance's node is being drained.
+    #[strum(to_string = "the node is being drained")]
     NodeDrained,
     /// Demand is low: fewer instances are enough.
+    #[strum(to_string = "scaled down")]
     LowDemand,
     /// The instance was idle for this long.
+    #[strum(to_string = "idle for {0:.0?}")]
     Unused(Duration),
     /// Evicted after being idle for this long, to free memory for the named component.
+    #[strum(to_string = "idle for {0:.0?}; evicted to free memory for {1}")]
     Evicted(Duration, ComponentName),
     /// Evicted as surplus, despite open connections, to free memory for the named component.
+    #[strum(to_string = "no longer needed; evicted to free memory for {0}")]
     Unneeded(ComponentName),
     /// Preempted to free memory for the first instance of the named component.
+    #[strum(to_string = "preempted to free memory for {0}")]
     Preempted(ComponentName),
     /// The instance's project goes to sleep on this node.
+    #[strum(to_string = "its project sleeps on this node")]
     Asleep,
     /// Thawing the instance failed.
+    #[strum(to_string = "failed to resume the frozen instance: {0}")]
     ThawFailed(String),
     /// The instance is a strict singleton, and this node does not hold its lease.
+    #[strum(to_string = "lost the quorum that a strict singleton requires")]
     NoLease,
     /// The project may fail over, and its lease on this node is about to expire.
+    #[strum(to_string = "no majority has renewed the lease of its project")]
     NoProjectLease,
 }
 
@@ -69,36 +85,6 @@ impl StopReason {
     /// Whether the instance is stopping because it was rescheduled to another node.
     pub(super) fn is_move(&self) -> bool {
         matches!(self, Self::Rescheduled | Self::NodeDrained)
-    }
-}
-
-impl fmt::Display for StopReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Removed => f.write_str("component removed"),
-            Self::OperatorRequest => f.write_str("requested by an operator"),
-            Self::VolumeMoves => f.write_str("a volume that it needs is being moved or restored"),
-            Self::Replaced => f.write_str("replaced by the current release"),
-            Self::Unhealthy => f.write_str("replaced after failed health checks"),
-            Self::NoMemoryForReplacement => {
-                f.write_str("freeing memory for the replacement instance")
-            }
-            Self::Rescheduled => f.write_str("moved to another node"),
-            Self::NodeDrained => f.write_str("the node is being drained"),
-            Self::LowDemand => f.write_str("scaled down"),
-            Self::Unused(unused) => write!(f, "idle for {unused:.0?}"),
-            Self::Evicted(unused, by) => {
-                write!(f, "idle for {unused:.0?}; evicted to free memory for {by}")
-            }
-            Self::Unneeded(by) => {
-                write!(f, "no longer needed; evicted to free memory for {by}")
-            }
-            Self::Preempted(by) => write!(f, "preempted to free memory for {by}"),
-            Self::Asleep => f.write_str("its project sleeps on this node"),
-            Self::ThawFailed(reason) => write!(f, "failed to resume the frozen instance: {reason}"),
-            Self::NoProjectLease => f.write_str("no majority has renewed the lease of its project"),
-            Self::NoLease => f.write_str("lost the quorum that a strict singleton requires"),
-        }
     }
 }
 

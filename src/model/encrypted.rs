@@ -4,7 +4,6 @@
 //! catalog has the keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::num::NonZeroU16;
 
 use maelstrom_base::id::{ComponentName, SourceName};
@@ -26,19 +25,12 @@ const HEADERS: &str = "/cron/headers";
 pub type Selection = BTreeMap<Holder, BTreeSet<String>>;
 
 /// A definition that can have encrypted values.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 pub enum Holder {
+    #[strum(to_string = "component {0}")]
     Component(ComponentName),
+    #[strum(to_string = "event source {0}")]
     Source(SourceName),
-}
-
-impl fmt::Display for Holder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Component(name) => write!(f, "component {name}"),
-            Self::Source(name) => write!(f, "event source {name}"),
-        }
-    }
 }
 
 /// The value that a definition has for a ciphertext.

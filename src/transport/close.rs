@@ -1,6 +1,5 @@
 //! Connection close codes, close reasons and dial errors.
 
-use std::fmt;
 use std::net::SocketAddr;
 
 use maelstrom_base::id::NodeId;
@@ -44,29 +43,22 @@ pub(super) fn is_duplicate(error: &ConnectionError) -> bool {
 }
 
 /// Reason that the last connection to a node closed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, strum::Display)]
 pub enum CloseReason {
     /// The node shut down gracefully.
+    #[strum(to_string = "the peer left the cluster")]
     Goodbye,
     /// Nothing was received for the idle timeout.
+    #[strum(to_string = "the peer is not responding")]
     TimedOut,
     /// The peer process is gone: its port is closed, or a new process at its address sent a
     /// stateless reset. A live peer also resets a connection that it dropped while this node was
     /// paused.
+    #[strum(to_string = "the peer process exited")]
     Reset,
     /// Any other reason, as a message.
+    #[strum(to_string = "{0}")]
     Failed(String),
-}
-
-impl fmt::Display for CloseReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Goodbye => "the peer left the cluster",
-            Self::TimedOut => "the peer is not responding",
-            Self::Reset => "the peer process exited",
-            Self::Failed(why) => why,
-        })
-    }
 }
 
 impl CloseReason {

@@ -2,7 +2,6 @@
 //! the project, like its data: a volume's snapshots, and a component's logs and image volumes.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::str::FromStr;
 
 use maelstrom_base::id::ComponentName;
@@ -13,22 +12,17 @@ use super::{Definitions, Rows, json_row};
 use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Something that belongs to a project.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+///
+/// Displays as the row name. That has one letter for the kind, because a volume's name can take all
+/// the rest.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 pub enum Resource {
+    #[strum(to_string = "v{0}")]
     Volume(String),
+    #[strum(to_string = "n{0}")]
     Network(String),
+    #[strum(to_string = "c{0}")]
     Name(ComponentName),
-}
-
-/// The row name. It has one letter for the kind, because a volume's name can take all the rest.
-impl fmt::Display for Resource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Volume(name) => write!(f, "v{name}"),
-            Self::Network(name) => write!(f, "n{name}"),
-            Self::Name(name) => write!(f, "c{name}"),
-        }
-    }
 }
 
 impl FromStr for Resource {

@@ -2,7 +2,6 @@
 //! siblings merge.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::ops::Deref;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -36,10 +35,15 @@ use crate::audit::AuditEntry;
 use crate::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// The owner of a release: a project or a single component.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+///
+/// Displays as the registry row name. Components are prefixed with `@`, which cannot occur in a
+/// project name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 pub enum ReleaseOwner {
+    #[strum(to_string = "{0}")]
     Project(ProjectName),
     /// A component that is changed on its own.
+    #[strum(to_string = "@{0}")]
     Component(ComponentName),
 }
 
@@ -56,17 +60,6 @@ impl ReleaseOwner {
         match self {
             Self::Project(name) => name.as_str(),
             Self::Component(name) => name.as_str(),
-        }
-    }
-}
-
-/// Formats the registry row name. Components are prefixed with `@`, which cannot occur in a project
-/// name.
-impl fmt::Display for ReleaseOwner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Project(name) => write!(f, "{name}"),
-            Self::Component(name) => write!(f, "@{name}"),
         }
     }
 }

@@ -1,18 +1,20 @@
 //! The names of node binding rows.
 
-use std::fmt;
 use std::str::FromStr;
 
 use maelstrom_base::id::{ComponentName, NameError};
 
 /// Whose volumes a row locates. A component's name has no `/`, so the three cannot collide.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 pub enum BindingName {
     /// `COMPONENT`: those that the component mounts.
+    #[strum(to_string = "{0}")]
     Own(ComponentName),
     /// `COMPONENT/HASH`: some that it no longer mounts.
+    #[strum(to_string = "{0}/{1}")]
     Former(ComponentName, String),
     /// `/HASH`: a restored one that no component's binding lists, such as a clone.
+    #[strum(to_string = "/{0}")]
     Unattached(String),
 }
 
@@ -49,16 +51,6 @@ impl FromStr for BindingName {
             None => text.parse().map(Self::Own),
             Some(("", hash)) => Ok(Self::Unattached(hash.to_owned())),
             Some((name, hash)) => Ok(Self::Former(name.parse()?, hash.to_owned())),
-        }
-    }
-}
-
-impl fmt::Display for BindingName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Own(name) => write!(f, "{name}"),
-            Self::Former(name, hash) => write!(f, "{name}/{hash}"),
-            Self::Unattached(hash) => write!(f, "/{hash}"),
         }
     }
 }
