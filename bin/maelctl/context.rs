@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use maelstrom_admin::api::{List, PutResponse};
 use maelstrom_admin::client::{Client, ClientError};
+use maelstrom_base::text::Join;
 use maelstrom_base::time::Wall;
 use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
@@ -215,11 +216,7 @@ impl Context {
         names: &[impl Display],
         yes: bool,
     ) -> Result<(), Failure> {
-        let names = names
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(", ");
+        let names = names.iter().join(", ");
         let prompt = format!("Remove {kind} {names}?");
         self.require_confirmation(&prompt, yes)
     }

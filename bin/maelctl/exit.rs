@@ -149,10 +149,6 @@ impl Failure {
         self.code_override == Some(Self::INTERRUPTED)
     }
 
-    pub(crate) fn message(&self) -> &str {
-        &self.message
-    }
-
     /// Prints the error to stderr.
     pub(crate) fn report(&self, format: Format) -> ExitCode {
         // Ignore errors writing to stderr: there is nowhere to report them.

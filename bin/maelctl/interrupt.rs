@@ -40,7 +40,7 @@ pub(crate) async fn cancel_on_interrupt<T>(
                 let error = Failure::from(error);
                 interrupted(&format!(
                     "{interrupt_message}; failed to stop the job: {}",
-                    error.message()
+                    error.message
                 ))
             }
         }

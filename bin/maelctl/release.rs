@@ -8,6 +8,7 @@ use maelstrom_admin::api::{
     ReleaseQuery, ReleaseState, ServicePhase, SourceView, restore_advice,
 };
 use maelstrom_admin::client::ClientError;
+use maelstrom_base::text::Join;
 use maelstrom_base::time::Wall;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_router::pattern::is_localhost;
@@ -420,11 +421,7 @@ pub(crate) fn print_restore_advice(view: &ProjectView, context: &Context) {
 /// Appends the advice to a hint, so that it follows the error that it is about.
 pub(crate) fn with_restore_advice(hint: String, commands: &[String]) -> String {
     let advice = commands.iter().map(|command| restore_advice(command));
-    [hint]
-        .into_iter()
-        .chain(advice)
-        .collect::<Vec<_>>()
-        .join("\n")
+    [hint].into_iter().chain(advice).join("\n")
 }
 
 /// The instances of the version that failed: those that have started since the release began, except

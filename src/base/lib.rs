@@ -1,4 +1,4 @@
-//! Foundations without domain logic or IO: identifiers, time, randomness, hashing and the wire codec.
+//! Foundations without domain logic or IO: identifiers, time, randomness, hashing, text and the wire codec.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
 
@@ -6,5 +6,6 @@ pub mod hash;
 pub mod id;
 pub mod mutants;
 pub mod rng;
+pub mod text;
 pub mod time;
 pub mod wire;

@@ -11,6 +11,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::RawFd;
 
+use maelstrom_base::text::Join;
 use maelstrom_sys::tcp_table;
 use procfs::process::{FDTarget, Process};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
@@ -269,11 +270,7 @@ pub fn advise(
         }
         None => PortDiagnosis::Warn(text(listening[0].port())),
         Some(first) => {
-            let list = ports
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(", ");
+            let list = ports.iter().join(", ");
             let hint = if is_container {
                 ""
             } else {

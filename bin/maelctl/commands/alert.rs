@@ -8,6 +8,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use maelstrom_admin::api::{AlertSpec, AlertView, ErrorCode, VersionPrecondition};
 use maelstrom_admin::client::ClientError;
 use maelstrom_base::id::AlertName;
+use maelstrom_base::text::Join;
 use maelstrom_model::alert::{AlertFormat, ProblemKind};
 use strum::VariantArray;
 
@@ -205,11 +206,7 @@ fn kinds(view: &AlertView) -> String {
     if view.on.len() == ProblemKind::VARIANTS.len() {
         "all".to_owned()
     } else {
-        view.on
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(",")
+        view.on.iter().join(",")
     }
 }
 

@@ -156,7 +156,7 @@ async fn check(nodes: &[Target], context: &Context) -> Result<(), Failure> {
         None
     };
     for failure in failures {
-        context.print_status(&format!("warning: {}", failure.message()));
+        context.print_status(&format!("warning: {}", failure.message));
     }
     last.map_or(Ok(()), Err)
 }

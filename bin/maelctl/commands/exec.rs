@@ -14,8 +14,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
 use crate::context::Context;
-use crate::exit::CLIENT_FAILURE_EXIT_CODE;
-use crate::exit::{Exit, Failure};
+use crate::exit::{CLIENT_FAILURE_EXIT_CODE, Exit, Failure};
 use crate::names;
 use crate::targets;
 use crate::terminal::{self, RawMode};
@@ -71,7 +70,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    match exec(args, context).await {
+    exit_with(exec(args, context).await)
+}
+
+/// Passes on the exit code of a remote command, and gives our own failures a code of their own.
+pub(super) fn exit_with(outcome: Result<u8, Failure>) -> Result<(), Failure> {
+    match outcome {
         Ok(0) => Ok(()),
         Ok(code) => Err(Failure::silent(Exit::Failure).with_code(code)),
         Err(failure) => Err(failure.with_code(CLIENT_FAILURE_EXIT_CODE)),

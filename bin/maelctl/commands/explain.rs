@@ -1,6 +1,7 @@
 //! `maelctl explain`: why a request failed, and why a component runs where it does.
 
 use maelstrom_admin::api::{LogQuery, NodePlacementView, error_line};
+use maelstrom_base::text::Join;
 use maelstrom_model::terminal::sanitized;
 
 use crate::context::Context;
@@ -96,10 +97,6 @@ fn placement_reason(node: &NodePlacementView) -> String {
         .map(|what| format!("waiting for {what}"));
     match (refused, waits) {
         (None, None) if node.planned == 0 => "eligible, no instances assigned".to_owned(),
-        (refused, waits) => refused
-            .into_iter()
-            .chain(waits)
-            .collect::<Vec<_>>()
-            .join("; "),
+        (refused, waits) => refused.into_iter().chain(waits).join("; "),
     }
 }

@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use maelstrom_admin::api::{INVOKE_BODY_MAX, InvokeRequest, InvokeTiming};
 use maelstrom_admin::client::InvokeResponse;
+use maelstrom_base::text::Join;
 use maelstrom_base::time::Wall;
 
 use crate::cli;
@@ -180,11 +181,10 @@ async fn print_for_scripts(mut response: InvokeResponse, context: &Context) -> R
     let headers = response.headers;
     let mut shown = serde_json::Map::new();
     for name in headers.keys() {
-        let values: Vec<_> = headers
+        let values = headers
             .get_all(name)
             .iter()
-            .map(|value| String::from_utf8_lossy(value.as_bytes()))
-            .collect();
+            .map(|value| String::from_utf8_lossy(value.as_bytes()));
         shown.insert(name.to_string(), values.join(", ").into());
     }
 

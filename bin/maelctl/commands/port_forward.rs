@@ -74,7 +74,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             }
             Some(ended) = connections.join_next() => {
                 if let Ok(Err(error)) = ended {
-                    context.print_status(&format!("connection failed: {}", Failure::from(error).message()));
+                    context.print_status(&format!("connection failed: {}", Failure::from(error).message));
                 }
             }
         }

@@ -6,6 +6,7 @@ use clap::Subcommand;
 use maelstrom_admin::api::{
     ProjectStatus, ProjectView, ReleaseQuery, ReleaseState, ReleaseView, SnapshotView,
 };
+use maelstrom_base::text::Join;
 
 use crate::cli::Confirmation;
 use crate::context::Context;
@@ -235,8 +236,7 @@ fn recovery_table<'a>(
         .column("RELEASE", |point| optional(point[0].release))
         .column("TRIGGER", |point| &point[0].trigger)
         .column("VOLUMES", |point| {
-            let names: Vec<_> = point.iter().map(|it| it.volume.as_str()).collect();
-            names.join(",")
+            point.iter().map(|it| &it.volume).join(",")
         })
 }
 
@@ -249,7 +249,6 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         .trim()
         .lines()
         .map(str::trim)
-        .collect::<Vec<_>>()
         .join("\n");
     let mut other_sources = view.sources.clone();
     other_sources.retain(|name, _| !sources.iter().any(|it| it.name == *name && has_address(it)));
@@ -260,7 +259,6 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let lines = |all: &BTreeMap<String, String>| {
         all.iter()
             .map(|(name, text)| format!("{name}: {text}"))
-            .collect::<Vec<_>>()
             .join("\n")
     };
 
@@ -418,7 +416,7 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
         })
         .map(|volume| volume.name)
         .collect();
-    let volumes = distinct.into_iter().collect::<Vec<_>>().join(" ");
+    let volumes = distinct.into_iter().join(" ");
 
     let view = context.client.remove_project(name).await?;
     if !volumes.is_empty() {

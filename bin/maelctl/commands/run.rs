@@ -17,8 +17,7 @@ use crate::cli;
 use crate::commands::deploy::one_off;
 use crate::commands::{exec, invoke};
 use crate::context::Context;
-use crate::exit::CLIENT_FAILURE_EXIT_CODE;
-use crate::exit::{Exit, Failure};
+use crate::exit::{CLIENT_FAILURE_EXIT_CODE, Failure};
 use crate::input;
 use crate::interrupt;
 use crate::local_project::{local_project, report_diagnostics};
@@ -85,11 +84,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    match start(args, context).await {
-        Ok(0) => Ok(()),
-        Ok(code) => Err(Failure::silent(Exit::Failure).with_code(code)),
-        Err(failure) => Err(failure.with_code(CLIENT_FAILURE_EXIT_CODE)),
-    }
+    exec::exit_with(start(args, context).await)
 }
 
 /// Returns the exit code of the command.

@@ -335,7 +335,7 @@ fn api_error(error: ClientError) -> ApiError {
     if let ClientError::Api(error) = error {
         error
     } else {
-        ApiError::new(ErrorCode::Unavailable, error.to_string())
+        ApiError::unavailable(error.to_string())
     }
 }
 

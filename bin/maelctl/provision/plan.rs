@@ -238,7 +238,7 @@ impl<'a> Plan<'a> {
             .await
         {
             // The daemon's own advice also covers a lost cluster, but the member is known to run.
-            Err(failure) if failure.message().contains("UDP") => {
+            Err(failure) if failure.message.contains("UDP") => {
                 let seed = member
                     .client
                     .node(member.node.as_deref().unwrap_or_default())

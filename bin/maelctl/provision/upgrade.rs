@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use maelstrom_admin::api::{NodeView, Overview, Verdict};
+use maelstrom_base::text::Join;
 
 use super::config::{self, NodeConfig};
 use super::host::Host;
@@ -139,7 +140,7 @@ async fn probe_members(member: &Host, nodes: &[NodeView], context: &Context) -> 
             Ok(_) => context.print_status(&format!(
                 "warning: skipping {target}, which is not a running node of this cluster"
             )),
-            Err(failure) => context.print_status(&format!("warning: {}", failure.message())),
+            Err(failure) => context.print_status(&format!("warning: {}", failure.message)),
         }
     }
     hosts.sort_by_key(|host| !host.is_pending);
@@ -168,11 +169,7 @@ fn check_none_skipped(nodes: &[NodeView], exit: Exit) -> Result<(), Failure> {
     if nodes.is_empty() {
         return Ok(());
     }
-    let names = nodes
-        .iter()
-        .map(|node| node.name.as_str())
-        .collect::<Vec<_>>()
-        .join(", ");
+    let names = nodes.iter().map(|node| node.name.as_str()).join(", ");
     Err(Failure::new(
         exit,
         format!("cannot upgrade {names}: the node is down, or the current maelctl context has no reachable SSH address for the node"),

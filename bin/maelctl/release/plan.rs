@@ -1,6 +1,7 @@
 //! Formats the plan of a release.
 
 use maelstrom_admin::api::{Open, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
+use maelstrom_base::text::Join;
 use maelstrom_model::terminal::sanitized;
 
 /// Maximum number of changed fields that a summary names for each resource.
@@ -78,11 +79,7 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
         }
     }
 
-    lines
-        .iter()
-        .map(|line| sanitized(line))
-        .collect::<Vec<_>>()
-        .join("\n")
+    lines.iter().map(|line| sanitized(line)).join("\n")
 }
 
 fn summarized(fields: &[String]) -> String {

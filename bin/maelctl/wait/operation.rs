@@ -85,7 +85,7 @@ async fn poll(context: &Context, view: &OperationView) -> Result<OperationView, 
                 Err(ClientError::Api(error)) if error.code.status().is_client_error() => {
                     return Err(ClientError::Api(error).into());
                 }
-                Err(error) => cause = Failure::from(error).message().to_owned(),
+                Err(error) => cause = Failure::from(error).message,
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }

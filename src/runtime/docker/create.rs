@@ -12,6 +12,7 @@ use bollard::models::{
     RestartPolicyNameEnum,
 };
 use maelstrom_base::id::{ClusterId, InstanceId};
+use maelstrom_base::text::Join;
 use maelstrom_model::cfg::DIRECTORY_VARIABLE;
 use maelstrom_model::component::{
     CREATE, Component, ContainerOptions, Image, Kind, NOCOPY, Volume, VolumeKind, ulimit,
@@ -682,11 +683,7 @@ fn mount(volume: &Volume, cluster: ClusterId, host_config: &mut HostConfig) {
                 .iter()
                 .any(|option| volume.has_option(option)) =>
         {
-            let mode = volume
-                .bind_flags()
-                .chain([mode])
-                .collect::<Vec<_>>()
-                .join(",");
+            let mode = volume.bind_flags().chain([mode]).join(",");
             let binds = host_config.binds.get_or_insert_default();
             return binds.push(format!("{source}:{target}:{mode}"));
         }

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fmt;
 
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
+use maelstrom_base::text::Join;
 use maelstrom_model::cfg::CfgName;
 use maelstrom_model::failure::Failure;
 
@@ -210,12 +211,7 @@ fn chain(error: &dyn Error) -> String {
     let mut text = Vec::new();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let message = error
-            .to_string()
-            .lines()
-            .map(str::trim)
-            .collect::<Vec<_>>()
-            .join("; ");
+        let message = error.to_string().lines().map(str::trim).join("; ");
         if !text.contains(&message) {
             text.push(message);
         }

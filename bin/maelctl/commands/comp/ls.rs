@@ -1,6 +1,7 @@
 //! `maelctl comp ls`: lists components.
 
 use maelstrom_admin::api::{ComponentView, RecentRates, RequestRates};
+use maelstrom_base::text::Join;
 use serde_json::Value;
 
 use super::metrics::latency;
@@ -157,11 +158,7 @@ fn workload_summary(definition: &Value) -> String {
     match (reference, command) {
         (Some(reference), _) => reference.to_owned(),
         (None, Some(Value::String(command))) => command.clone(),
-        (None, Some(Value::Array(words))) => words
-            .iter()
-            .filter_map(Value::as_str)
-            .collect::<Vec<_>>()
-            .join(" "),
+        (None, Some(Value::Array(words))) => words.iter().filter_map(Value::as_str).join(" "),
         (None, _) => String::new(),
     }
 }

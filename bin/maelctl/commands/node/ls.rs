@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use maelstrom_admin::api::{ByteUsage, NodeState, NodeView};
+use maelstrom_base::text::Join;
 
 use crate::context::Context;
 use crate::exit::Failure;
@@ -77,12 +78,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
 fn disks(node: &NodeView) -> String {
     let usage = |disk: ByteUsage| format!("{}%", (disk.used * 100).div_ceil(disk.total.max(1)));
     let docker = node.docker_disk.map(|it| format!("docker:{}", usage(it)));
-    node.disk
-        .map(usage)
-        .into_iter()
-        .chain(docker)
-        .collect::<Vec<_>>()
-        .join(",")
+    node.disk.map(usage).into_iter().chain(docker).join(",")
 }
 
 /// Returns duplicate node names.
@@ -115,7 +111,6 @@ pub(super) fn labels(node: &NodeView) -> String {
     let labels = node.labels.iter();
     labels
         .map(|(key, value)| format!("{key}={value}"))
-        .collect::<Vec<_>>()
         .join(",")
 }
 

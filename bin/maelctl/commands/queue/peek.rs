@@ -1,6 +1,7 @@
 //! `maelctl queue peek`: shows messages.
 
 use maelstrom_admin::api::{MessageView, PEEK_MAX, PeekQuery};
+use maelstrom_base::text::Join;
 
 use crate::context::Context;
 use crate::exit::Failure;
@@ -37,12 +38,10 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
 
     let one_line = |text: &str| text.replace(['\n', '\r', '\t'], " ");
     let attributes = |message: &MessageView| {
-        let pairs: Vec<_> = message
-            .attributes
-            .iter()
+        let pairs = message.attributes.iter();
+        pairs
             .map(|(name, value)| format!("{name}={value}"))
-            .collect();
-        pairs.join(",")
+            .join(",")
     };
     let table = context
         .table(&peeked.messages, |message| &message.id)

@@ -4,6 +4,7 @@ use maelstrom_admin::api::{
     OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoredVolume, VolumeContent,
     rfc3339,
 };
+use maelstrom_base::text::Join;
 
 use crate::cli::Confirmation;
 use crate::context::Context;
@@ -245,10 +246,7 @@ async fn watch(
         let replaced = volumes
             .iter()
             .filter(|volume| !volume.lost && volume.from.as_ref() == Some(&finished.node));
-        let names = replaced
-            .map(|volume| volume.name.as_str())
-            .collect::<Vec<_>>()
-            .join(" ");
+        let names = replaced.map(|volume| volume.name.as_str()).join(" ");
         context.print_status(&if names.is_empty() {
             format!(
                 "the replaced data on node {} was saved as snapshot {id}",

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use maelstrom_admin::api::{SnapshotPolicyView, SnapshotView};
+use maelstrom_base::text::Join;
 use maelstrom_model::snapshot::{PolicyUpdate, RETIRED_RETENTION, SnapshotPolicy};
 use maelstrom_model::units::format_duration;
 
@@ -134,11 +135,7 @@ pub(super) fn locations(snapshot: &SnapshotView) -> String {
         .iter()
         .map(|at| format!("{at} (down)"));
     let available = snapshot.stored_on.iter().cloned();
-    available
-        .chain(down)
-        .chain(damaged)
-        .collect::<Vec<_>>()
-        .join(",")
+    available.chain(down).chain(damaged).join(",")
 }
 
 pub(super) fn duration(ms: u64) -> String {
