@@ -121,17 +121,17 @@ impl VersionPrecondition {
         match (self, current) {
             (Self::Any, _) | (Self::Absent, None) => Ok(()),
             (Self::Version(expected), Some(actual)) if expected == actual => Ok(()),
-            (Self::Absent, Some(actual)) => Err(ApiError::conflict(
+            (Self::Absent, Some(actual)) => Err(ApiError::version_conflict(
                 format!("{what} already exists with version {actual}"),
                 Some(actual),
             )),
-            (Self::Version(expected), Some(actual)) => Err(ApiError::conflict(
+            (Self::Version(expected), Some(actual)) => Err(ApiError::version_conflict(
                 format!(
                     "version conflict: {what} has version {actual}, expected version {expected}"
                 ),
                 Some(actual),
             )),
-            (Self::Version(expected), None) => Err(ApiError::conflict(
+            (Self::Version(expected), None) => Err(ApiError::version_conflict(
                 format!("version conflict: {what} does not exist, expected version {expected}"),
                 None,
             )),

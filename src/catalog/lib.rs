@@ -125,6 +125,11 @@ impl Catalog {
         self.definitions.read()
     }
 
+    /// The current definition of a component, which is usable without holding the read lock.
+    pub fn definition(&self, name: &ComponentName) -> Option<Arc<Component>> {
+        Some(Arc::clone(&self.read().component(name)?.value))
+    }
+
     fn change(&self, change: impl FnOnce(&mut Definitions)) {
         self.change_silently(change);
         self.changes.send_modify(|count| *count += 1);
@@ -412,8 +417,7 @@ impl ComponentDefinitions for Catalog {
 
 impl ComponentLookup for Catalog {
     fn live(&self, name: &ComponentName) -> Option<(Arc<Component>, Arc<EndpointSet>)> {
-        let component = Arc::clone(&self.read().component(name)?.value);
-        Some((component, self.endpoint_sets.get(name)))
+        Some((self.definition(name)?, self.endpoint_sets.get(name)))
     }
 
     fn host(&self, name: &ComponentName) -> Option<String> {

@@ -451,7 +451,7 @@ impl ApiContext {
 }
 
 fn stopping() -> ApiError {
-    ApiError::new(ErrorCode::Unavailable, "this node is shutting down")
+    ApiError::unavailable("this node is shutting down")
         .hint("connect to another node with --node, or try again later")
 }
 

@@ -19,7 +19,6 @@ pub(crate) mod status;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom_admin::api::{ApiError, ErrorCode};
 use maelstrom_base::id::NodeId;
 use maelstrom_model::event_kind::EventKind;
 use maelstrom_model::volume_move::VolumeAccess;
@@ -98,10 +97,6 @@ fn check_not_diverged<'a>(
         }
     }
     Ok(())
-}
-
-pub(crate) fn conflict(message: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, message)
 }
 
 /// Logs and records an event of a volume, which also appears under a component that uses it.

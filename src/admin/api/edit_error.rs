@@ -58,7 +58,7 @@ impl From<EditError> for ApiError {
                     | PutError::Encode { .. }
                     | PutError::Clock => None,
                 };
-                Self::conflict(text, current.as_deref())
+                Self::version_conflict(text, current.as_deref())
             }
             EditError::Conflict => {
                 conflict.hint("nothing was changed; run the command again to generate a new plan")

@@ -93,6 +93,16 @@ impl ApiError {
         Self::new(ErrorCode::Invalid, message)
     }
 
+    /// Creates an error for a request that the current state does not allow.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Conflict, message)
+    }
+
+    /// Creates an error for a request that cannot be served now.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Unavailable, message)
+    }
+
     /// Creates an internal error.
     pub fn internal(error: impl ToString) -> Self {
         Self::new(ErrorCode::Internal, error.to_string())
@@ -125,7 +135,7 @@ impl ApiError {
     }
 
     /// Creates a concurrent-modification error. `current` is the stored version.
-    pub fn conflict(message: impl Into<String>, current: Option<&str>) -> Self {
+    pub fn version_conflict(message: impl Into<String>, current: Option<&str>) -> Self {
         let hint = Some("fetch the current version and retry your change".to_owned());
         Self {
             current: current.map(Into::into),

@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::MAX_STREAMS;
-use crate::api::{ApiError, ErrorCode};
+use crate::api::ApiError;
 
 /// Limit on one API token's concurrent long-running requests.
 const MAX_STREAMS_PER_TOKEN: usize = MAX_STREAMS / 3;
@@ -70,7 +70,7 @@ fn acquire(
             "{holder} has reached the limit of {max} concurrent `invoke`, `exec`, `port-forward`, `logs` and `events` \
              requests"
         );
-        ApiError::new(ErrorCode::Unavailable, message).hint("close unused sessions, or connect to another node")
+        ApiError::unavailable(message).hint("close unused sessions, or connect to another node")
     })
 }
 

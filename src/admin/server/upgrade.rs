@@ -12,7 +12,7 @@ use maelstrom_io::telemetry;
 use tokio::sync::oneshot;
 
 use super::StreamPermit;
-use crate::api::{ApiError, ErrorCode};
+use crate::api::ApiError;
 
 /// Extractor for an upgrade request. Holds a [`StreamPermit`].
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Upgrade {
         }));
         telemetry::spawn("upgraded connection", served);
 
-        let stopping = |_| ApiError::new(ErrorCode::Unavailable, "this node is shutting down");
+        let stopping = |_| ApiError::unavailable("this node is shutting down");
         decision_rx.await.map_err(stopping)??;
         let headers = [(CONNECTION, "upgrade"), (UPGRADE, protocol)];
         Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maelstrom_activation::ActivationInput;
-use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::id::{InstanceId, NodeId};
 use maelstrom_base::time::Mono;
 use maelstrom_catalog::Catalog;
 use maelstrom_catalog::writer::RegistryWriter;
@@ -131,11 +131,8 @@ impl LimitedExit {
 
 /// The definition of an instance's component, if its restart policy lets it complete.
 fn completing(catalog: &Catalog, id: &InstanceId) -> Option<Arc<Component>> {
-    definition(catalog, &id.component()).filter(|it| it.can_complete())
-}
-
-fn definition(catalog: &Catalog, name: &ComponentName) -> Option<Arc<Component>> {
-    Some(Arc::clone(&catalog.read().component(name)?.value))
+    let component = catalog.definition(&id.component());
+    component.filter(|it| it.can_complete())
 }
 
 /// Whether a component or its image has a port or a health check. An image that cannot be inspected
@@ -176,7 +173,7 @@ async fn came_too_early(agent: &Agent, exit: &LimitedExit, exited_at: Mono) -> b
         if other.is_declared || has_listened || component.kind != Kind::Worker {
             return true;
         }
-        if let Some(other) = definition(catalog, &other.name)
+        if let Some(other) = catalog.definition(&other.name)
             && is_server(&*agent.context.runtime, &other).await
         {
             return true;

@@ -271,20 +271,12 @@ impl InstanceTask {
                     self.watch(&component, address).await;
                 }
                 WorkerCommand::Freeze => {
-                    let result = self
-                        .runtime()
-                        .freeze(&self.id)
-                        .await
-                        .map_err(|error| EffectError(error.reason));
+                    let result = self.runtime().freeze(&self.id).await.map_err(effect_error);
                     self.report(ActivationInput::Frozen(self.id.clone(), result))
                         .await;
                 }
                 WorkerCommand::Thaw => {
-                    let result = self
-                        .runtime()
-                        .thaw(&self.id)
-                        .await
-                        .map_err(|error| EffectError(error.reason));
+                    let result = self.runtime().thaw(&self.id).await.map_err(effect_error);
                     self.report(ActivationInput::Thawed(self.id.clone(), result))
                         .await;
                 }
@@ -471,7 +463,7 @@ impl InstanceTask {
             let result = self
                 .stop(signal, grace, is_worker)
                 .await
-                .map_err(|error| EffectError(error.reason));
+                .map_err(effect_error);
             let is_gone = result.is_ok();
             if is_gone && is_silent {
                 return false;
@@ -547,4 +539,8 @@ impl InstanceTask {
                 .try_send(Message::Input(id.component(), input));
         })
     }
+}
+
+fn effect_error(error: RuntimeError) -> EffectError {
+    EffectError(error.reason)
 }

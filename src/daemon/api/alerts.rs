@@ -153,7 +153,7 @@ fn find_alert(
 ) -> Result<(Entry<Row>, AlertDefinition), ApiError> {
     let entry = catalog.read().alerts.require(name).cloned()?;
     let definition = AlertDefinition::decrypt(catalog, name, &entry.value)
-        .map_err(|reason| ApiError::new(ErrorCode::Conflict, format!("alert {name} {reason}")))?;
+        .map_err(|reason| ApiError::conflict(format!("alert {name} {reason}")))?;
     Ok((entry, definition))
 }
 

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_admin::api::ApiError;
 use maelstrom_admin::server::Query;
 use maelstrom_io::disk::on_disk;
 use tokio_util::io::ReaderStream;
@@ -54,6 +54,6 @@ pub(super) async fn get_backup_file(
 
 fn failed(error: impl std::fmt::Display) -> ApiError {
     let message = format!("cannot create a backup: {error}");
-    ApiError::new(ErrorCode::Unavailable, message)
+    ApiError::unavailable(message)
         .hint("try another node with --node; every node has the full cluster state")
 }

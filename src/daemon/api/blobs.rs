@@ -5,7 +5,7 @@ use axum::extract::State;
 use futures_util::TryStreamExt as _;
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
-use maelstrom_admin::api::{ApiError, BlobList, ErrorCode};
+use maelstrom_admin::api::{ApiError, BlobList};
 use maelstrom_admin::server::{Json, JsonBody, Name, Query, StreamPermit};
 use maelstrom_model::blob::Digest;
 use tokio::io::AsyncReadExt as _;
@@ -102,6 +102,6 @@ fn not_stored(context: &ApiContext, reason: &TransferError) -> ApiError {
         "node {} cannot store the uploaded images and files: {reason}",
         context.name
     );
-    ApiError::new(ErrorCode::Unavailable, message)
+    ApiError::unavailable(message)
         .hint("nothing was changed; try again, or connect to another node with --node")
 }

@@ -99,8 +99,7 @@ impl ApiContext {
                 let message = format!(
                     "cannot find the job for invocation {id}: a node is temporarily unreachable"
                 );
-                Err(ApiError::new(ErrorCode::Unavailable, message)
-                    .hint("try again in a few seconds"))
+                Err(ApiError::unavailable(message).hint("try again in a few seconds"))
             }
             (None, false) => {
                 let message = format!("no job is running for invocation {id}");

@@ -10,6 +10,8 @@ use http::HeaderValue;
 use maelstrom_admin::api::{
     ApiError, PutOutcome, PutResponse, UNREPLICATED_HEADER, VersionPrecondition,
 };
+use maelstrom_crdt::WritePrecondition;
+use maelstrom_crdt::row::VersionError;
 use maelstrom_gossip::State as MemberState;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
 use maelstrom_registry::rows::Entry;
@@ -97,16 +99,13 @@ impl ApiContext {
 }
 
 /// Converts an API precondition to a registry precondition.
-pub(super) fn expected(
-    precondition: VersionPrecondition,
-) -> Result<maelstrom_crdt::WritePrecondition, ApiError> {
+pub(super) fn expected(precondition: VersionPrecondition) -> Result<WritePrecondition, ApiError> {
     Ok(match precondition {
-        VersionPrecondition::Any => maelstrom_crdt::WritePrecondition::Any,
-        VersionPrecondition::Absent => maelstrom_crdt::WritePrecondition::Absent,
+        VersionPrecondition::Any => WritePrecondition::Any,
+        VersionPrecondition::Absent => WritePrecondition::Absent,
         VersionPrecondition::Version(text) => {
-            let invalid =
-                |error: maelstrom_crdt::row::VersionError| ApiError::invalid(error.to_string());
-            maelstrom_crdt::WritePrecondition::Version(text.parse().map_err(invalid)?)
+            let invalid = |error: VersionError| ApiError::invalid(error.to_string());
+            WritePrecondition::Version(text.parse().map_err(invalid)?)
         }
     })
 }

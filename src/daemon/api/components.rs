@@ -433,7 +433,7 @@ fn check_single_writer(
         None => format!("run `maelctl comp set {name} --min N --max N`"),
     };
     let message = format!("nothing was changed: {name} is the single writer of volume {volume}");
-    Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
+    Err(ApiError::conflict(message).hint(format!(
         "replicas are only for programs that can share their files, which a database cannot; if this one can, {remedy}"
     )))
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom_admin::api::{ApiError, ErrorCode, ProjectSpec};
+use maelstrom_admin::api::{ApiError, ProjectSpec};
 use maelstrom_base::id::ProjectName;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::Component;
@@ -64,7 +64,7 @@ impl ApiContext {
                 "nothing was changed: the release has encrypted variables or private secret files, which the older version on {} cannot use",
                 older.join(", ")
             );
-            return Err(ApiError::new(ErrorCode::Conflict, message)
+            return Err(ApiError::conflict(message)
                 .hint("finish the upgrade with `maelctl cluster upgrade`, and deploy again"));
         }
         Ok(has_plaintext)
@@ -81,9 +81,9 @@ impl ApiContext {
 
     /// Whether a definition gives a file an owner or mode that it does not have yet.
     fn gains_permissions(&self, new: &Component) -> bool {
-        let old = self.catalog.read().component(&new.name).cloned();
+        let old = self.catalog.definition(&new.name);
         let mut private = new.cfg.iter().filter(|it| it.permissions.is_some());
-        private.any(|it| old.as_ref().is_none_or(|old| !old.value.cfg.contains(it)))
+        private.any(|it| old.as_ref().is_none_or(|old| !old.cfg.contains(it)))
     }
 
     /// The names of the nodes that know neither encrypted values nor file permissions.

@@ -112,7 +112,7 @@ fn place_session(
                 } else {
                     format!("start a temporary instance with `maelctl run --entrypoint sh {name}`")
                 };
-                return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+                return Err(ApiError::conflict(message).hint(hint));
             }
             (first_node(&context.view, &component)?, None)
         }
@@ -195,10 +195,7 @@ fn first_node(view: &ClusterView, component: &Component) -> Result<NodeId, ApiEr
     first.ok_or_else(|| {
         let name = &component.name;
         let reason = placement.explain_no_fit(&needs);
-        ApiError::new(
-            ErrorCode::Unavailable,
-            format!("no node can run {name}: {reason}"),
-        )
+        ApiError::unavailable(format!("no node can run {name}: {reason}"))
     })
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::State;
 use maelstrom_admin::api::{
-    ApiError, ComponentQuery, ErrorCode, InstanceView, List, NodePlacementView, PlacementPlanView,
+    ApiError, ComponentQuery, InstanceView, List, NodePlacementView, PlacementPlanView,
 };
 use maelstrom_admin::server::{Json, Name, Query};
 use maelstrom_base::id::{ComponentName, InstanceId, NodeId, NodeName};
@@ -69,7 +69,7 @@ pub(super) async fn stop_instance(
         .is_err()
     {
         let message = format!("node {} did not respond", found.node);
-        let error = ApiError::new(ErrorCode::Unavailable, message);
+        let error = ApiError::unavailable(message);
         return Err(error.hint("check the node's status and version with `maelctl node ls`"));
     }
     Ok(Json(found.clone()))

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use maelstrom_admin::api::{
-    ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView, PutResponse, RemoveNodeQuery,
+    ApiError, List, ModeQuery, NodeChange, NodeView, PutResponse, RemoveNodeQuery,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{NodeId, NodeName};
@@ -70,8 +70,7 @@ pub(super) async fn remove_node(
             "node {} is {}; only a node that is down or has left the cluster can be removed",
             node.name, node.state
         );
-        return Err(ApiError::new(ErrorCode::Conflict, message)
-            .hint("stop `maelstromd` on that node first"));
+        return Err(ApiError::conflict(message).hint("stop `maelstromd` on that node first"));
     }
 
     let removed = id(&node)?;
@@ -81,7 +80,7 @@ pub(super) async fn remove_node(
             "node {name} has the only copy of some snapshots of volume {}",
             lost.join(", ")
         );
-        return Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
+        return Err(ApiError::conflict(message).hint(format!(
             "to keep them, start the node and run `maelctl node drain {name} --wait`; to give them up, run `maelctl node rm {name} --force`"
         )));
     }
@@ -109,10 +108,9 @@ pub(super) async fn change_node(
             .iter()
             .any(|other| other.name == *new || other.id == *new)
         {
-            return Err(ApiError::new(
-                ErrorCode::Conflict,
-                format!("another node is already named {new}"),
-            ));
+            return Err(ApiError::conflict(format!(
+                "another node is already named {new}"
+            )));
         }
     }
 
@@ -169,8 +167,9 @@ pub(super) async fn unfence_node(
     let (node, _) = find_node(&context, &name).await?;
     if let Err(error) = context.cluster.call(id(&node)?, &Unfence).await {
         let message = format!("cannot unfence node {name}: {error}");
-        return Err(ApiError::new(ErrorCode::Unavailable, message)
-            .hint("run the command directly on the fenced node"));
+        return Err(
+            ApiError::unavailable(message).hint("run the command directly on the fenced node")
+        );
     }
     Ok(Json(node))
 }
@@ -286,9 +285,7 @@ async fn set_mode(
             "no other node is schedulable; cordoning or draining node {} would prevent new instances from starting",
             node.name
         );
-        return Err(
-            ApiError::new(ErrorCode::Conflict, message).hint("use `--force` to proceed anyway")
-        );
+        return Err(ApiError::conflict(message).hint("use `--force` to proceed anyway"));
     }
 
     let of = id(&node)?;
@@ -335,6 +332,7 @@ fn peer_view(
     let Member { peer, state, since } = *member;
     let transport = &context.cluster.transport;
     let is_live = state.is_live();
+    let rtt = transport.rtt(peer.node).filter(|_| is_live);
     let info = view.peers.get(&peer.node);
     let now = context.clock.mono();
     let answered = reported.is_some();
@@ -361,22 +359,11 @@ fn peer_view(
         peer: peer.address.to_string(),
         own: false,
         since_ms: millis(now.since(since)),
-        rtt_ms: if is_live {
-            transport.rtt(peer.node).map(|rtt| rtt.as_secs_f64() * 1e3)
-        } else {
-            None
-        },
-        registry_lag_ms: if is_live {
-            lag.and_then(|lag| {
-                if lag.differs {
-                    lag.equal_at.map(|at| millis(now.since(at)))
-                } else {
-                    lag.equal_at.map(|_| 0)
-                }
-            })
-        } else {
-            None
-        },
+        rtt_ms: rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
+        registry_lag_ms: lag.filter(|_| is_live).and_then(|lag| {
+            let behind = millis(now.since(lag.equal_at?));
+            Some(if lag.differs { behind } else { 0 })
+        }),
         clock_offset_ms: info.map(|info| info.clock_offset_ms),
         answered,
         mode: context.catalog.node_mode(peer.node).into(),
@@ -400,7 +387,7 @@ fn relabel(catalog: &Catalog, node: &mut NodeView) {
 pub(super) fn ambiguous(name: &str, ids: impl IntoIterator<Item = impl Into<String>>) -> ApiError {
     let ids: Vec<String> = ids.into_iter().map(Into::into).collect();
     let message = format!("{} nodes are named {name}: {}", ids.len(), ids.join(", "));
-    ApiError::new(ErrorCode::Conflict, message).hint("specify the node by ID")
+    ApiError::conflict(message).hint("specify the node by ID")
 }
 
 fn id(node: &NodeView) -> Result<NodeId, ApiError> {

@@ -62,7 +62,7 @@ pub(super) async fn put_backup(
     // The repository exists now. A 4xx status would tell the client to discard its password.
     let stored = context.edit(configure(Some(config))).await;
     let view = stored.and_then(|_| view(&context.catalog));
-    view.map_err(|error| ApiError::new(ErrorCode::Unavailable, error.message))
+    view.map_err(|error| ApiError::unavailable(error.message))
 }
 
 /// Stops the off-site backup and returns its last status. The repository is not modified.

@@ -106,7 +106,7 @@ impl ApiContext {
         }
         if let Some(conflict) = planned.conflicts.first() {
             let message = format!("nothing was changed: {conflict}");
-            return Err(ApiError::new(ErrorCode::Conflict, message)
+            return Err(ApiError::conflict(message)
                 .hint("`maelctl deploy --dry-run` lists all remaining conflicts"));
         }
 
@@ -234,7 +234,7 @@ impl ApiContext {
             let changed = self.stopping.run_until_cancelled(changes.changed());
             if changed.await.is_none() {
                 let message = "this node is shutting down; the change will resume on another node or after this node restarts";
-                return Err(ApiError::new(ErrorCode::Unavailable, message)
+                return Err(ApiError::unavailable(message)
                     .hint("check whether the change was applied with `maelctl comp ls`"));
             }
         }
@@ -258,10 +258,7 @@ impl ApiContext {
 
         for artifact in artifacts {
             let shortfall = self.agent.blobs.secure(artifact).await.map_err(|reason| {
-                ApiError::new(
-                    ErrorCode::Unavailable,
-                    format!("nothing was changed: {reason}"),
-                )
+                ApiError::unavailable(format!("nothing was changed: {reason}"))
             })?;
             let warning = shortfall.map(|reason| {
                 format!(

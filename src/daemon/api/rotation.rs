@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use maelstrom_admin::api::{ApiError, ErrorCode, RotationSpec, RotationView, rfc3339};
+use maelstrom_admin::api::{ApiError, RotationSpec, RotationView, rfc3339};
 use maelstrom_admin::server::{Json, JsonBody, Query};
 use maelstrom_model::volume_restore::is_majority;
 use maelstrom_pki::keyring::GRACE;
@@ -78,7 +78,7 @@ async fn require_quorum(context: &ApiContext) -> Result<(), ApiError> {
     let hint = "start the offline nodes, or remove lost nodes with `maelctl node rm`. Use --force \
                 only if the offline nodes are powered off; if they are still running, the cluster \
                 can split permanently";
-    Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
+    Err(ApiError::conflict(message).hint(hint))
 }
 
 async fn rotation_view(context: &ApiContext) -> ApiResult<RotationView> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use maelstrom_admin::api::{ApiError, ErrorCode, List, RunView, rfc3339};
+use maelstrom_admin::api::{ApiError, List, RunView, rfc3339};
 use maelstrom_admin::server::{Json, Name, Query};
 use maelstrom_base::id::SourceName;
 use maelstrom_catalog::Catalog;
@@ -49,10 +49,7 @@ pub(super) async fn start_run(
 ) -> ApiResult<RunView> {
     let (source, _) = find_schedule(&context.catalog, &name)?;
     if !source.enabled {
-        let error = ApiError::new(
-            ErrorCode::Conflict,
-            format!("event source {name} is paused"),
-        );
+        let error = ApiError::conflict(format!("event source {name} is paused"));
         return Err(error.hint(format!(
             "resume the schedule with `maelctl es resume {name}`"
         )));
@@ -66,10 +63,7 @@ pub(super) async fn start_run(
         .is_stopped
     {
         let component = &source.component;
-        let error = ApiError::new(
-            ErrorCode::Conflict,
-            format!("component {component} is stopped"),
-        );
+        let error = ApiError::conflict(format!("component {component} is stopped"));
         return Err(error.hint(format!(
             "start the component with `maelctl start {component}`"
         )));
@@ -98,7 +92,7 @@ pub(super) async fn start_run(
         let message = format!(
             "too many runs of event source {name} were requested in the last {MANUAL_WAIT:?}"
         );
-        return Err(ApiError::new(ErrorCode::Conflict, message).hint("try again in a minute"));
+        return Err(ApiError::conflict(message).hint("try again in a minute"));
     }
     Ok(Json(open_run(&context.view, &name, &run)))
 }
@@ -159,10 +153,7 @@ pub(super) fn run_views(
     name: &SourceName,
 ) -> Result<Vec<RunView>, ApiError> {
     let (source, history) = find_schedule(catalog, name)?;
-    let component = catalog
-        .read()
-        .component(&source.component)
-        .map(|entry| Arc::clone(&entry.value));
+    let component = catalog.definition(&source.component);
     let slots = component.map_or(0, |component| slots(view, &component));
 
     let mut open: Vec<_> = history

@@ -49,11 +49,8 @@ pub(super) async fn get_setting(
     let key = CfgKey { component, name };
     let definitions = context.catalog.read();
     let Some(setting) = definitions.settings.get(&key) else {
-        let known: Vec<CfgKey> = definitions.settings.iter().map(|(key, _)| key).collect();
-        let same_scope = known
-            .iter()
-            .filter(|other| other.component == key.component)
-            .map(|other| other.name.as_str());
+        let known = definitions.settings.names_in_scope(&key);
+        let same_scope = known.iter().map(CfgName::as_str);
         return Err(ApiError {
             message: format!("{key} does not exist"),
             ..ApiError::not_found("setting", key.name.as_str(), same_scope)

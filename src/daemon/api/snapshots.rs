@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use axum::extract::{Path, State};
 use maelstrom_admin::api::{
-    ApiError, ErrorCode, List, NodeOutage, OperationView, SnapshotPolicyView, SnapshotQuery,
-    SnapshotView,
+    ApiError, List, NodeOutage, OperationView, SnapshotPolicyView, SnapshotQuery, SnapshotView,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::NodeId;
@@ -82,7 +81,7 @@ pub(super) async fn start_snapshot(
     let Some(node) = await_owner(&context, &name).await else {
         let message = format!("cannot snapshot volume {name}: it is not bound to a node");
         let hint = "start the component that mounts the volume, then try again; volumes with a separate copy on each node cannot be snapshotted";
-        return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+        return Err(ApiError::conflict(message).hint(hint));
     };
 
     await_restart(&context, Some(node)).await?;
@@ -194,7 +193,7 @@ pub(super) async fn await_restart(
         };
         if now >= deadline {
             let message = format!("node {} is restarting", context.cluster.name(peer));
-            return Err(ApiError::new(ErrorCode::Unavailable, message).hint("try again shortly"));
+            return Err(ApiError::unavailable(message).hint("try again shortly"));
         }
         tokio::time::sleep(RESTART_POLL_INTERVAL).await;
     }
@@ -204,6 +203,6 @@ pub(super) async fn await_restart(
 pub(super) fn unreachable(context: &ApiContext, volume: &str, node: NodeId) -> ApiError {
     let outage = outage(context, node).unwrap_or(NodeOutage::Unresponsive);
     let message = format!("node {} is {outage}", node_name(context, volume, node));
-    ApiError::new(ErrorCode::Unavailable, message)
+    ApiError::unavailable(message)
         .hint("list volumes and their latest snapshots with `maelctl volume ls`")
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::extract::State;
 use axum::response::IntoResponse;
 use maelstrom_admin::api::{
-    ApiError, DeleteResponse, ErrorCode, List, PutQuery, PutResponse, SourceDefinition, SourceView,
+    ApiError, DeleteResponse, List, PutQuery, PutResponse, SourceDefinition, SourceView,
     VersionPrecondition, rfc3339,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query, etag};
@@ -186,7 +186,7 @@ fn lost_protection(name: &SourceName, fields: &[&str]) -> ApiError {
         "nothing was changed: {name} would lose the protection of {}",
         fields.join(", ")
     );
-    ApiError::new(ErrorCode::Conflict, message).hint(format!(
+    ApiError::conflict(message).hint(format!(
         "repeat the protection, or remove it with `--unset {}`, which sets it to null",
         fields.join(",")
     ))

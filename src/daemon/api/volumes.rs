@@ -14,11 +14,11 @@ use maelstrom_registry::rows::{image_volumes, snapshot_policies, snapshots, volu
 
 use super::snapshots::unreachable;
 use super::{ApiContext, ApiResult, ApiState};
+use crate::volumes::is_stale;
 use crate::volumes::removal::{self, Removal, node_of, removal_failed};
 use crate::volumes::rpc::{ListVolumes, RemoveVolume, volume_users};
 use crate::volumes::snapshots::owners;
 use crate::volumes::status::{effective_policy, node_name, outage, statuses};
-use crate::volumes::{conflict, is_stale};
 
 /// Lists the volumes on all nodes with their snapshot status, including the volumes of nodes that
 /// are down or removed.
@@ -92,7 +92,7 @@ pub(super) async fn remove_volume(
     });
     removal.await.unwrap_or_else(|_| {
         let message = "volume removal failed; see the maelstromd log";
-        Err(ApiError::new(ErrorCode::Internal, message))
+        Err(ApiError::internal(message))
     })
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn accept_volume(
             volume.node
         );
         let hint = format!("to recover from a snapshot, run `maelctl volume restore {name}`");
-        return Err(conflict(message).hint(hint));
+        return Err(ApiError::conflict(message).hint(hint));
     }
 
     if volume.node_outage.is_some() {
@@ -213,7 +213,7 @@ async fn find_volume(
         let node = volume.node;
         let other = other.node;
         let message = format!("nodes {other} and {node} both have a volume named {name}");
-        return Err(conflict(message).hint("select a node with `--on NODE`"));
+        return Err(ApiError::conflict(message).hint("select a node with `--on NODE`"));
     }
 
     if volume

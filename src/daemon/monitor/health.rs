@@ -1,7 +1,6 @@
 //! Feeds cluster state and node status into the health evaluation of [`maelstrom_observe::health`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::{Mono, Wall};
@@ -66,12 +65,6 @@ impl Monitor {
             Some(problem(ProblemKind::Crash, name.as_str(), failure.at, text))
         });
         problems.collect()
-    }
-
-    pub(super) fn definition(&self, name: &ComponentName) -> Option<Arc<Component>> {
-        Some(Arc::clone(
-            &self.context.catalog.read().component(name)?.value,
-        ))
     }
 
     /// Compares a component's desired and actual state.
@@ -169,7 +162,7 @@ impl Monitor {
             .max()?;
         drop(status);
 
-        let max = self.definition(name)?.max_instances.get();
+        let max = self.context.catalog.definition(name)?.max_instances.get();
         if ready > 0 && (ready >= max || ready < desired) {
             self.scaling_limit(name.as_str())
         } else {
@@ -179,7 +172,7 @@ impl Monitor {
 
     /// Names the limit to raise for an overloaded component.
     pub(super) fn scaling_limit(&self, name: &str) -> Option<String> {
-        let component = self.definition(&name.parse().ok()?)?;
+        let component = self.context.catalog.definition(&name.parse().ok()?)?;
         let is_standalone = self
             .context
             .catalog
@@ -238,7 +231,7 @@ impl Monitor {
 
     /// One of the nodes that run a component, or could, if Docker is down on them all.
     fn node_without_docker(&self, name: &ComponentName, open: &OpenProblems) -> Option<String> {
-        let component = self.definition(name)?;
+        let component = self.context.catalog.definition(name)?;
         let status = self.context.view.status();
         let mut nodes: Vec<_> = match &component.home {
             Some(binding) => vec![binding.node],
@@ -266,7 +259,7 @@ impl Monitor {
     /// Whether a move or restore interrupts a component. The direct services of a project move
     /// together.
     fn is_moving(&self, name: &ComponentName) -> bool {
-        let Some(component) = self.definition(name) else {
+        let Some(component) = self.context.catalog.definition(name) else {
             return false;
         };
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use maelstrom_admin::api::{NodeState, NodeView};
 use maelstrom_io::clock::Clock;
-use maelstrom_model::node_mode::NodeMode;
 use serde::{Deserialize, Serialize};
 
 use super::{Monitor, load};
@@ -124,12 +123,7 @@ impl Rpc for DescribeNode {
 /// that have yet to leave.
 async fn drain_progress(agent: &Agent) -> Result<(Vec<String>, Option<u32>), RpcError> {
     let context = &agent.context;
-    let is_drained = {
-        let status = context.view.status();
-        let info = status.nodes.get(&context.me.node);
-        info.is_some_and(|info| info.mode == NodeMode::Draining)
-    };
-    if !is_drained {
+    if !agent.admission.is_drained() {
         return Ok(Default::default());
     }
 

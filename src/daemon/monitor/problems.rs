@@ -261,7 +261,10 @@ impl Monitor {
         volumes: &'a [VolumeStatus],
     ) -> Vec<&'a VolumeStatus> {
         let bound_node = || {
-            let component = self.definition(&problem.subject.parse().ok()?)?;
+            let component = self
+                .context
+                .catalog
+                .definition(&problem.subject.parse().ok()?)?;
             component.home.as_ref().map(|binding| binding.node)
         };
         let is_lost = |volume: &&VolumeStatus| match (problem.kind, volume.outage) {
@@ -333,7 +336,7 @@ impl Monitor {
 
         // Nothing retries the start of a component that is switched off, so its problem would never end.
         failures.retain(|(name, ..)| {
-            let component = self.definition(name);
+            let component = self.context.catalog.definition(name);
             !component.is_some_and(|it| it.overrides.is_stopped || it.is_unwanted_worker())
         });
 

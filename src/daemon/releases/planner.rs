@@ -31,9 +31,7 @@ pub(crate) mod volume_checks;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom_admin::api::{
-    ApiError, ErrorCode, EventView, PlannedAction, PlannedChange, ProjectPlan,
-};
+use maelstrom_admin::api::{ApiError, EventView, PlannedAction, PlannedChange, ProjectPlan};
 use maelstrom_base::hash::hash64;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_base::time::Wall;
@@ -351,7 +349,7 @@ impl<'a> ReleasePlanner<'a> {
                 None => return Ok(()),
             };
             let hint = "give the project another name with `--project-name`, or rename the service";
-            Err(ApiError::new(ErrorCode::Conflict, format!("{what} {whose}")).hint(hint))
+            Err(ApiError::conflict(format!("{what} {whose}")).hint(hint))
         };
 
         let wanted = target.members();
@@ -485,11 +483,11 @@ impl<'a> ReleasePlanner<'a> {
 fn refused(refusal: Refusal) -> ApiError {
     let message = format!("nothing was changed: {refusal}");
     match refusal {
-        Refusal::Impossible { .. } => ApiError::new(ErrorCode::Conflict, message),
-        Refusal::Orphan { from, .. } => ApiError::new(ErrorCode::Conflict, message).hint(format!(
+        Refusal::Impossible { .. } => ApiError::conflict(message),
+        Refusal::Orphan { from, .. } => ApiError::conflict(message).hint(format!(
             "add `--prune`, which stops {from} first and removes it; its volumes are kept"
         )),
-        Refusal::Stopped(name) => ApiError::new(ErrorCode::Conflict, message)
+        Refusal::Stopped(name) => ApiError::conflict(message)
             .hint(format!("start it with `maelctl start {name}`, and try again")),
         Refusal::Cycle(..) => ApiError::invalid(message),
         Refusal::NoJob { job, .. } => ApiError::invalid(message).hint(format!(

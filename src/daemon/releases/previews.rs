@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_admin::api::{ApiError, ErrorCode, NodeOutage, ProjectSpec};
+use maelstrom_admin::api::{ApiError, NodeOutage, ProjectSpec};
 use maelstrom_base::id::ProjectName;
 use maelstrom_io::clock::Clock;
 use maelstrom_model::component::VolumeKind;
@@ -205,7 +205,7 @@ impl PreviewController {
 }
 
 fn conflict(message: String) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, message)
+    ApiError::conflict(message)
         .hint("nothing was changed; to deploy a separate environment, choose another name")
 }
 
@@ -223,11 +223,10 @@ pub(crate) async fn plan_preview(
         (None, None) => return Ok(Vec::new()),
         (Some(old), _) if old.is_terminating => {
             let hint = "try again after the preview's instances and volumes are deleted; their nodes must be online";
-            return Err(ApiError::new(
-                ErrorCode::Conflict,
-                format!("preview environment {name} is being removed"),
-            )
-            .hint(hint));
+            return Err(
+                ApiError::conflict(format!("preview environment {name} is being removed"))
+                    .hint(hint),
+            );
         }
         (Some(_), None) => {
             return Err(conflict(format!(

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::{ComponentName, ProjectName};
 use maelstrom_deploy::release::{Release, ReleaseFailure, Stage};
 use maelstrom_io::clock::Clock;
@@ -107,7 +107,7 @@ pub(super) fn check_queues_empty(
         return Ok(());
     }
     let message = format!("nothing was changed: {}", problems.join("; "));
-    Err(ApiError::new(ErrorCode::Conflict, message).hint(format!(
+    Err(ApiError::conflict(message).hint(format!(
         "let the service run until `maelctl queue ls` shows none; an admin can deliver dead letters again (see `maelctl queue redrive --help`), or delete them all with {}",
         purges.join(" and ")
     )))

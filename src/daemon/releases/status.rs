@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use maelstrom_admin::api::{self, BakeView, RolloutNode, RolloutView};
 use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::text::Join;
 use maelstrom_deploy::release::{Project, Stage};
 use maelstrom_deploy::{ChangeReason, Counts, Outcome, ServicePhase, ServiceStatus, State};
 use maelstrom_io::clock::Clock;
@@ -107,9 +108,7 @@ fn summary(component: &Component, status: &ServiceStatus) -> String {
         ServicePhase::Starting | ServicePhase::Ready => {
             let counts = [(ready, "ready"), (starting, "starting"), (old, "old")].into_iter();
             let counts = counts.filter(|(count, _)| *count > 0);
-            let parts: Vec<_> = counts
-                .map(|(count, what)| format!("{count} {what}"))
-                .collect();
+            let parts = counts.map(|(count, what)| format!("{count} {what}"));
             return parts.join(", ");
         }
         ServicePhase::Waiting

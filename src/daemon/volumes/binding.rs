@@ -17,7 +17,7 @@ pub(crate) struct BindingController(pub(crate) Arc<Context>);
 impl BindingController {
     /// Binds a component to the node that holds its data or is named in its definition.
     fn resolve_binding(&self, name: &ComponentName) -> Option<Edit> {
-        let component = Arc::clone(&self.0.catalog.read().component(name)?.value);
+        let component = self.0.catalog.definition(name)?;
         if component.named_node().is_none()
             && component.volumes.is_empty()
             && component.image_volumes.is_empty()

@@ -12,7 +12,7 @@ use maelstrom_placement::scheduler::needs;
 use maelstrom_registry::rows::Definitions;
 use maelstrom_registry::rows::node_bindings::VolumeGroup;
 
-use super::{check_not_diverged, conflict, is_stale};
+use super::{check_not_diverged, is_stale};
 use crate::agent::host_checks::HostSurvey;
 use crate::context::Context;
 
@@ -269,7 +269,7 @@ pub(crate) async fn check_destination(
         placement,
     };
     choice.misfit(node).map_or(Ok(()), |reason| {
-        Err(conflict(format!(
+        Err(ApiError::conflict(format!(
             "the components cannot run on the destination: {reason}"
         )))
     })

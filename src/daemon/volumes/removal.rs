@@ -8,7 +8,6 @@ use maelstrom_base::id::NodeId;
 use maelstrom_model::volume_move::VolumeMove;
 use maelstrom_registry::rows::{Definitions, volume_restores};
 
-use super::conflict;
 use super::rpc::ListVolumes;
 use crate::agent::rpc::ListInstances;
 use crate::cluster::rpc::RpcError;
@@ -46,7 +45,7 @@ pub(crate) fn plan(
     let last = definitions.volume_moves.get(name);
     if volume.moving || last.is_some_and(VolumeMove::is_in_progress) {
         let message = format!("volume {name} is being moved; try again after the move");
-        return Err(conflict(message));
+        return Err(ApiError::conflict(message));
     }
 
     // The volume's node may not know of a new component yet.
@@ -64,7 +63,7 @@ pub(crate) fn plan(
             "to remove the volume anyway, first remove the components that use it; to keep its data, run `maelctl volume accept {name} --on {}`",
             volume.node
         );
-        return Err(conflict(message).hint(hint));
+        return Err(ApiError::conflict(message).hint(hint));
     }
 
     if let Some(user) = &user
@@ -79,7 +78,7 @@ pub(crate) fn plan(
             None => format!("run `maelctl comp rm {user}`"),
         };
         let hint = format!("if the data is no longer needed, first {removal}");
-        return Err(conflict(message).hint(hint));
+        return Err(ApiError::conflict(message).hint(hint));
     }
 
     let mut copies = others.iter().filter(|other| other.name == *name);
@@ -96,7 +95,7 @@ pub(crate) fn plan(
         let hint = format!(
             "run `maelctl volume restore {name}` first, or `maelctl volume accept {name} --on {node}` to continue without the missing data"
         );
-        return Err(conflict(message).hint(hint));
+        return Err(ApiError::conflict(message).hint(hint));
     }
 
     if volume.missing && !volume.recreated {
@@ -110,7 +109,7 @@ pub(crate) fn plan(
     if let Some(old) = copies.find(|other| other.stale && !volume.stale) {
         let message = format!("node {} has a stale copy of volume {name}", old.node);
         let hint = format!("run `maelctl volume rm {name} --on {}` first", old.node);
-        return Err(conflict(message).hint(hint));
+        return Err(ApiError::conflict(message).hint(hint));
     }
 
     // The checks above compare stale copies with the current volume, so they are valid only if the
@@ -161,7 +160,7 @@ pub(crate) async fn until_unused(context: &Context, volume: &VolumeView) -> Resu
             (Ok(Some(user)), true) => {
                 let message = format!("instance {} is still using volume {}", user.id, volume.name);
                 let hint = "try again when `maelctl ps` no longer shows the instance";
-                return Err(conflict(message).hint(hint));
+                return Err(ApiError::conflict(message).hint(hint));
             }
             (Err(error), true) => return Err(removal_failed(volume, &error)),
             // At the deadline, proceed even if a container remains: Docker then rejects the removal
@@ -182,7 +181,7 @@ pub(crate) async fn until_unused(context: &Context, volume: &VolumeView) -> Resu
 
 fn not_removed(volume: &VolumeView, reason: &str) -> ApiError {
     let message = format!("volume {} was not removed: {reason}", volume.name);
-    conflict(message)
+    ApiError::conflict(message)
 }
 
 pub(crate) fn removal_failed(volume: &VolumeView, error: &RpcError) -> ApiError {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_base::text::Join;
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Dot, Kind, Register, Row, Sibling, Version, WritePrecondition};
 use maelstrom_model::Component;
@@ -120,7 +121,7 @@ pub fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let created = definitions.settings.get(&key).is_none();
         let users = definitions.settings.users(&key).map(ComponentName::as_str);
-        let users = Some(users.collect::<Vec<_>>().join(", ")).filter(|users| !users.is_empty());
+        let users = Some(users.join(", ")).filter(|users| !users.is_empty());
         let component = key.component.as_ref();
         let text = format!(
             "{} (scope: {}; used by: {})",
@@ -155,7 +156,6 @@ fn project_warning(definitions: &Definitions, key: &CfgKey) -> Option<String> {
                 .any(|own| own == *key || (key.component.is_none() && own.name == *name))
         })
         .map(|(project, _)| project.as_str())
-        .collect::<Vec<_>>()
         .join(", ");
 
     let effect = if key.component.is_none() {
@@ -176,11 +176,8 @@ pub fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let settings = &definitions.settings;
         if settings.get(&key).is_none() {
-            let known: Vec<CfgKey> = settings.iter().map(|(known, _)| known).collect();
-            let same_scope = known
-                .iter()
-                .filter(|other| other.component == key.component)
-                .map(|other| other.name.as_str());
+            let known = settings.names_in_scope(&key);
+            let same_scope = known.iter().map(CfgName::as_str);
             return Err(not_found("setting", key.name.as_str(), same_scope));
         }
 
@@ -248,6 +245,13 @@ impl SettingRows {
             None => self.global.get(&key.name),
             Some(component) => self.own.get(component)?.get(&key.name),
         }
+    }
+
+    /// The names of the settings that have the same scope as `key`.
+    pub fn names_in_scope(&self, key: &CfgKey) -> Vec<CfgName> {
+        let keys = self.iter().map(|(other, _)| other);
+        let in_scope = keys.filter(|other| other.component == key.component);
+        in_scope.map(|other| other.name).collect()
     }
 
     /// The global settings, then those of each component, ordered by name.
@@ -362,7 +366,7 @@ impl SettingRows {
             let owner = owner.unwrap_or_default();
             format!("SettingRef {{ name: {name}, to: {to:?} }}{owner}={dot}")
         });
-        (!resolved.is_empty()).then(|| marks.collect::<Vec<_>>().join("\n"))
+        (!resolved.is_empty()).then(|| marks.join("\n"))
     }
 }
 

@@ -21,9 +21,8 @@ impl ApiContext {
     /// Finalizes a submitted definition: checks its host mounts and encrypts the image registry
     /// password.
     pub(in crate::api) fn complete(&self, new: &mut Component) -> Result<(), ApiError> {
-        let old_entry = self.catalog.read().component(&new.name).cloned();
-        let old = old_entry.as_ref().map(|old| &*old.value);
-        self.check_host_access(new, old)?;
+        let old = self.catalog.definition(&new.name);
+        self.check_host_access(new, old.as_deref())?;
 
         let holder = Holder::Component(new.name.clone());
         self.catalog

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_admin::api::ApiError;
 use maelstrom_catalog::Catalog;
 use maelstrom_io::disk::on_disk;
 use maelstrom_model::blob::{Artifact, Digest};
@@ -114,8 +114,5 @@ impl ApiContext {
 }
 
 fn unavailable(reason: impl std::fmt::Display) -> ApiError {
-    ApiError::new(
-        ErrorCode::Unavailable,
-        format!("nothing was changed: {reason}"),
-    )
+    ApiError::unavailable(format!("nothing was changed: {reason}"))
 }

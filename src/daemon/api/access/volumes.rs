@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom_admin::api::{ApiError, ErrorCode, Role};
+use maelstrom_admin::api::{ApiError, Role};
 use maelstrom_base::id::NodeId;
 use maelstrom_model::Component;
 use maelstrom_model::snapshot::SnapshotPolicy;
@@ -61,7 +61,7 @@ impl ApiContext {
                     "cannot check the volumes of {} on node {name}: {error}",
                     new.name
                 );
-                ApiError::new(ErrorCode::Unavailable, message)
+                ApiError::unavailable(message)
                     .hint("try again when the node is up, or deploy this change as an admin")
             })?;
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use maelstrom_base::id::InstanceId;
+use maelstrom_base::text::Join;
 use maelstrom_io::telemetry;
 use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::component::{PORT, Workload};
@@ -291,11 +292,7 @@ impl CallerSockets {
             for callee in self.names.callees.clone() {
                 let ports = self.ports_of(&callee).await;
                 let name = &callee.name;
-                let all = ports
-                    .iter()
-                    .map(u16::to_string)
-                    .collect::<Vec<_>>()
-                    .join(", ");
+                let all = ports.iter().join(", ");
                 self.log_once(format!(
                     "{name} is reachable on port(s) {all}; to use other ports, add them to the `expose` field of {name}"
                 ));

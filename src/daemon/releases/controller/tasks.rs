@@ -144,14 +144,12 @@ impl Tasks {
         self.probes.entry(name).or_insert_with_key(|name| {
             let context = Arc::clone(&agent.context);
             let observed = observed.clone();
-            let entry = context.catalog.read().component(name).cloned();
-            let probe = entry
-                .as_ref()
-                .and_then(|it| RouteProbe::of(&it.value, target));
+            let component = context.catalog.definition(name);
+            let probe = component.as_ref().and_then(|it| RouteProbe::of(it, target));
             spawn(async move {
-                match entry.zip(probe) {
-                    Some((entry, probe)) => {
-                        check_route(&context, &observed, &entry.value, &probe).await
+                match component.zip(probe) {
+                    Some((component, probe)) => {
+                        check_route(&context, &observed, &component, &probe).await
                     }
                     None => Ok(()),
                 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::ComponentName;
+use maelstrom_base::text::Join;
 use maelstrom_deploy::plan::{Facts, Request, Service, Services};
 use maelstrom_deploy::release::Project;
 use maelstrom_model::Component;
@@ -210,12 +211,7 @@ impl ReleasePlanner<'_> {
             .find(|node| self.node_bindings.name(**node) == *name)?;
 
         let advice = if !binding.volumes.is_empty() {
-            let volumes = binding
-                .volumes
-                .iter()
-                .map(String::as_str)
-                .collect::<Vec<_>>()
-                .join(" ");
+            let volumes = binding.volumes.iter().join(" ");
             format!(
                 "recover the data with `maelctl volume restore {volumes}`, or start without the data with `--constraint node={new} --allow-empty`"
             )

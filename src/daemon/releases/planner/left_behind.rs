@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_admin::api::ApiError;
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_deploy::plan::Operation;
 use maelstrom_model::Component;
@@ -505,5 +505,5 @@ fn refuse(losses: &[Loss]) -> Result<(), ApiError> {
     if losses.iter().all(|loss| loss.is_optional) {
         hint.push_str("; to go on without that data, add `--allow-empty`");
     }
-    Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
+    Err(ApiError::conflict(message).hint(hint))
 }

@@ -1,8 +1,9 @@
 //! Describes published ports, and rejects known port conflicts before a stop-first update takes a
 //! component down. Docker detects conflicts with other programs when the instance starts.
 
-use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan};
+use maelstrom_admin::api::{ApiError, PlannedAction, ProjectPlan};
 use maelstrom_base::id::NodeId;
+use maelstrom_base::text::Join;
 use maelstrom_deploy::plan::Operation;
 use maelstrom_model::address::CALL_PORT;
 use maelstrom_model::component::PortMapping;
@@ -75,7 +76,7 @@ impl ReleasePlanner<'_> {
                         "event source {name}: port conflict: component {} publishes port {port}",
                         publisher.name
                     );
-                    return Err(ApiError::new(ErrorCode::Conflict, message)
+                    return Err(ApiError::conflict(message)
                         .hint("free up the port, or set a different port in `tcp.listen`"));
                 }
             }
@@ -126,7 +127,7 @@ impl ReleasePlanner<'_> {
                 } else {
                     "free up the port, publish a different port, or select another node with the constraint `node=NAME`".to_owned()
                 };
-                return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+                return Err(ApiError::conflict(message).hint(hint));
             }
         }
         Ok(())
@@ -202,11 +203,7 @@ pub(crate) fn describe_ports(component: &Component) -> Option<String> {
         Some(binding) => format!("is pinned to node {}", binding.name),
         None => "is limited to one instance per node".to_owned(),
     };
-    let ports = mappings
-        .iter()
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join(", ");
+    let ports = mappings.iter().join(", ");
     (!mappings.is_empty())
         .then(|| format!("publishes {ports}, so the component {place} and uses stop-first updates"))
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maelstrom_admin::api::{ApiError, PlannedVolume, ProjectPlan};
 use maelstrom_base::id::NodeId;
+use maelstrom_base::text::Join;
 use maelstrom_deploy::plan::Scope;
 use maelstrom_model::Component;
 use maelstrom_model::units::format_bytes;
@@ -93,7 +94,6 @@ impl ReleasePlanner<'_> {
             let names = nodes
                 .into_iter()
                 .map(|node| self.node_bindings.name(node))
-                .collect::<Vec<_>>()
                 .join(" and ");
             ApiError::invalid(format!(
                 "volumes that one service or the direct services of one project use must be on the same node, but are on different nodes: {names}"

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use maelstrom_admin::api::{ApiError, ErrorCode, ProjectPlan};
+use maelstrom_admin::api::{ApiError, ProjectPlan};
 use maelstrom_base::id::NodeId;
 use maelstrom_model::component::VolumeKind;
 use maelstrom_model::seed::{Obstacle, OnConflict, Resolution};
@@ -89,7 +89,7 @@ pub(crate) async fn resolve_seeds(
         for node in nodes_of(context, plan, volume) {
             let preview = context.cluster.call(node, &request).await.map_err(|error| {
                 let message = format!("nothing was changed: cannot compare volume {volume} with the local files: {error}");
-                ApiError::new(ErrorCode::Unavailable, message)
+                ApiError::unavailable(message)
             })?;
             let Some(MergePreview {
                 conflicts,
@@ -144,8 +144,7 @@ pub(crate) async fn resolve_seeds(
         return Ok(());
     }
     let message = format!("nothing was changed: {}", problems.join("; "));
-    Err(ApiError::new(ErrorCode::Conflict, message)
-        .hint(hints.into_iter().collect::<Vec<_>>().join("; ")))
+    Err(ApiError::conflict(message).hint(hints.into_iter().collect::<Vec<_>>().join("; ")))
 }
 
 /// The nodes on which the plan has a volume, or else all live ones.

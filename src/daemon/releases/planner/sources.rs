@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange, ProjectPlan};
+use maelstrom_admin::api::{ApiError, PlannedAction, PlannedChange, ProjectPlan};
 use maelstrom_deploy::plan::Operation;
 use maelstrom_model::Source;
 use maelstrom_model::source::{Http, Trigger};
@@ -69,7 +69,7 @@ pub(super) fn plan(
             } else {
                 "use another hostname or port; `--host` does not replace the `host` of a route in the Compose file"
             };
-            return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+            return Err(ApiError::conflict(message).hint(hint));
         }
 
         let deployed = own.clone().find(|old| old.name == source.name);
@@ -125,7 +125,7 @@ pub(super) fn plan(
             let hint = format!(
                 "protect its successor in the Compose file, and run `maelctl es rm {name}`"
             );
-            return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+            return Err(ApiError::conflict(message).hint(hint));
         }
     }
 
@@ -135,10 +135,9 @@ pub(super) fn plan(
         let problem =
             format!("{url} would no longer be served; if that is intended, add `--prune`");
         if !options.is_dry_run {
-            return Err(ApiError::new(
-                ErrorCode::Conflict,
-                format!("nothing was changed: {problem}"),
-            ));
+            return Err(ApiError::conflict(format!(
+                "nothing was changed: {problem}"
+            )));
         }
         plan.warnings.push(problem);
     }
@@ -208,7 +207,7 @@ impl<'a> Bypass<'a> {
             "nothing was changed: the protection of route {} does not cover {host}, which `--host` leads to the same service",
             protected.name
         );
-        ApiError::new(ErrorCode::Conflict, message).hint(format!(
+        ApiError::conflict(message).hint(format!(
             "add a protected route for {host} to the Compose file; to leave it open, add `--allow open-routes`"
         ))
     }
@@ -235,7 +234,7 @@ fn refuse_doubled_schedule<'a>(
         "nothing was changed: {} has the schedule of {}, which is no longer in the project but would go on running",
         new.component, old.component
     );
-    Err(ApiError::new(ErrorCode::Conflict, message)
+    Err(ApiError::conflict(message)
         .hint("remove it with `--prune`; to run both, put it back into the Compose file"))
 }
 

@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use maelstrom_admin::api::ErrorCode;
 use maelstrom_base::id::{ClusterId, ProjectName};
 use maelstrom_catalog::ClusterKey;
 use maelstrom_crdt::{Hlc, Registry, Write};

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom_admin::api::{ApiError, ErrorCode, ProjectPlan};
+use maelstrom_admin::api::{ApiError, ProjectPlan};
 use maelstrom_base::id::NodeId;
 use maelstrom_deploy::release::SnapshotState;
 use maelstrom_model::Component;
@@ -166,7 +166,7 @@ fn check_volume_nodes<'a>(
     let message = format!(
         "{causes}; if the node is permanently lost, {action} `maelctl volume restore {lost}{flag}`"
     );
-    Err(ApiError::new(ErrorCode::Conflict, message).hint(
+    Err(ApiError::conflict(message).hint(
         "nothing was changed; try again when the node is back online or the restore has completed",
     ))
 }

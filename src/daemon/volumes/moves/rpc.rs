@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::source;
 use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
 use crate::context::Context;
+use crate::volumes::VolumeManager;
 use crate::volumes::rpc::{FindData, volume_users};
-use crate::volumes::{VolumeManager, conflict};
 
 /// Starts moving a volume to another node. A rejection is passed on to the API client.
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,7 +56,8 @@ async fn begin_move(
     to: NodeId,
 ) -> Result<VolumeMoveView, ApiError> {
     let context = &manager.context;
-    let refused = |reason: String| conflict(format!("volume {name} was not moved: {reason}"));
+    let refused =
+        |reason: String| ApiError::conflict(format!("volume {name} was not moved: {reason}"));
     let (group, from) = movable(context, name)?;
 
     let last = context.catalog.read().volume_moves.get(name).cloned();
@@ -177,7 +178,7 @@ pub(crate) fn movable(context: &Context, name: &str) -> Result<(VolumeGroup, Nod
             "a volume can be moved only if its name is unique in the cluster; see `maelctl volume ls`",
         ),
     };
-    Err(conflict(message).hint(hint))
+    Err(ApiError::conflict(message).hint(hint))
 }
 
 /// The reason why a host path keeps a volume group on its node.

@@ -7,6 +7,7 @@ use maelstrom_admin::api::{
     VolumeView, rfc3339,
 };
 use maelstrom_base::id::NodeId;
+use maelstrom_base::text::Join;
 use maelstrom_base::time::Wall;
 use maelstrom_model::component::Kind;
 use maelstrom_model::snapshot::{Location, Replica, Snapshot, SnapshotHistory, Trigger};
@@ -20,7 +21,7 @@ use crate::cluster::rpc::RpcResult;
 use crate::context::Context;
 use crate::volumes::fencing::FindForeignVolume;
 use crate::volumes::rpc::ListVolumes;
-use crate::volumes::{check_not_diverged, conflict, snapshots};
+use crate::volumes::{check_not_diverged, snapshots};
 
 mod clones;
 mod consistency;
@@ -335,7 +336,7 @@ impl Planner<'_> {
         }
 
         if selected.is_empty() {
-            return Err(conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "project {project} has no volume with a snapshot"
             )));
         }
@@ -356,7 +357,7 @@ impl Planner<'_> {
         if let Some(project) = self.cloned_as()
             && let Some(other) = names.iter().find(|it| !self.clones.contains_key(*it))
         {
-            return Err(conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "volume {other} is no clone, but would have to move with the clones; move or restore project {project} first"
             )));
         }
@@ -396,7 +397,7 @@ impl Planner<'_> {
         let node = match in_place {
             Some(node) => self
                 .obstacle(&names, node, &chosen)?
-                .map_or(Ok(node), |it| Err(conflict(it)))?,
+                .map_or(Ok(node), |it| Err(ApiError::conflict(it)))?,
             None => self.choose_node(&names, &chosen)?,
         };
 
@@ -679,7 +680,7 @@ impl Planner<'_> {
             let node = choice
                 .choose(None, candidates.clone(), rank)
                 .map_err(|reasons| {
-                    conflict(format!(
+                    ApiError::conflict(format!(
                         "no eligible node for volume {}: {reasons}",
                         list(names)
                     ))
@@ -730,7 +731,7 @@ impl Planner<'_> {
             let named = self.nodes.directory().named(wanted);
             nodes.retain(|node| named.contains(node));
             if nodes.is_empty() {
-                return Err(conflict(format!(
+                return Err(ApiError::conflict(format!(
                     "component {name} has the constraint node={wanted}; replace that node first, or choose another with `--on`"
                 )));
             }
@@ -765,7 +766,7 @@ impl Planner<'_> {
                 if let Err(TakeoverError::Exists { volume, node }) =
                     self.check_takeover(names, node, true)
                 {
-                    return Err(conflict(format!(
+                    return Err(ApiError::conflict(format!(
                         "volume {volume} already exists on node {node} and is not managed by Maelstrom; choose another name, or delete that volume and its data with `docker volume rm {volume}` on that node"
                     )));
                 }
@@ -798,7 +799,7 @@ impl Planner<'_> {
             Err(error @ (TakeoverError::Exists { .. } | TakeoverError::Target(..))) => {
                 Ok(Some(error.to_string()))
             }
-            Err(error) => Err(conflict(error.to_string())),
+            Err(error) => Err(ApiError::conflict(error.to_string())),
         }
     }
 
@@ -905,9 +906,5 @@ impl Planner<'_> {
 }
 
 fn list(names: &Volumes) -> String {
-    names
-        .iter()
-        .map(String::as_str)
-        .collect::<Vec<_>>()
-        .join(", ")
+    names.iter().join(", ")
 }

@@ -7,7 +7,6 @@ use maelstrom_base::id::ProjectName;
 use maelstrom_registry::rows::volume_restores;
 
 use super::Planner;
-use crate::volumes::conflict;
 
 type Clones = BTreeMap<String, String>;
 
@@ -27,9 +26,8 @@ impl Planner<'_> {
 
     pub(super) fn clone_volume(&self, source: &str, name: &str) -> Result<Clones, ApiError> {
         if self.exists(name) {
-            return Err(
-                conflict(format!("volume {name} already exists")).hint("choose another name")
-            );
+            return Err(ApiError::conflict(format!("volume {name} already exists"))
+                .hint("choose another name"));
         }
         Ok([(name.to_owned(), source.to_owned())].into())
     }
@@ -41,7 +39,7 @@ impl Planner<'_> {
             .parse()
             .map_err(|error| ApiError::invalid(format!("--as: {error}")))?;
         if self.definitions.previews.0.contains_key(&project) {
-            return Err(conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "{to} is a preview, which gets no data from other projects"
             )));
         }
@@ -49,7 +47,7 @@ impl Planner<'_> {
         let mut clones = Clones::new();
         for source in self.volumes_of(from)? {
             let Some(name) = rename(&source, from, to) else {
-                self.errors.push(conflict(format!(
+                self.errors.push(ApiError::conflict(format!(
                     "volume {source} is not cloned, because its name lacks that of the project; clone it on its own, and use that name in the file of {to}"
                 )));
                 continue;
@@ -67,14 +65,14 @@ impl Planner<'_> {
             } else if self.exists(&name) && origin != Some(&source) {
                 let message =
                     format!("volume {name} already exists, and is not a clone of {source}");
-                return Err(conflict(message).hint("`--project` names the source and `--as` the copy; only volumes that this command has created are replaced"));
+                return Err(ApiError::conflict(message).hint("`--project` names the source and `--as` the copy; only volumes that this command has created are replaced"));
             } else {
                 clones.insert(name, source);
             }
         }
 
         if clones.is_empty() && self.errors.is_empty() {
-            return Err(conflict(format!(
+            return Err(ApiError::conflict(format!(
                 "project {from} has no volume that can be cloned"
             )));
         }
