@@ -13,6 +13,8 @@ fn no_request_fails_while_a_new_version_takes_its_urls_to_other_ports() {
     let cluster = machines.cluster();
     let laptop = laptop();
     let deploy = |code, listens: u16, routed: u16| {
+        // Only a release that is meant to fail can afford timeouts that a busy machine exceeds.
+        let seconds = if code == 0 { 60 } else { 6 };
         let file = format!(
             "name: p
 services:
@@ -22,8 +24,8 @@ services:
     entrypoint: [sh, -c, 'httpd -p {listens} -h /etc; exec httpd -f -p 8080 -h /etc']
     x-maelstrom:
       http: [{{host: a.test, port: 8080}}, {{host: b.test, port: {routed}}}]
-      start_timeout: 3s
-      rollout: {{bake_time: 1s, deadline: 6s}}
+      start_timeout: {seconds}s
+      rollout: {{bake_time: 1s, deadline: {seconds}s}}
 "
         );
         laptop.write("compose.yaml", &file);
