@@ -9,6 +9,7 @@ use maelstrom_base::time::Wall;
 mod access;
 mod alert;
 mod certificate;
+mod checkout;
 mod definition;
 mod doctor;
 #[cfg(feature = "server")]
@@ -31,12 +32,14 @@ mod volume_move;
 pub use access::{ApiToken, RotationSpec, RotationView, TokenSpec, TokenView};
 pub use alert::{AlertSpec, AlertTestResult, AlertView};
 pub use certificate::{CertificateSpec, CertificateState, CertificateView};
+pub use checkout::{Checkout, CheckoutQuery, FileAccess, Variable};
 pub use definition::{ComponentDefinition, SourceDefinition};
 pub use doctor::{CheckKind, CheckResult, CheckState, Diagnosis};
 pub use error::{ApiError, ErrorCode};
 pub(crate) use invoke::arguments;
 pub use invoke::{ARGUMENTS_HEADER, CALL_ID_HEADER, STATUS_HEADER, TIMING_HEADER, pack, unpack};
 pub use invoke::{CallView, EnqueueResponse, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
+pub use maelstrom_model::image::UpdatePolicy;
 pub use maelstrom_model::node_change::NodeChange;
 pub use maelstrom_model::role::Role;
 pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
@@ -47,6 +50,7 @@ pub use overview::{
     ProjectRelease, ProjectSummary, QueueSummary, RecentRates, ReleaseSummary, RequestRates,
     RunSummary, ScheduleSummary, TopPaths, Verdict,
 };
+pub use project::UpdatesView;
 pub use project::{
     BlobList, ComponentSpec, Condition, Dependency, FailoverView, PlannedAction, PlannedChange,
     PlannedVolume, ProjectPlan, ProjectSpec, ProjectStatus, ProjectView, ReleaseQuery,

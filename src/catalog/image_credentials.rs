@@ -35,7 +35,7 @@ fn binding(name: &ComponentName, reference: &str) -> Result<Key, EditError> {
 
 impl Catalog {
     /// Encrypts a new definition's password. An unchanged password reuses its ciphertext to keep
-    /// the definition identical.
+    /// the definition identical. A new one gets the same in a plan and in its confirmation.
     ///
     /// # Errors
     /// The stored password belongs to another registry, or the system RNG failed.
@@ -72,12 +72,12 @@ impl Catalog {
             match stored.filter(|stored| self.password(&key, stored).as_ref() == Some(&plain)) {
                 Some(stored) => stored,
                 None => {
-                    let sealed =
-                        self.cluster_key
-                            .seal(&key, plain.as_bytes())
-                            .map_err(|error| {
-                                EditError::Rejected(format!("credentials.password {error}"))
-                            })?;
+                    let sealed = self
+                        .cluster_key
+                        .seal_repeatably(&key, "password", plain.as_bytes())
+                        .map_err(|error| {
+                            EditError::Rejected(format!("credentials.password {error}"))
+                        })?;
                     format!("{SEALED}{sealed}")
                 }
             };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use maelstrom_base::id::ComponentName;
 use maelstrom_model::Component;
 use maelstrom_model::component::{Image, PullPolicy, Workload};
+use maelstrom_model::image::ImagePin;
 use maelstrom_runtime::{ImageDigest, Runtime};
 use serde_json::Value;
 
@@ -18,15 +19,21 @@ pub struct UnresolvedDigest {
     pub note: String,
     /// Whether a registry digest is retained because its registry could not be asked.
     pub is_kept: bool,
+    /// Whether the tag has come from its registry before.
+    pub was_pulled: bool,
+    /// Why the registry has not said whether it has the tag.
+    pub outage: Option<String>,
 }
 
 /// Resolves the image tag and adds its digest to the component's document. An invalid document is
-/// returned unchanged, to be rejected by later validation.
+/// returned unchanged, to be rejected by later validation. With `is_pulled`, the user has asked for the
+/// registry's image, which is then waited for longer.
 pub async fn pin(
     runtime: &Arc<dyn Runtime>,
     catalog: &Catalog,
     name: &ComponentName,
     mut doc: Value,
+    is_pulled: bool,
 ) -> (Value, Option<UnresolvedDigest>) {
     let Ok(Component {
         workload: Workload::Image(mut image),
@@ -46,19 +53,34 @@ pub async fn pin(
     // The next build replaces a local image, but only its registry replaces a registry's image.
     let of_registry = before.clone().filter(|before| !before.is_local);
     image.pinned = of_registry.map(|before| before.digest);
+    if is_pulled {
+        image.pull = PullPolicy::Always;
+    }
     let found = runtime.digest(&image).await;
+
+    let outage = match &found {
+        Ok(found) => found.outage.clone(),
+        Err(why) => why.unavailable.then(|| why.reason.clone()),
+    };
+    let was_pulled = image.pinned.is_some();
+    let unresolved = |note: String| UnresolvedDigest {
+        note: format!("image {} {note}", image.reference),
+        is_kept: was_pulled && outage.is_some(),
+        was_pulled,
+        outage,
+    };
 
     // The node's own copy of an uploaded image is that upload, not a new build.
     if !found.as_ref().is_ok_and(|found| !found.is_local)
         && let Some(pinned) = uploaded_before(catalog, name, &image)
     {
-        set_pin(&mut doc, pinned, Some("cluster"));
-        let note = format!("image {} stays pinned to its last upload", image.reference);
-        let is_kept = false;
-        return (doc, Some(UnresolvedDigest { note, is_kept }));
+        ImagePin::new(pinned, Some("cluster")).apply(&mut doc);
+        return (
+            doc,
+            Some(unresolved("stays pinned to its last upload".to_owned())),
+        );
     }
 
-    let is_kept = image.pinned.is_some() && found.as_ref().is_err_and(|why| why.unavailable);
     let note = match (&found, &before) {
         (Ok(found), _) if !found.is_local => None,
         (Ok(_), _) => Some(
@@ -70,24 +92,9 @@ pub async fn pin(
 
     if let Some(pin) = found.ok().or(before) {
         let pinned = format!("{}@{}", image.reference, pin.digest);
-        set_pin(&mut doc, pinned, pin.is_local.then_some("local"));
+        ImagePin::new(pinned, pin.is_local.then_some("local")).apply(&mut doc);
     }
-    let note = note.map(|note| format!("image {} {note}", image.reference));
-    (doc, note.map(|note| UnresolvedDigest { note, is_kept }))
-}
-
-/// An image ID or an upload looks like a registry's digest, so `pull` records which of them it is.
-fn set_pin(doc: &mut Value, pinned: String, pull: Option<&str>) {
-    let Some(fields) = doc.as_object_mut() else {
-        return;
-    };
-    fields.insert("pinned".to_owned(), pinned.into());
-    if let Some(pull) = pull {
-        if let Some(Value::Object(long_form)) = fields.get_mut("image") {
-            long_form.remove("pull");
-        }
-        fields.insert("pull".to_owned(), pull.into());
-    }
+    (doc, note.map(unresolved))
 }
 
 /// Returns the upload that the current definition has for the same tag.
@@ -109,6 +116,7 @@ fn pinned_before(catalog: &Catalog, name: &ComponentName, image: &Image) -> Opti
         Workload::Image(before) if before.reference == image.reference => Some(ImageDigest {
             digest: before.pinned.clone()?,
             is_local: before.pull == PullPolicy::Local,
+            outage: None,
         }),
         Workload::Image(_) | Workload::Command(_) => None,
     }
@@ -143,6 +151,7 @@ mod tests {
             let of_registry = |digest| ImageDigest {
                 digest,
                 is_local: false,
+                outage: None,
             };
             Box::pin(async move { self.0.clone().map(of_registry) })
         }
@@ -187,7 +196,7 @@ mod tests {
                 .map(str::to_owned)
                 .map_err(|why| RuntimeError::new(Phase::Pull, why.to_owned())),
         ));
-        let (doc, warning) = pin(&engine, catalog, &name(), doc).await;
+        let (doc, warning) = pin(&engine, catalog, &name(), doc, false).await;
         let warning = warning.map(|unresolved| unresolved.note);
         (
             Component::parse(&name(), &doc).expect("a component"),

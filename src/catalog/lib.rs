@@ -386,6 +386,10 @@ impl ComponentDefinitions for Catalog {
         self.read().is_releasing(project)
     }
 
+    fn is_updating(&self, project: &ProjectName) -> bool {
+        self.read().is_updating(project)
+    }
+
     fn awaits_job(&self, name: &ComponentName) -> bool {
         self.read().awaited_job(name).is_some()
     }

@@ -18,15 +18,20 @@ pub struct Blob {
 }
 
 impl Blob {
-    /// Creates a blob from a byte range of `file` and computes its digest.
-    pub(super) fn within(file: &Arc<File>, offset: u64, size: u64) -> io::Result<Self> {
+    /// Creates a blob from a byte range of `file` and computes its digest unless that is `known`.
+    pub(super) fn within(
+        file: &Arc<File>,
+        offset: u64,
+        size: u64,
+        known: Option<Digest>,
+    ) -> io::Result<Self> {
         let mut blob = Self {
             digest: Digest([0; 32]),
             size,
             file: Arc::clone(file),
             offset,
         };
-        blob.digest = Digest::of(blob.open()?.take(size))?;
+        blob.digest = known.map_or_else(|| Digest::of(blob.open()?.take(size)), Ok)?;
         Ok(blob)
     }
 
@@ -48,7 +53,7 @@ impl Blob {
         let mut writer = BufWriter::new(&*file);
         write(&mut writer)?;
         writer.flush()?;
-        Self::within(&file, 0, file.metadata()?.len())
+        Self::within(&file, 0, file.metadata()?.len(), None)
     }
 
     pub(super) fn of_bytes(bytes: &[u8]) -> io::Result<Self> {

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
+use maelstrom_admin::api::Checkout;
+
 use super::inputs::{Input, Selection};
 use super::yaml::Node;
 
@@ -14,6 +16,9 @@ pub(super) const EXPANSION_MAX: usize = 64 << 20;
 
 /// Number of names that a note lists.
 const LISTED_MAX: usize = 20;
+
+/// The shortest credential that is hidden. A shorter one, such as `true`, would garble ordinary words.
+const HIDDEN_MIN: usize = 6;
 
 /// A file name and line number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +57,16 @@ impl fmt::Display for Diagnostic {
     }
 }
 
+/// The cluster's credentials, which an error about a value that they were filled into must not show.
+#[derive(Default)]
+struct Hidden(Vec<String>);
+
+impl fmt::Debug for Hidden {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Hidden")
+    }
+}
+
 /// Collects diagnostics, deduplicating those repeated through YAML anchors.
 #[derive(Debug, Default)]
 pub struct Diagnostics {
@@ -59,6 +74,7 @@ pub struct Diagnostics {
     harmless: RefCell<BTreeSet<String>>,
     unset: RefCell<BTreeSet<String>>,
     expanded: Cell<usize>,
+    hidden: RefCell<Hidden>,
     pub(super) inputs: RefCell<BTreeMap<String, Input>>,
     pub(super) selections: RefCell<Vec<Selection>>,
 }
@@ -71,12 +87,22 @@ impl Diagnostics {
         text: impl Into<String>,
     ) {
         let location = location.cloned();
-        let text = text.into();
+        let hidden = &self.hidden.borrow().0;
+        let text = hidden
+            .iter()
+            .fold(text.into(), |text, value| text.replace(value, "***"));
         self.all.borrow_mut().insert(Diagnostic {
             level,
             location,
             text,
         });
+    }
+
+    pub(super) fn hide(&self, kept: &Checkout) {
+        let secrets = kept.variables.iter().filter(|it| it.secret);
+        let values =
+            secrets.filter_map(|it| it.value.clone().filter(|value| value.len() >= HIDDEN_MIN));
+        self.hidden.borrow_mut().0.extend(values);
     }
 
     pub(super) fn error(&self, at: &Node, text: impl Into<String>) {

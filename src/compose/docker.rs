@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use maelstrom_model::blob::{Digest, MANIFEST_MAX, Manifest};
+use maelstrom_model::image::ImageRef;
 use serde::{Deserialize, Serialize};
 
 use super::Blob;
@@ -87,14 +88,45 @@ impl BuildSpec {
 pub struct LocalImage {
     id: String,
     /// CPU architecture, such as `amd64`.
+    #[serde(default)]
     pub architecture: String,
+    repo_digests: Option<Vec<String>>,
+    /// Only the containerd store has one.
+    descriptor: Option<Descriptor>,
+    /// The platform to save, if the image has several.
+    #[serde(skip)]
+    platform: Option<String>,
 }
 
-/// Cached metadata of a saved image. Avoids another `docker save` while the cluster has its blobs.
+/// An OCI content descriptor.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Descriptor {
+    media_type: String,
+    annotations: BTreeMap<String, String>,
+}
+
+/// What `docker save` has shown of an image. It is cached, to avoid another save while the cluster has the
+/// blobs.
 #[derive(Debug, Serialize, Deserialize)]
-struct CachedImage {
-    manifest: Digest,
-    sizes: BTreeMap<Digest, u64>,
+pub struct SavedImage {
+    pub manifest: Digest,
+    pub sizes: BTreeMap<Digest, u64>,
+    /// The repositories that the containerd store has pulled it from or pushed it to, without their host.
+    repositories: Vec<String>,
+}
+
+impl LocalImage {
+    /// Whether the registry of the name `reference` has had this image.
+    pub fn is_from_registry(&self, reference: &str, saved: &SavedImage) -> bool {
+        let path = |name: &str| Some(ImageRef::parse(name).ok()?.listed().name);
+        // The containerd store makes up a digest from the ID, even for a build.
+        let digests = self.repo_digests.iter().flatten();
+        let digests = digests.filter(|it| !it.ends_with(&self.id));
+        digests
+            .chain(&saved.repositories)
+            .any(|it| path(it) == path(reference))
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -133,12 +165,30 @@ fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>,
 }
 
 impl Docker {
-    /// Inspects a local image. Returns `None` if the image is missing or Docker is unavailable.
-    pub fn inspect(&self, image: &str) -> Option<LocalImage> {
-        let output = run(&["image", "inspect", "--", image], |_| {}).ok()?;
-        serde_json::from_slice::<Vec<LocalImage>>(&output)
-            .ok()?
-            .pop()
+    /// Inspects a local image, for the CPU architecture `processor` if it has several. Returns `None` if the
+    /// image is missing or Docker is unavailable.
+    pub fn inspect(&self, image: &str, processor: Option<&str>) -> Option<LocalImage> {
+        let inspect = |flags: &[&str]| {
+            let output = run(
+                &[&["image", "inspect"], flags, &["--", image]].concat(),
+                |_| {},
+            );
+            serde_json::from_slice::<Vec<LocalImage>>(&output.ok()?)
+                .ok()?
+                .pop()
+        };
+        let mut found = inspect(&[])?;
+
+        let kind = found.descriptor.as_ref().map_or("", |it| &it.media_type);
+        if (kind.contains("index") || kind.contains("list"))
+            && let Some(platform) = processor.map(|it| format!("linux/{it}"))
+            && let Some(variant) = inspect(&["--platform", &platform])
+            && Some(&*variant.architecture) == processor
+        {
+            found.architecture = variant.architecture;
+            found.platform = Some(platform);
+        }
+        Some(found)
     }
 
     /// Builds an image with all of these `names`, for the CPU architecture `processor` unless the
@@ -169,7 +219,12 @@ impl Docker {
             .transpose()
             .map_err(DockerError::Spawn)?;
 
+        // Some builders keep their result to themselves, and the legacy builder has no such flag.
+        let help = run(&["build", "--help"], |_| {})?;
+        let loads = String::from_utf8_lossy(&help).contains("--load");
+
         let built = run(&["build"], |command| {
+            command.args(loads.then_some("--load"));
             command.args(names.iter().flat_map(|name| ["--tag", *name]));
             if let Some(dockerfile) = dockerfile {
                 command.arg("--file=-").stdin(dockerfile);
@@ -190,46 +245,70 @@ impl Docker {
     }
 
     fn cache_file(&self, image: &LocalImage) -> Option<PathBuf> {
+        let id = image.id.parse::<Digest>().ok()?.hex();
         Some(
             self.cache
                 .as_ref()?
-                .join(image.id.parse::<Digest>().ok()?.hex()),
+                .join(format!("{id}-{}", image.architecture)),
         )
     }
 
-    /// The cached manifest digest and blob sizes of a previously saved image.
-    pub fn remembered(&self, image: &LocalImage) -> Option<(Digest, BTreeMap<Digest, u64>)> {
-        let saved: CachedImage =
-            serde_json::from_slice(&fs::read(self.cache_file(image)?).ok()?).ok()?;
-        Some((saved.manifest, saved.sizes))
+    /// The result of an earlier [`Self::save`].
+    pub fn remembered(&self, image: &LocalImage) -> Option<SavedImage> {
+        serde_json::from_slice(&fs::read(self.cache_file(image)?).ok()?).ok()
     }
 
-    /// Saves an image and returns its manifest digest and blobs.
+    /// Saves an image as blobs.
     ///
     /// # Errors
     /// Docker failed, or the temporary directory is full.
-    pub fn save(&self, image: &LocalImage) -> Result<(Digest, Vec<Blob>), DockerError> {
+    pub fn save(&self, image: &LocalImage) -> Result<(SavedImage, Vec<Blob>), DockerError> {
         let file = tempfile::tempfile().map_err(DockerError::Archive)?;
         let output = file.try_clone().map_err(DockerError::Archive)?;
-        run(&["save", &image.id], |command| _ = command.stdout(output))?;
-        let (manifest, blobs) = split(&Arc::new(file)).map_err(DockerError::Archive)?;
+        run(&["save", &image.id], |command| {
+            command.args(image.platform.iter().flat_map(|it| ["--platform", it]));
+            command.stdout(output);
+        })?;
+        let (saved, blobs) = split(&Arc::new(file)).map_err(DockerError::Archive)?;
 
         if let Some((dir, path)) = self.cache.as_ref().zip(self.cache_file(image)) {
-            let sizes = blobs.iter().map(|blob| (blob.digest, blob.size)).collect();
-            let saved = serde_json::to_vec(&CachedImage { manifest, sizes }).unwrap_or_default();
+            let text = serde_json::to_vec(&saved).unwrap_or_default();
             // Best effort: a cache miss only costs another save.
-            let _ = fs::create_dir_all(dir).and_then(|()| fs::write(path, saved));
+            let _ = fs::create_dir_all(dir).and_then(|()| fs::write(path, text));
         }
-        Ok((manifest, blobs))
+        Ok((saved, blobs))
     }
+}
+
+/// The repositories that the `index.json` of an OCI layout names as the sources of its image.
+fn repositories(index: impl io::Read) -> io::Result<Vec<String>> {
+    #[derive(Deserialize)]
+    struct Index {
+        manifests: Option<Vec<Descriptor>>,
+    }
+
+    let index: Index = serde_json::from_reader(io::BufReader::new(index))?;
+    let mut all = Vec::new();
+    for (key, list) in index
+        .manifests
+        .iter()
+        .flatten()
+        .flat_map(|it| &it.annotations)
+    {
+        if key.starts_with("containerd.io/distribution.source.") {
+            all.extend(list.split(',').map(str::to_owned));
+        }
+    }
+    Ok(all)
 }
 
 /// Splits a `docker save` archive into blobs. Supports the legacy layout and the OCI layout, whose
 /// layers may be compressed.
-pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
+pub(super) fn split(file: &Arc<File>) -> io::Result<(SavedImage, Vec<Blob>)> {
     let mut parts = BTreeMap::new();
     let mut links = BTreeMap::new();
     let mut index = Vec::new();
+    let mut sources = Vec::new();
     io::Seek::rewind(&mut &**file)?;
     for entry in tar::Archive::new(&**file).entries_with_seek()? {
         let entry = entry?;
@@ -242,6 +321,8 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
             );
         } else if name.as_os_str() == "manifest.json" {
             entry.take(MANIFEST_MAX).read_to_end(&mut index)?;
+        } else if name.as_os_str() == "index.json" {
+            sources = repositories(entry.take(MANIFEST_MAX))?;
         } else {
             parts.insert(name, (entry.raw_file_position(), entry.size()));
         }
@@ -253,7 +334,14 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
         let (offset, size) = part.ok_or_else(|| {
             io::Error::other(format!("the output of `docker save` is missing {name:?}"))
         })?;
-        Blob::within(file, *offset, *size)
+
+        // An OCI layout names a blob after its digest, which the node verifies.
+        let hex = name
+            .strip_prefix("blobs/sha256")
+            .ok()
+            .and_then(|it| it.to_str());
+        let digest = hex.and_then(|hex| format!("sha256:{hex}").parse().ok());
+        Blob::within(file, *offset, *size, digest)
     };
     let index = serde_json::from_slice::<Vec<SavedManifestEntry>>(&index)?
         .pop()
@@ -272,5 +360,10 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
     let manifest = Blob::of_bytes(&serde_json::to_vec(&manifest)?)?;
     let digest = manifest.digest;
     blobs.extend([config, manifest]);
-    Ok((digest, blobs))
+    let saved = SavedImage {
+        manifest: digest,
+        sizes: blobs.iter().map(|blob| (blob.digest, blob.size)).collect(),
+        repositories: sources,
+    };
+    Ok((saved, blobs))
 }

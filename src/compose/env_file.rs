@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use maelstrom_admin::api::Variable;
 use maelstrom_model::text::{InvalidText, Text};
 
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
@@ -19,81 +20,125 @@ pub fn read_env_file(
 ) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     let outer = |name: &str| environment.get(name).map(String::as_str);
-    parse_env_file(text, display_name, &outer, &mut all, diagnostics);
+    let file = EnvFile::parse(text, display_name, Format::Compose, diagnostics);
+    file.evaluate(&outer, &mut all, diagnostics);
     all
 }
 
-/// Parses an env file into `all`. References resolve to `outer` first, and then to `all`.
-pub(super) fn parse_env_file(
-    text: &Text,
-    display_name: &str,
-    outer: VariableLookup<'_, '_>,
-    all: &mut BTreeMap<String, String>,
-    diagnostics: &Diagnostics,
-) {
-    parse(Statement::take, text, display_name, outer, all, diagnostics);
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Format {
+    Compose,
+    /// Has neither quotes nor references.
+    Raw,
 }
 
-/// Like [`parse_env_file`] for `format: raw`, which has neither quotes nor references.
-pub(super) fn parse_raw_env_file(
-    text: &Text,
-    display_name: &str,
-    outer: VariableLookup<'_, '_>,
-    all: &mut BTreeMap<String, String>,
-    diagnostics: &Diagnostics,
-) {
-    parse(
-        Statement::take_raw,
-        text,
-        display_name,
-        outer,
-        all,
-        diagnostics,
-    );
+/// The statements of an env file, before their references are resolved.
+#[derive(Debug)]
+pub(super) struct EnvFile {
+    name: Rc<str>,
+    /// Each with its line number.
+    pub(super) variables: Vec<(Variable, usize)>,
+    /// The size of its text. `None` if it has come from the cluster.
+    pub(super) size: Option<usize>,
 }
 
-fn parse<'a>(
-    take: fn(&mut &'a str, &Text) -> Parsed<'a>,
-    text: &'a Text,
-    display_name: &str,
-    outer: VariableLookup<'_, '_>,
-    all: &mut BTreeMap<String, String>,
-    diagnostics: &Diagnostics,
-) {
-    let mut location = SourceLocation {
-        file: Rc::from(display_name),
-        line: 1,
-    };
-    let mut rest: &'a str = text;
-    while !rest.is_empty() {
-        let start = rest;
-        rest = rest.trim_start_matches(is_blank);
-        let statement = if rest.is_empty() || rest.starts_with(['#', '\n']) {
-            take_line(&mut rest);
-            None
-        } else {
-            take(&mut rest, text).unwrap_or_else(|error| {
-                diagnostics.add(Severity::Error, Some(&location), error.to_string());
-                None
-            })
-        };
-
-        if let Some(Statement { name, value }) = statement {
-            let lookup = |name: &str| outer(name).or_else(|| all.get(name).map(String::as_str));
-            let value = match value {
-                Written::Literal(value) => Some(value),
-                Written::Template(value) => {
-                    Some(interpolate(&value, &lookup, (diagnostics, &location), 0))
-                }
-                Written::Inherited => {
-                    diagnostics.input(name, lookup(name), Some(&location));
-                    let value = outer(name).filter(|value| diagnostics.charge(value.len()));
-                    value.map(str::to_owned)
-                }
-            };
-            all.extend(value.map(|value| (name.to_owned(), value)));
+impl EnvFile {
+    pub(super) fn empty(display_name: &str) -> Self {
+        Self {
+            name: display_name.into(),
+            variables: Vec::new(),
+            size: None,
         }
-        location.line += start[..start.len() - rest.len()].matches('\n').count();
+    }
+
+    pub(super) fn parse(
+        text: &Text,
+        display_name: &str,
+        format: Format,
+        diagnostics: &Diagnostics,
+    ) -> Self {
+        let take = match format {
+            Format::Compose => Statement::take,
+            Format::Raw => Statement::take_raw,
+        };
+        let mut file = Self::empty(display_name);
+        file.size = Some(text.len());
+
+        let mut line = 1;
+        let mut rest: &str = text;
+        while !rest.is_empty() {
+            let start = rest;
+            rest = rest.trim_start_matches(is_blank);
+            if rest.is_empty() || rest.starts_with(['#', '\n']) {
+                take_line(&mut rest);
+            } else {
+                match take(&mut rest, text) {
+                    Ok(found) => file.variables.extend(found.map(|it| (it.into(), line))),
+                    Err(error) => {
+                        diagnostics.add(Severity::Error, Some(&file.at(line)), error.to_string())
+                    }
+                }
+            }
+            line += start[..start.len() - rest.len()].matches('\n').count();
+        }
+        file
+    }
+
+    fn at(&self, line: usize) -> SourceLocation {
+        let file = Rc::clone(&self.name);
+        SourceLocation { file, line }
+    }
+
+    /// Whether it gives a variable a value of its own.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.variables
+            .iter()
+            .any(|(it, _)| it.name == name && !it.inherited)
+    }
+
+    /// Adds the variables to `all`. References resolve to `outer` first, and then to `all`.
+    pub(super) fn evaluate(
+        &self,
+        outer: VariableLookup<'_, '_>,
+        all: &mut BTreeMap<String, String>,
+        diagnostics: &Diagnostics,
+    ) {
+        for (variable, line) in &self.variables {
+            let location = self.at(*line);
+            let name = &variable.name;
+            let written = variable.value.as_deref().unwrap_or_default();
+            let lookup = |name: &str| outer(name).or_else(|| all.get(name).map(String::as_str));
+
+            let value = if variable.inherited {
+                diagnostics.input(name, lookup(name), Some(&location));
+                outer(name)
+                    .filter(|value| diagnostics.charge(value.len()))
+                    .map(str::to_owned)
+            } else if variable.template {
+                Some(interpolate(written, &lookup, (diagnostics, &location), 0))
+            } else {
+                Some(written.to_owned())
+            };
+            all.extend(value.map(|value| (name.clone(), value)));
+        }
+    }
+}
+
+impl From<Statement<'_>> for Variable {
+    fn from(Statement { name, value }: Statement<'_>) -> Self {
+        let inherited = matches!(value, Written::Inherited);
+        let (template, value) = match value {
+            Written::Inherited => (false, String::new()),
+            Written::Literal(text) => (false, text),
+            Written::Template(text) => (text.contains('$'), text),
+        };
+        Self {
+            name: name.to_owned(),
+            value: Some(value),
+            template,
+            inherited,
+            ..Self::default()
+        }
     }
 }
 

@@ -33,6 +33,10 @@ pub struct Filter {
 impl Filter {
     /// `top` has the top-level keys.
     pub(super) fn new(files: &ComposeFiles, top: &Node, services: &[Service<'_>]) -> Self {
+        if files.disk.is_stored {
+            return Self::default();
+        }
+
         let env_files = services
             .iter()
             .flat_map(|service| service.node.list("env_file"))

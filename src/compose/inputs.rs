@@ -1,18 +1,16 @@
-//! Detects variables, env files and flags that an earlier release had and this deploy lacks.
+//! Detects variables, env files and flags that an earlier release had, and that neither this deploy nor the
+//! cluster provides.
 //!
-//! Docker Compose reads `.env` on the server. Here, any checkout can deploy, and one without `.env`
-//! would replace passwords with empty or default values.
+//! Docker Compose reads `.env` on the server. Here, any checkout can deploy, and an incomplete one would
+//! replace passwords with empty or default values.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use maelstrom_admin::api::ProjectSpec;
 use maelstrom_model::shell_words::quote;
 
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
 use super::mounts::normal;
-use super::service::is_secret;
 
 /// A variable or optional env file that the project refers to.
 pub(super) struct Input {
@@ -77,7 +75,7 @@ pub fn unset_name(input: &str) -> &str {
     flag.map_or(input, |(_, value)| value)
 }
 
-fn missing(input: &str) -> String {
+pub(super) fn missing(input: &str) -> String {
     let name = unset_name(input);
     let flag = format!("--unset {}", quote(name));
     if name == input {
@@ -94,38 +92,20 @@ fn missing(input: &str) -> String {
 }
 
 /// Returns the inputs that the next release will require. If one of `required` is missing now,
-/// records an error and returns `None`. `diagnostics` must have been used to load `spec`.
+/// records an error and returns `None`. `diagnostics` must have been used to load the project.
 pub fn check_inputs(
-    spec: &ProjectSpec,
     mut required: BTreeSet<String>,
-    shell: &BTreeMap<String, String>,
     diagnostics: &Diagnostics,
 ) -> Option<BTreeSet<String>> {
     for selection in diagnostics.selections.take() {
         selection.check(&mut required, diagnostics);
     }
 
-    let secrets: Vec<_> = spec
-        .components
-        .values()
-        .flat_map(|component| component.secrets.values().flatten())
-        .filter_map(|encoded| String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok())
-        .collect();
-
     for (name, Input { value, location }) in diagnostics.inputs.take() {
-        if value.is_empty() {
-            if required.contains(&name) {
-                diagnostics.add(Severity::Error, location.as_ref(), missing(&name));
-            }
-            continue;
-        }
-
-        // `TAG=2 maelctl deploy` is a one-off override, unlike a password.
-        if !shell.contains_key(&name)
-            || is_secret(&name, &value)
-            || secrets.iter().any(|secret| secret.contains(&value))
-        {
+        if !value.is_empty() {
             required.insert(name);
+        } else if required.contains(&name) {
+            diagnostics.add(Severity::Error, location.as_ref(), missing(&name));
         }
     }
 

@@ -9,13 +9,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use maelstrom_admin::api::ProjectSpec;
+use maelstrom_admin::api::{Checkout, ProjectSpec};
 use maelstrom_base::id::check_name;
 
 mod blob;
 mod build_context;
 mod build_options;
+mod checkout;
 mod diagnostics;
+mod disk;
 mod docker;
 mod dockerfile;
 mod encrypted;
@@ -49,12 +51,14 @@ mod tests;
 mod topology;
 mod translate;
 mod tree;
+mod updates;
 mod variables;
 mod yaml;
 
 pub use blob::Blob;
+pub use checkout::{VariableError, origin, set_variable, unset_variable};
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
-pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
+pub use docker::{BuildSpec, Docker, DockerError, LocalImage, SavedImage};
 pub use env_file::read_env_file;
 pub use filter::Filter;
 pub use hosts::{HostFlag, Hosts, InvalidHost, NewRoute};
@@ -66,6 +70,7 @@ pub use preview::Preview;
 pub use tree::{Listing, LocalTree};
 pub use yaml::{YamlError, read_definition};
 
+use disk::Disk;
 use inputs::Selection;
 use permissions::escapes;
 use variables::Variables;
@@ -98,6 +103,10 @@ pub struct Options {
     pub environment: BTreeMap<String, String>,
     /// Base directory for relative command-line paths.
     pub working_dir: PathBuf,
+    /// What the cluster keeps of the project. Its values stand in for those that this machine lacks.
+    pub kept: Option<Checkout>,
+    /// Whether the project comes from `kept` alone.
+    pub is_stored: bool,
 }
 
 /// Selects the services for a one-off run, regardless of their profiles.
@@ -110,11 +119,36 @@ pub struct OneOff {
 }
 
 impl Options {
+    /// Loads the project `name` from what the cluster keeps of it.
+    pub fn stored(name: &str, kept: Checkout) -> Self {
+        Self {
+            files: kept.compose_files.iter().map(PathBuf::from).collect(),
+            name: Some(name.to_owned()),
+            profiles: kept.profiles.iter().cloned().collect(),
+            working_dir: PathBuf::from(&kept.directory),
+            kept: Some(kept),
+            is_stored: true,
+            ..Self::default()
+        }
+    }
+
     /// The value of `COMPOSE_FILE`, which may be set in the `.env` of the working directory.
     pub fn listed_files(&self) -> Option<String> {
         // Loading the project reads the variables again, and reports their diagnostics.
-        let variables = Variables::read(self, &self.working_dir, None, &Diagnostics::default());
-        let listed = variables.get("COMPOSE_FILE");
+        let dir = &self.working_dir;
+        let disk = Disk::new(self, dir);
+        let variables = Variables::read(self, &disk, dir, None, &Diagnostics::default());
+
+        // The cluster names its `.env` from the directory of the first file, which is not known yet.
+        let mut kept = disk
+            .kept
+            .variables
+            .iter()
+            .filter(|_| !dir.join(".env").exists());
+        let kept = kept
+            .find(|it| it.name == "COMPOSE_FILE")
+            .and_then(|it| it.value.as_deref());
+        let listed = variables.get("COMPOSE_FILE").or(kept);
         listed.filter(|list| !list.is_empty()).map(str::to_owned)
     }
 }
@@ -136,6 +170,9 @@ pub struct ComposeFiles {
     pub idle: Option<String>,
     /// Overrides the top-level `x-maelstrom.failover`: a duration or `off`.
     pub failover: Option<String>,
+    /// Overrides the top-level `x-maelstrom.update`: a schedule or `off`.
+    pub update: Option<String>,
+    disk: Disk,
     /// The files as written.
     documents: Vec<Node>,
     /// The merged files. Translation resolves `include` and `extends`, which may need consent.
@@ -225,7 +262,9 @@ impl ComposeFiles {
         }
 
         let dir = mounts::normal(&dir);
-        let variables = Variables::read(options, &dir, outer_dir, diagnostics);
+        let disk = Disk::new(options, &dir);
+        diagnostics.hide(&disk.kept);
+        let variables = Variables::read(options, &disk, &dir, outer_dir, diagnostics);
         // `maelctl run` has no such flag.
         if options.one_off.is_none() {
             let selection = Selection::new("--file=", &paths, &dir, !options.files.is_empty());
@@ -235,22 +274,7 @@ impl ComposeFiles {
             diagnostics.input(&format!("--profile={profile}"), Some(profile), None);
         }
 
-        let mut documents = Vec::new();
-        if let Some(text) = &options.generated {
-            documents.extend(Node::parse(
-                &text.as_str().into(),
-                "<generated>",
-                diagnostics,
-            )?);
-        }
-        for path in &paths {
-            let display_name = path.strip_prefix(&options.working_dir).unwrap_or(path);
-            documents.extend(Node::read(
-                path,
-                &display_name.to_string_lossy(),
-                diagnostics,
-            )?);
-        }
+        let documents = read_documents(options, &paths, &disk, diagnostics)?;
         let root = merge::merge_all(documents.clone())?;
 
         let in_file = root
@@ -296,6 +320,8 @@ impl ComposeFiles {
             hosts: Hosts::default(),
             idle: None,
             failover: None,
+            update: None,
+            disk,
             documents,
             root,
             variables,
@@ -331,15 +357,56 @@ impl ComposeFiles {
         format!("{}-{service}", self.name)
     }
 
+    /// The home directory of the deployer, for paths that begin with `~`.
+    fn home(&self) -> Option<&str> {
+        if self.disk.is_stored {
+            return self.disk.recall("home");
+        }
+        let home = self.variables.get("HOME")?;
+        self.disk.remember("home".to_owned(), home);
+        Some(home)
+    }
+
     /// Resolves a path of the compose file on this machine.
     fn local_path(&self, path: &str) -> PathBuf {
-        mounts::normal(
-            &match path.strip_prefix("~/").zip(self.variables.get("HOME")) {
-                Some((rest, home)) => self.dir.join(home).join(rest),
-                None => self.dir.join(path),
-            },
-        )
+        let in_home = path
+            .strip_prefix("~/")
+            .and_then(|rest| Some(Path::new(self.home()?).join(rest)));
+        mounts::normal(&self.dir.join(in_home.unwrap_or_else(|| path.into())))
     }
+}
+
+/// Parses the files that are merged into the project.
+fn read_documents(
+    options: &Options,
+    paths: &[PathBuf],
+    disk: &Disk,
+    diagnostics: &Diagnostics,
+) -> Option<Vec<Node>> {
+    let mut documents = Vec::new();
+    let mut keys = Vec::new();
+    if let Some(text) = &options.generated {
+        documents.extend(Node::parse(
+            &text.as_str().into(),
+            "<generated>",
+            diagnostics,
+        )?);
+        disk.keep_compose_file(FILE_NAMES[0].to_owned(), text.as_bytes());
+        keys.push(FILE_NAMES[0].to_owned());
+    }
+
+    for path in paths {
+        let name = path
+            .strip_prefix(&options.working_dir)
+            .unwrap_or(path)
+            .to_string_lossy();
+        let text = disk.read_compose_file(path);
+        let text = text.map_err(|error| diagnostics.fail(format!("cannot read {name}: {error}")));
+        documents.extend(Node::parse(&text.ok()?, &name, diagnostics)?);
+        keys.push(disk.key(path));
+    }
+    disk.record.borrow_mut().compose_files = keys;
+    Some(documents)
 }
 
 /// Finds the compose files in `from` or its ancestors, as Docker Compose does.

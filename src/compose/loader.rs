@@ -7,16 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use maelstrom_model::text::Text;
-
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
-use super::env_file::parse_env_file;
+use super::env_file::Format;
 use super::merge::{merge, merge_all};
 use super::mounts::normal;
-use super::permissions::{Permission, PermissionKind, escapes};
+use super::permissions::{Permission, PermissionKind};
 use super::schema::{KeyPath, check_structure};
-use super::yaml::{Node, Scope, Value, read_text};
+use super::yaml::{Node, Scope, Value};
 
 /// Maximum length of an `include` or `extends` chain.
 pub(super) const CHAIN_MAX: usize = 16;
@@ -124,15 +122,20 @@ impl Loader<'_> {
             .iter()
             .map(|file| self.path(file))
             .collect::<Option<_>>()?;
-        if paths.is_empty() && dir.join(".env").is_file() {
+        if paths.is_empty() && self.files.disk.has_env_file(&dir.join(".env")) {
             paths.push(dir.join(".env"));
         }
 
         let mut all = BTreeMap::new();
         for path in paths.iter().filter(|path| path.as_os_str() != "/dev/null") {
-            let (name, text) = self.read_text(entry, path)?;
+            let (disk, diagnostics) = (&self.files.disk, self.diagnostics);
+            let read = |name: &str| disk.read_env_file(path, name, Format::Compose, diagnostics);
+            let file = self.read_file(entry, path, read)?;
+            self.diagnostics
+                .charge(file.size.unwrap_or_default())
+                .then_some(())?;
             let lookup = |name: &str| self.files.variables.get_at(entry, name);
-            parse_env_file(&text, &name, &lookup, &mut all, self.diagnostics);
+            file.evaluate(&lookup, &mut all, self.diagnostics);
         }
 
         for (name, value) in entry.scope.iter().flat_map(|scope| scope.variables.iter()) {
@@ -219,7 +222,10 @@ impl Loader<'_> {
 
     fn read(&mut self, reference: &Node, scope: &Rc<Scope>) -> Option<Vec<Node>> {
         let path = self.path(reference)?;
-        let (name, text) = self.read_text(reference, &path)?;
+        let disk = &self.files.disk;
+        let read = |name: &str| Ok((name.to_owned(), disk.read_compose_file(&path)?));
+        let (name, text) = self.read_file(reference, &path, read)?;
+        self.diagnostics.charge(text.len()).then_some(())?;
         let mut documents = Node::parse(&text, &name, self.diagnostics)?;
         for document in &mut documents {
             document.set_scope(scope);
@@ -227,15 +233,21 @@ impl Loader<'_> {
         Some(documents)
     }
 
-    /// Returns a file's display name and content. This is the loader's only access to file contents.
-    fn read_text(&mut self, at: &Node, path: &Path) -> Option<(String, Text)> {
+    /// Calls `read` with a file's display name, if the file may be read. This is the loader's only access to
+    /// file contents.
+    fn read_file<T>(
+        &mut self,
+        at: &Node,
+        path: &Path,
+        read: impl FnOnce(&str) -> std::io::Result<T>,
+    ) -> Option<T> {
         let files = self.files;
         let diagnostics = self.diagnostics;
         let name = relative(path, &files.dir).display().to_string();
         let report =
             |error: std::io::Error| diagnostics.error(at, format!("cannot read {name}: {error}"));
 
-        if escapes(path, &files.dir) {
+        if files.disk.escapes(path, &files.dir) {
             let permission = Permission {
                 component: files.name.clone(),
                 kind: PermissionKind::LocalPaths,
@@ -258,10 +270,8 @@ impl Loader<'_> {
             self.permissions.insert(permission);
         }
 
-        let text = read_text(path).map_err(report).ok()?;
-        diagnostics
-            .charge(FILE_COST + text.len())
-            .then_some((name, text))
+        let content = read(&name).map_err(report).ok()?;
+        diagnostics.charge(FILE_COST).then_some(content)
     }
 }
 
@@ -326,7 +336,7 @@ pub(super) fn is_url(text: &str) -> bool {
 }
 
 /// The path from `base` to `path`, both of which are absolute and normalized.
-fn relative(path: &Path, base: &Path) -> PathBuf {
+pub(super) fn relative(path: &Path, base: &Path) -> PathBuf {
     let shared = path.iter().zip(base).take_while(|(a, b)| a == b).count();
     let up = base.iter().skip(shared).map(|_| std::ffi::OsStr::new(".."));
     up.chain(path.iter().skip(shared)).collect()

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::Read as _;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Component as Part, Path, PathBuf};
 
@@ -115,7 +114,7 @@ impl<'a> Mount<'a> {
         }
         let source = self.source?;
         let path = normal(&match source.strip_prefix('~') {
-            Some(rest) => PathBuf::from(format!("{}{rest}", files.variables.get("HOME")?)),
+            Some(rest) => PathBuf::from(format!("{}{rest}", files.home()?)),
             None => files.dir.join(source),
         });
         let is_beside = path.starts_with(&files.dir) && files.dir.parent().is_some();
@@ -496,6 +495,10 @@ impl MountTranslator<'_> {
     ) {
         let diagnostics = service.diagnostics;
         let node = mount.node;
+        if self.files.disk.is_stored {
+            return self.mount_stored_path(service, mount, path);
+        }
+
         let nested = self.nested(path).into_iter();
         let mut filter = self.project.filter.clone();
         filter.only_sources = filter.is_preview && self.volumes.contains_key(path);
@@ -577,6 +580,27 @@ impl MountTranslator<'_> {
         }
     }
 
+    /// Mounts what the release in place has uploaded from a local path. The caller adds the seeds.
+    fn mount_stored_path(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, path: &Path) {
+        let tree = self.whole_tree(path);
+        match self.volumes.get(path) {
+            Some(name) => {
+                local_volume(service, mount, name, path);
+                self.project.folders.insert(name.clone(), tree);
+            }
+            None => self.upload_files(service, mount.node, &tree, &mount.target, Keep::Privacy),
+        }
+    }
+
+    fn whole_tree(&self, path: &Path) -> LocalTree {
+        LocalTree {
+            project_dir: self.files.dir.clone(),
+            path: path.to_owned(),
+            mount_points: BTreeMap::new(),
+            filter: self.project.filter.clone(),
+        }
+    }
+
     fn upload_files(
         &mut self,
         service: &mut Service<'_>,
@@ -585,16 +609,24 @@ impl MountTranslator<'_> {
         target: &str,
         keep: Keep,
     ) {
+        let disk = &self.files.disk;
+        let path = disk.key(&tree.path);
+        let key = format!("files:{}:{target}:{path}", service.name);
+        let mount = |digest: &str| json!({"type": "files", "source": digest, "target": target});
+        if disk.is_stored {
+            return match disk.recall(&key) {
+                Some(digest) => service.push("volumes", node, mount(digest)),
+                None => service.diagnostics.error(node, not_uploaded(&path)),
+            };
+        }
+
         match tree
             .list()
             .and_then(|listing| Ok((listing.files_archive(keep)?, listing)))
         {
             Ok((blob, listing)) => {
-                service.push(
-                    "volumes",
-                    node,
-                    json!({"type": "files", "source": blob.digest, "target": target}),
-                );
+                disk.remember(key, blob.digest);
+                service.push("volumes", node, mount(&blob.digest.to_string()));
                 self.project.blobs.push(blob);
                 self.check_secrets(service, node, &tree.path, &listing);
             }
@@ -646,21 +678,24 @@ impl MountTranslator<'_> {
             .get_text("file")
             .map(|file| self.files.local_path(file));
 
+        let disk = &self.files.disk;
+        let mut access = None;
         let variable = declared.get_text("environment");
         let value = match (file.clone(), variable, declared.get_text("content")) {
             (Some(path), ..) if !service.may_read(&path, &self.files.dir) => return,
-            (Some(path), ..) if kind == "configs" && path.exists() => {
-                let tree = LocalTree {
-                    project_dir: self.files.dir.clone(),
-                    path,
-                    mount_points: BTreeMap::new(),
-                    filter: self.project.filter.clone(),
-                };
+            (Some(path), ..) if kind == "configs" && (disk.is_stored || path.exists()) => {
+                let tree = self.whole_tree(&path);
                 // Like a secret, a config is meant for the service, whichever user it runs as.
                 return self.upload_files(service, declared, &tree, &target, Keep::Executable);
             }
-            (Some(path), ..) => read_secret(&path)
-                .map_err(|error| format!("cannot read {}: {error}", path.display())),
+            (Some(path), ..) if kind == "configs" => Err(format!("{} not found", path.display())),
+            (Some(path), ..) => match disk.read_secret_file(source, &path) {
+                Ok((bytes, found)) => {
+                    access = Some(found);
+                    Ok(bytes)
+                }
+                Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+            },
             (_, Some(name), _) => self.variable_value(service, declared, name),
             (_, _, Some(text)) => {
                 if !service.diagnostics.charge(text.len()) {
@@ -692,7 +727,16 @@ impl MountTranslator<'_> {
             Ok(value) if !service.diagnostics.charge(value.len()) => {}
             Ok(value) => {
                 let name = format!("{kind}.{}", sanitize(source));
-                service.mount_setting(item, &name, &target, file.as_deref(), self.files);
+                let local = file
+                    .as_deref()
+                    .filter(|path| !disk.is_stored && path.exists());
+                service.mount_setting(
+                    item,
+                    &name,
+                    &target,
+                    access.map(|it| (it, local)),
+                    self.files,
+                );
                 service.secrets.insert(name, Some(value));
             }
             Err(problem) => service.diagnostics.error(declared, problem),
@@ -722,12 +766,8 @@ impl MountTranslator<'_> {
     }
 }
 
-/// Reads up to one byte past the secret size limit, so the caller can detect oversized files.
-fn read_secret(path: &Path) -> std::io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let file = fs::File::open(path)?;
-    file.take(VALUE_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
+pub(super) fn not_uploaded(path: &str) -> String {
+    format!("the release in place has not uploaded {path}; deploy from the project's directory")
 }
 
 fn volume(service: &mut Service<'_>, mount: &Mount<'_>, name: &str) {
@@ -736,11 +776,12 @@ fn volume(service: &mut Service<'_>, mount: &Mount<'_>, name: &str) {
 
 /// Mounts the volume of a local path. Like a bind mount, it hides what the image has at the target.
 fn local_volume(service: &mut Service<'_>, mount: &Mount<'_>, name: &str, path: &Path) {
+    let is_file = !service.disk.is_stored && path.is_file();
     push_volume(
         service,
         mount,
         name,
-        Some(if path.is_file() { SINGLE_FILE } else { NOCOPY }),
+        Some(if is_file { SINGLE_FILE } else { NOCOPY }),
     );
 }
 

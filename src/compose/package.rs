@@ -5,10 +5,12 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Component as Part, Path, PathBuf};
 
+use maelstrom_base::text::Join as _;
 use maelstrom_model::units::round_bytes;
 use serde_json::json;
 
 use super::filter::{MAELIGNORE, has_secret_name};
+use super::mounts::not_uploaded;
 use super::service::Service;
 use super::tree::{Item, Keep, at};
 use super::yaml::Node;
@@ -43,64 +45,78 @@ impl Service<'_> {
                 .collect();
             paths.retain(|path| self.may_read(path, &files.dir));
 
-            let mut filter = filter.clone();
-            filter.only_sources = true;
-            if key == "code" && self.node.get("build").is_some() {
-                // The local modules would shadow those that the build installed for the nodes' platform,
-                // so they are omitted like secrets.
-                let modules = paths.iter().map(|path| path.join("node_modules"));
-                filter
-                    .secrets
-                    .extend(modules.filter_map(|path| path.canonicalize().ok()));
-            }
-
-            let mut package = Package::default();
-            let added = paths
-                .iter()
-                .try_for_each(|path| package.add(path, &filter).map_err(at(path)));
-            let blob = match added.and_then(|()| package.archive()) {
-                Ok(blob) => blob,
-                Err(error) => {
-                    self.diagnostics.fail(format!(
-                        "cannot package the {key} of {}: {error}",
-                        self.component
-                    ));
-                    continue;
+            let names = paths.iter().map(|path| self.disk.key(path)).join(", ");
+            let memo = format!("{key}:{}:{names}", self.name);
+            let digest = if self.disk.is_stored {
+                let digest = self.disk.recall(&memo).map(str::to_owned);
+                if digest.is_none() {
+                    self.diagnostics.error(&node, not_uploaded(&names));
                 }
+                digest
+            } else {
+                self.package(key, &paths, filter).map(|blob| {
+                    let digest = blob.digest.to_string();
+                    self.disk.remember(memo, &digest);
+                    blobs.push(blob);
+                    digest
+                })
             };
 
-            let omitted = &package.listing.omitted;
-            if !omitted.is_empty() {
-                let shown = omitted.iter().take(OMITTED_SHOWN);
-                let mut names: Vec<_> = shown.map(|path| path.to_string_lossy()).collect();
-                if omitted.len() > OMITTED_SHOWN {
-                    names.push("...".into());
+            match digest {
+                Some(digest) if is_container => {
+                    let mount = json!({"type": "files", "source": digest, "target": target});
+                    self.push("volumes", &node, mount);
                 }
-                let mut note = format!("not uploaded: {}", names.join(", "));
-                // Code is stored unencrypted, so an env file must stay out of it.
-                if names.iter().all(|name| !name.contains(".env")) {
-                    note += &format!("; to include a path, add the line `!PATH` to {MAELIGNORE}");
-                }
-                self.diagnostics.note_global(note);
-            }
-
-            if is_container {
-                self.push(
-                    "volumes",
-                    &node,
-                    json!({"type": "files", "source": blob.digest, "target": target}),
-                );
-            } else if key == "code" {
-                self.set("files", &node, blob.digest.to_string());
-            } else {
-                self.diagnostics.error(
+                Some(digest) if key == "code" => self.set("files", &node, digest),
+                Some(_) => self.diagnostics.error(
                     &node,
                     "`layers` requires an image; set `image`, or move the layer paths to `code`",
-                );
+                ),
+                None => {}
             }
-            blobs.push(blob);
         }
         blobs
+    }
+
+    /// Archives the `paths` of the key `code` or `layers`.
+    fn package(&self, key: &str, paths: &[PathBuf], filter: &Filter) -> Option<Blob> {
+        let mut filter = filter.clone();
+        filter.only_sources = true;
+        if key == "code" && self.node.get("build").is_some() {
+            // The local modules would shadow those that the build installed for the nodes' platform,
+            // so they are omitted like secrets.
+            let modules = paths.iter().map(|path| path.join("node_modules"));
+            filter
+                .secrets
+                .extend(modules.filter_map(|path| path.canonicalize().ok()));
+        }
+
+        let mut package = Package::default();
+        let added = paths
+            .iter()
+            .try_for_each(|path| package.add(path, &filter).map_err(at(path)));
+        let blob = added.and_then(|()| package.archive()).map_err(|error| {
+            let component = &self.component;
+            self.diagnostics
+                .fail(format!("cannot package the {key} of {component}: {error}"));
+        });
+        let blob = blob.ok()?;
+
+        let omitted = &package.listing.omitted;
+        if !omitted.is_empty() {
+            let shown = omitted.iter().take(OMITTED_SHOWN);
+            let mut names: Vec<_> = shown.map(|path| path.to_string_lossy()).collect();
+            if omitted.len() > OMITTED_SHOWN {
+                names.push("...".into());
+            }
+            let mut note = format!("not uploaded: {}", names.join(", "));
+            // Code is stored unencrypted, so an env file must stay out of it.
+            if names.iter().all(|name| !name.contains(".env")) {
+                note += &format!("; to include a path, add the line `!PATH` to {MAELIGNORE}");
+            }
+            self.diagnostics.note_global(note);
+        }
+        Some(blob)
     }
 }
 

@@ -238,7 +238,15 @@ impl Service<'_> {
     /// where it would be, and how to avoid that.
     pub(super) fn refuse_plain_secret(&mut self, at: &Node, name: String, text: &str) {
         let kind = PermissionKind::PlainSecrets;
-        if !self.request(kind, name) {
+        // The consent of whoever has deployed these files covers storing the same value again.
+        let key = format!("{kind}:{}:{name}", self.component);
+        if self.disk.is_stored && self.disk.recall(&key).is_some() {
+            return;
+        }
+
+        if self.request(kind, name) {
+            self.disk.remember(key, "");
+        } else {
             let text = format!("{text}, or pass `--allow {kind}` if that is intended");
             self.diagnostics.error(at, text);
         }
@@ -246,7 +254,7 @@ impl Service<'_> {
 
     /// Must precede every read of a path that the service names. `dir` is the project directory.
     pub(super) fn may_read(&mut self, path: &Path, dir: &Path) -> bool {
-        if !escapes(path, dir) {
+        if !self.disk.escapes(path, dir) {
             return true;
         }
         match path.canonicalize() {

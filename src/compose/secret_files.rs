@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use maelstrom_admin::api::FileAccess;
 use maelstrom_model::Component;
 use maelstrom_model::cfg::FilePermissions;
 use serde_json::{Value as Json, json};
@@ -24,21 +25,21 @@ pub(super) fn spell_in_octal(mode: &mut Node) {
 }
 
 impl Service<'_> {
-    /// Mounts the setting `name` as `item` of `secrets` or `configs` asks. `source` is the local file that
-    /// has its value.
+    /// Mounts the setting `name` as `item` of `secrets` or `configs` asks. `source` is the file that has
+    /// its value, with its path if it is on this machine.
     pub(super) fn mount_setting(
         &mut self,
         item: &Node,
         name: &str,
         target: &str,
-        source: Option<&Path>,
+        source: Option<(FileAccess, Option<&Path>)>,
         files: &ComposeFiles,
     ) {
         let mut entry = json!({"name": name, "file": target});
         // A host process runs as the daemon's user, who alone can read its files.
         if self.doc.get("image").is_some() {
-            let kept = source.and_then(|source| self.deployed_owner(name, source, files));
-            for (key, value) in self.file_permissions(item, source, kept) {
+            let kept = source.and_then(|(_, path)| self.deployed_owner(name, path, files));
+            for (key, value) in self.file_permissions(item, source.map(|it| it.0), kept) {
                 entry[key] = value;
             }
         }
@@ -50,10 +51,12 @@ impl Service<'_> {
     fn deployed_owner(
         &self,
         name: &str,
-        source: &Path,
+        source: Option<&Path>,
         files: &ComposeFiles,
     ) -> Option<(u32, u32)> {
-        if source.metadata().ok()?.uid() != files.dir.metadata().ok()?.uid() {
+        if let Some(source) = source
+            && source.metadata().ok()?.uid() != files.dir.metadata().ok()?.uid()
+        {
             return None;
         }
 
@@ -68,17 +71,14 @@ impl Service<'_> {
     fn file_permissions(
         &self,
         item: &Node,
-        source: Option<&Path>,
+        source: Option<FileAccess>,
         kept: Option<(u32, u32)>,
     ) -> Vec<(&'static str, Json)> {
         let given = |key: &str| item.get_text(key).filter(|text| !text.is_empty());
-        // Docker Desktop lets every user of a container read a mounted file, whatever its mode.
-        let source = source.filter(|_| cfg!(target_os = "linux"));
-        let source = source.and_then(|path| path.metadata().ok());
-        let private = source.as_ref().filter(|it| it.mode() & OTHERS_READ == 0);
+        let private = source.as_ref().filter(|it| it.mode & OTHERS_READ == 0);
 
         let mut fields = Vec::new();
-        let inherited = private.map(|it| format!("0{:o}", it.mode() & 0o777));
+        let inherited = private.map(|it| format!("0{:o}", it.mode));
         let mode = given("mode").or(inherited.as_deref());
         fields.extend(mode.map(|mode| ("mode", Json::from(mode))));
         let is_public = mode
@@ -90,7 +90,7 @@ impl Service<'_> {
         let user = self.node.get_text("user").unwrap_or_default();
         let (uid, gid) = user.split_once(':').unwrap_or((user, ""));
         let owner = kept
-            .or_else(|| source.as_ref().map(|it| (it.uid(), it.gid())))
+            .or_else(|| source.as_ref().map(|it| (it.uid, it.gid)))
             .unzip();
         for (key, of_service, of_source) in [("uid", uid, owner.0), ("gid", gid, owner.1)] {
             let of_service = of_service.parse::<u32>().ok().filter(|_| private.is_none());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
 
+use maelstrom_base::hash::hash64;
 use maelstrom_model::cfg::{CfgName, VALUE_MAX};
 use maelstrom_model::component::START_TIMEOUT;
 use maelstrom_model::units::{format_duration, parse_duration};
@@ -11,12 +12,14 @@ use serde_json::{Value as Json, json};
 
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
+use super::disk::Disk;
 use super::docker::BuildSpec;
-use super::env_file::{parse_env_file, parse_raw_env_file};
+use super::env_file::Format;
+use super::inputs::missing;
 use super::mounts::normal;
-use super::permissions::{Consent, Permission, PermissionKind, escapes};
+use super::permissions::{Consent, Permission, PermissionKind};
 use super::variables::{COMMAND_KEYS, VariableLookup, argument_setting};
-use super::yaml::{Node, Value, read_text};
+use super::yaml::{Node, Value};
 
 /// Compose keys that map directly to a definition field.
 const DIRECT_MAPPED_KEYS: [(&str, &str); 23] = [
@@ -91,6 +94,7 @@ pub(super) struct Service<'a> {
     /// The path or the inline text of the Dockerfile that builds the image, and the target in it.
     pub(super) dockerfile: Option<(String, Option<String>)>,
     pub(super) consent: &'a Consent,
+    pub(super) disk: &'a Disk,
     /// The permissions requested on the caller's machine.
     pub(super) permissions: BTreeSet<Permission>,
 }
@@ -334,15 +338,25 @@ impl Service<'_> {
                 continue;
             }
 
-            let has_content = file.metadata().is_ok_and(|found| found.len() > 0);
+            let format = match entry.get_text("format") {
+                Some("raw") => Format::Raw,
+                _ => Format::Compose,
+            };
+            let read = self
+                .disk
+                .read_env_file(&file, path, format, self.diagnostics);
+            let has_content = read.as_ref().is_ok_and(|it| it.size != Some(0));
             self.diagnostics
                 .input(path, has_content.then_some(path), Some(&entry.location));
-            match read_text(&file) {
-                Ok(text) if !self.diagnostics.charge(text.len()) => break,
-                Ok(text) if entry.get_text("format") == Some("raw") => {
-                    parse_raw_env_file(&text, path, lookup, &mut all, self.diagnostics);
+            match read {
+                Ok(read) if !self.diagnostics.charge(read.size.unwrap_or_default()) => break,
+                Ok(read) => {
+                    self.disk
+                        .passed_on
+                        .borrow_mut()
+                        .insert(self.disk.key(&file));
+                    read.evaluate(lookup, &mut all, self.diagnostics);
                 }
-                Ok(text) => parse_env_file(&text, path, lookup, &mut all, self.diagnostics),
                 Err(error)
                     if error.kind() == ErrorKind::NotFound
                         && entry
@@ -354,6 +368,23 @@ impl Service<'_> {
             }
         }
         all
+    }
+
+    /// Refuses a variable that the cluster's copy of an env file in `list` has, unless the service `gets` it.
+    /// The local copy may be outdated.
+    fn refuse_deleted(&self, list: &Node, gets: impl Fn(&str) -> bool, files: &ComposeFiles) {
+        for entry in list.items() {
+            let path = self.disk.key(&files.local_path(entry.key_or_text("path")));
+            // It may have lacked consent.
+            if !self.disk.passed_on.borrow().contains(&path) {
+                continue;
+            }
+            let path = Some(path);
+            let kept = self.disk.kept.variables.iter();
+            for variable in kept.filter(|it| it.path == path && !it.inherited && !gets(&it.name)) {
+                self.diagnostics.error(entry, missing(&variable.name));
+            }
+        }
     }
 
     fn read_environment(&mut self, node: &Node, files: &ComposeFiles) {
@@ -372,6 +403,11 @@ impl Service<'_> {
                     .collect();
             } else {
                 environment = self.read_env_files(list.items(), &lookup, files);
+                self.refuse_deleted(
+                    list,
+                    |name| environment.contains_key(name) || own.contains_key(name),
+                    files,
+                );
             }
 
             // A copy of `.env.example` has the names of the secrets, but no values.
@@ -492,11 +528,17 @@ impl Service<'_> {
         let is_remote = ["http://", "https://", "git://", "ssh://", "git@"]
             .iter()
             .any(|scheme| context.starts_with(scheme))
-            && !Path::new(context).exists();
+            && (self.disk.is_stored || !Path::new(context).exists());
         // Docker removes `..` before it resolves symlinks, so check the paths in that form.
         let dir = files.local_path(context);
         let file = normal(&dir.join(build.get_text("dockerfile").unwrap_or("Dockerfile")));
-        if !is_remote && !file.exists() && build.get("dockerfile_inline").is_none() {
+        let key = format!("build:{}", self.component);
+        let exists = if self.disk.is_stored {
+            self.disk.recall(&key).is_some()
+        } else {
+            file.exists()
+        };
+        if !is_remote && !exists && build.get("dockerfile_inline").is_none() {
             let missing = format!("{} not found", file.display());
             match image {
                 Some(_) => self.diagnostics.note(
@@ -515,12 +557,22 @@ impl Service<'_> {
         let dockerfile = inline.map_or_else(|| file.display().to_string(), str::to_owned);
         self.dockerfile = Some((dockerfile, build.get_text("target").map(str::to_owned)));
 
+        let hash = self.hash_build(build, files);
+        if self.disk.is_stored {
+            if self.disk.recall(&key) != Some(&hash) {
+                let text = "a variable of this build has changed; to build the image again, deploy from the project's directory";
+                self.diagnostics.error(build, text);
+            }
+            return None;
+        }
+        self.disk.remember(key, hash);
+
         let mut is_allowed = if is_remote {
             self.request_remote_context(context)
         } else {
             self.may_read(&dir, &files.dir)
         };
-        if escapes(&file, &dir) {
+        if self.disk.escapes(&file, &dir) {
             is_allowed &= self.may_read(&file, &files.dir);
         }
         if let Some(network) = build.get_text("network")
@@ -556,6 +608,27 @@ impl Service<'_> {
             dir.to_string_lossy().into_owned()
         });
         Some(new)
+    }
+
+    /// A hash of all about a build that variables can change.
+    fn hash_build(&self, build: &Node, files: &ComposeFiles) -> String {
+        let mut passed = Vec::new();
+        for (name, value) in build
+            .pairs_at("args")
+            .into_iter()
+            .filter(|(_, it)| it.text().is_none())
+        {
+            self.diagnostics
+                .input(&name, files.variables.get(&name), Some(&value.location));
+            passed.push(files.variables.get(&name));
+        }
+        let all = json!([
+            build.json(),
+            passed,
+            self.doc["image"],
+            self.node.get_text("platform")
+        ]);
+        format!("{:016x}", hash64(all.to_string().as_bytes()))
     }
 
     /// Without `image` and `build`, a service can only be a host process.
@@ -595,10 +668,6 @@ impl Service<'_> {
         }
 
         for (name, value) in build.pairs_at("args") {
-            if value.text().is_none() {
-                self.diagnostics
-                    .input(&name, files.variables.get(&name), Some(&value.location));
-            }
             let Some(value) = value.text().or_else(|| files.variables.get(&name)) else {
                 continue;
             };

@@ -164,6 +164,7 @@ The `x-maelstrom` section at the top of the file accepts the following keys.
 | --- | --- |
 | `failover` | Time after which [the project restarts on another node](../operations/failover.md) if its own is lost, from `1m` to `1h`, or `off`, the default |
 | `idle` | Time without use after which [the whole project sleeps](../guides/compose.md#sleep-when-idle), from `1s` to `365d`, or `never`. The default is `never`, or `5m` in a preview |
+| `update` | Cron schedule in UTC on which [the cluster deploys newer images](../guides/images.md#update-images-on-a-schedule), or `off`, the default |
 
 The `x-maelstrom` section of a top-level volume accepts the following [snapshot settings](../operations/volumes.md). A
 setting that the file omits keeps its current value.
@@ -870,7 +871,7 @@ fn the_layers_of_a_saved_image_are_found_in_both_layouts_and_behind_links() {
     archive
         .append_link(&mut link, "b/layer.tar", "../blobs/sha256/l")
         .expect("packed");
-    let (manifest, _) =
+    let (saved, _) =
         docker::split(&Arc::new(archive.into_inner().expect("a file"))).expect("an image");
     let digest = |bytes: &[u8]| Blob::of_bytes(bytes).expect("a blob").digest;
     let expected = Manifest {
@@ -878,7 +879,7 @@ fn the_layers_of_a_saved_image_are_found_in_both_layouts_and_behind_links() {
         layers: vec![digest(b"layer"); 2],
     };
     assert_eq!(
-        manifest,
+        saved.manifest,
         digest(&serde_json::to_vec(&expected).expect("JSON"))
     );
 }

@@ -76,10 +76,10 @@ impl ComposeFiles {
         loader::rebase(&mut top, &self.dir, diagnostics);
         check_values(&KeyPath::default(), &top, diagnostics);
         for (key, node) in top.entries_at("x-maelstrom") {
-            if !["failover", "host", "idle", "infer"].contains(&&**key) {
+            if !["failover", "host", "idle", "infer", "update"].contains(&&**key) {
                 diagnostics.error(
                     node,
-                    format!("unknown key `{key}` in the top-level `x-maelstrom`; allowed: `failover`, `host`, `idle`, `infer`"),
+                    format!("unknown key `{key}` in the top-level `x-maelstrom`; allowed: `failover`, `host`, `idle`, `infer`, `update`"),
                 );
             }
         }
@@ -193,6 +193,7 @@ impl ComposeFiles {
         }
 
         self.add_services(&mut project, services, &runs, diagnostics);
+        project.spec.update = self.update_policy(&top, &project.spec, diagnostics);
         (!diagnostics.has_errors()).then_some(project)
     }
 
@@ -300,6 +301,7 @@ impl ComposeFiles {
                     host_routes: Vec::new(),
                     dockerfile: None,
                     consent: &self.consent,
+                    disk: &self.disk,
                     permissions: BTreeSet::new(),
                 });
             }

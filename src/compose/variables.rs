@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use super::Options;
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
-use super::env_file::parse_env_file;
+use super::disk::Disk;
+use super::env_file::Format;
 use super::inputs::Selection;
 use super::permissions::escapes;
 use super::preview::SHELL_VARIABLES;
 use super::service::is_secret;
-use super::yaml::{Node, Value, read_text};
+use super::yaml::{Node, Value};
 
 /// Maximum nesting depth of default values.
 pub(super) const DEPTH_MAX: usize = 16;
@@ -33,81 +34,96 @@ pub(super) fn argument_setting(name: &str, value: &str) -> Option<String> {
 
 /// The variables of the shell and of `.env`.
 #[derive(Debug, Default)]
-pub(super) struct Variables(BTreeMap<String, String>);
+pub(super) struct Variables {
+    all: BTreeMap<String, String>,
+    /// Those of the shell, and the cluster's that stand in for it.
+    pub(super) shell: BTreeMap<String, String>,
+}
 
 impl Variables {
     /// Reads the env files that the caller names, or else the `.env` of the project directory `dir`. One
     /// in `outer_dir`, which has led there with `COMPOSE_FILE`, takes precedence.
     pub(super) fn read(
         options: &Options,
+        disk: &Disk,
         dir: &Path,
         outer_dir: Option<&Path>,
         diagnostics: &Diagnostics,
     ) -> Self {
-        let mut environment = options.environment.clone();
+        let mut shell = options.environment.clone();
         // A file could otherwise pass the caller's credentials to its own containers.
-        environment.remove("MAEL_TOKEN");
+        shell.remove("MAEL_TOKEN");
         if options.preview.is_some() {
-            environment.retain(|name, _| SHELL_VARIABLES.contains(&name.as_str()));
+            shell.retain(|name, _| SHELL_VARIABLES.contains(&name.as_str()));
         }
 
-        let shell = |name: &str| environment.get(name).map(String::as_str);
-        let mut names = options.env_files.clone();
-        if names.is_empty() {
-            let listed = shell("COMPOSE_ENV_FILES").unwrap_or_default().split(',');
-            names.extend(listed.filter(|name| !name.is_empty()).map(PathBuf::from));
+        let groups = if disk.is_stored {
+            let groups = disk.kept.project_env_files.iter();
+            groups
+                .map(|group| group.iter().map(|it| dir.join(it)).collect())
+                .collect()
+        } else {
+            select_env_files(options, &shell, disk, dir, outer_dir, diagnostics)
+        };
+        let keys = groups
+            .iter()
+            .map(|group| group.iter().map(|it| disk.key(it)).collect());
+        disk.record.borrow_mut().project_env_files = keys.collect();
+
+        let read = |path: &PathBuf| {
+            let name = path
+                .strip_prefix(&options.working_dir)
+                .unwrap_or(path)
+                .to_string_lossy();
+            let file = disk.read_env_file(path, &name, Format::Compose, diagnostics);
+            file.map_err(|error| diagnostics.fail(format!("cannot read {name}: {error}")))
+                .ok()
+        };
+        let groups: Vec<Vec<_>> = groups
+            .iter()
+            .map(|group| group.iter().filter_map(read).collect())
+            .collect();
+
+        // Any value on this machine wins over the cluster's.
+        for (name, value) in disk.kept_shell() {
+            let is_local = groups
+                .iter()
+                .flatten()
+                .any(|it| it.size.is_some() && it.has(&name));
+            if !is_local && !shell.contains_key(&name) {
+                disk.borrowed.borrow_mut().insert((None, name.clone()));
+                shell.insert(name, value);
+            }
         }
-        let is_disabled = options.generated.is_some()
-            || options.preview.is_some()
-            || matches!(
-                shell("COMPOSE_DISABLE_ENV_FILE"),
-                Some("1" | "true" | "True" | "TRUE")
-            );
 
         // In a group, the last file wins. Among groups, the first does.
-        let given = names.iter().map(|name| options.working_dir.join(name));
-        let mut groups: Vec<Vec<_>> = vec![given.collect()];
-        if names.is_empty() && !is_disabled {
-            let dirs = outer_dir.into_iter().chain([dir]);
-            groups.extend(dirs.filter_map(|dir| Some(vec![default_env_file(dir, diagnostics)?])));
-        }
-        if options.generated.is_none() {
-            let is_given = !options.env_files.is_empty();
-            let selection = Selection::new("--env-file=", &groups.concat(), dir, is_given);
-            diagnostics.selections.borrow_mut().push(selection);
-        }
-
-        for paths in groups {
-            let outer = |name: &str| environment.get(name).map(String::as_str);
-            let mut all = BTreeMap::new();
-            for path in paths {
-                let name = path.strip_prefix(&options.working_dir).unwrap_or(&path);
-                let name = name.to_string_lossy();
-                match read_text(&path) {
-                    Ok(text) => parse_env_file(&text, &name, &outer, &mut all, diagnostics),
-                    Err(error) => diagnostics.fail(format!("cannot read {name}: {error}")),
-                }
+        let mut all = shell.clone();
+        for group in groups {
+            let outer = |name: &str| all.get(name).map(String::as_str);
+            let mut own = BTreeMap::new();
+            for file in group {
+                file.evaluate(&outer, &mut own, diagnostics);
             }
-            all.append(&mut environment);
-            environment = all;
+            own.append(&mut all);
+            all = own;
         }
-        Self(environment)
+        Self { all, shell }
     }
 
     /// The variables of a preview's env files.
     pub(super) fn of_preview(&self) -> BTreeMap<String, String> {
-        let mut all = self.0.clone();
+        let mut all = self.all.clone();
         all.retain(|name, _| !SHELL_VARIABLES.contains(&name.as_str()));
         all
     }
 
     pub(super) fn with(mut self, name: &str, value: &str) -> Self {
-        self.0.insert(name.to_owned(), value.to_owned());
+        self.all.insert(name.to_owned(), value.to_owned());
         self
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str)
+        self.all.get(name).map(String::as_str)
     }
 
     /// Looks up a variable for the file that contains `node`.
@@ -164,13 +180,14 @@ impl Variables {
                     let setting = argument_setting(&name, value)?;
                     Some((name, format!("$({setting})")))
                 };
-                let hidden = Self(
-                    self.secrets_in(written)
-                        .into_iter()
-                        .filter_map(reference)
-                        .collect(),
-                );
-                let lookup = |name: &str| hidden.get(name).or_else(|| self.get(name));
+                let secrets = self.secrets_in(written).into_iter();
+                let hidden: BTreeMap<_, _> = secrets.filter_map(reference).collect();
+                let lookup = |name: &str| {
+                    hidden
+                        .get(name)
+                        .map(String::as_str)
+                        .or_else(|| self.get(name))
+                };
                 *location = interpolate_tree(written, &lookup, &Diagnostics::default());
             }
         }
@@ -183,8 +200,44 @@ impl Variables {
     }
 }
 
-fn default_env_file(dir: &Path, diagnostics: &Diagnostics) -> Option<PathBuf> {
-    let path = Some(dir.join(".env")).filter(|path| path.is_file())?;
+/// The env files that fill in the Compose files, in groups.
+fn select_env_files(
+    options: &Options,
+    shell: &BTreeMap<String, String>,
+    disk: &Disk,
+    dir: &Path,
+    outer_dir: Option<&Path>,
+    diagnostics: &Diagnostics,
+) -> Vec<Vec<PathBuf>> {
+    let shell = |name: &str| shell.get(name).map(String::as_str);
+    let mut names = options.env_files.clone();
+    if names.is_empty() {
+        let listed = shell("COMPOSE_ENV_FILES").unwrap_or_default().split(',');
+        names.extend(listed.filter(|name| !name.is_empty()).map(PathBuf::from));
+    }
+    let is_disabled = options.generated.is_some()
+        || options.preview.is_some()
+        || matches!(
+            shell("COMPOSE_DISABLE_ENV_FILE"),
+            Some("1" | "true" | "True" | "TRUE")
+        );
+
+    let given = names.iter().map(|name| options.working_dir.join(name));
+    let mut groups: Vec<Vec<_>> = vec![given.collect()];
+    if names.is_empty() && !is_disabled {
+        let dirs = outer_dir.into_iter().chain([dir]);
+        groups.extend(dirs.filter_map(|dir| Some(vec![default_env_file(disk, dir, diagnostics)?])));
+    }
+    if options.generated.is_none() {
+        let is_given = !options.env_files.is_empty();
+        let selection = Selection::new("--env-file=", &groups.concat(), dir, is_given);
+        diagnostics.selections.borrow_mut().push(selection);
+    }
+    groups
+}
+
+fn default_env_file(disk: &Disk, dir: &Path, diagnostics: &Diagnostics) -> Option<PathBuf> {
+    let path = Some(dir.join(".env")).filter(|path| disk.has_env_file(path))?;
     if escapes(&path, dir) {
         diagnostics.fail(
             "`.env` links to a file outside the project directory; to load it anyway, add `--env-file .env`",

@@ -58,16 +58,6 @@ pub(super) enum Value {
 impl Node {
     /// Parses a Compose file into its documents, of which there is at least one. On failure, records an
     /// error in `diagnostics` and returns `None`.
-    pub(super) fn read(
-        path: &Path,
-        display_name: &str,
-        diagnostics: &Diagnostics,
-    ) -> Option<Vec<Self>> {
-        let read = read_text(path)
-            .map_err(|error| diagnostics.fail(format!("cannot read {display_name}: {error}")));
-        Self::parse(&read.ok()?, display_name, diagnostics)
-    }
-
     pub(super) fn parse(
         text: &Text,
         display_name: &str,

@@ -41,26 +41,38 @@ impl FireTimes {
     /// # Errors
     /// The expression or the time zone is unknown to this release.
     pub fn new(cron: &Cron) -> Result<Self, ValueError> {
-        let fields = match schedule::read(&cron.expression)? {
-            ParsedSchedule::Every(every) => {
-                return Ok(Self(ScheduleKind::Every(millis(every).max(1))));
-            }
-            ParsedSchedule::At(at) => return Ok(Self(ScheduleKind::At(at))),
-            ParsedSchedule::Fields(fields) => fields,
-        };
+        let mut times = Self::in_utc(&cron.expression)?;
+        if let ScheduleKind::Fields(zoned) = &mut times.0 {
+            zoned.zone = TimeZone::get(&cron.timezone)
+                .map_err(|error| ValueError::new(error.to_string(), "an IANA time zone name"))?;
 
-        let zone = TimeZone::get(&cron.timezone)
-            .map_err(|error| ValueError::new(error.to_string(), "an IANA time zone name"))?;
-        // The DST policies do not apply to schedules that match every hour. Those keep their
-        // interval: a skipped hour has no runs, and a repeated hour has its runs twice.
-        let by_clock = !fields.is_every_hour();
-        Ok(Self(ScheduleKind::Fields(ZonedCronSchedule {
-            fields,
-            zone,
-            fills_gap: by_clock && cron.gap == DstGapPolicy::RunAtTransition,
-            fires_first: !by_clock || cron.repeat != DstOverlapPolicy::Second,
-            fires_second: !by_clock || cron.repeat != DstOverlapPolicy::First,
-        })))
+            // The DST policies do not apply to schedules that match every hour. Those keep their
+            // interval: a skipped hour has no runs, and a repeated hour has its runs twice.
+            if !zoned.fields.is_every_hour() {
+                zoned.fills_gap = cron.gap == DstGapPolicy::RunAtTransition;
+                zoned.fires_first = cron.repeat != DstOverlapPolicy::Second;
+                zoned.fires_second = cron.repeat != DstOverlapPolicy::First;
+            }
+        }
+        Ok(times)
+    }
+
+    /// Reads a schedule in UTC.
+    ///
+    /// # Errors
+    /// The text is no schedule.
+    pub fn in_utc(expression: &str) -> Result<Self, ValueError> {
+        Ok(Self(match schedule::read(expression)? {
+            ParsedSchedule::Every(every) => ScheduleKind::Every(millis(every).max(1)),
+            ParsedSchedule::At(at) => ScheduleKind::At(at),
+            ParsedSchedule::Fields(fields) => ScheduleKind::Fields(ZonedCronSchedule {
+                fields,
+                zone: TimeZone::UTC,
+                fills_gap: false,
+                fires_first: true,
+                fires_second: true,
+            }),
+        }))
     }
 
     /// Returns the first scheduled time after `instant`; `None` if there is none before 2101.

@@ -223,6 +223,8 @@ fn routes() -> Vec<Route> {
         rollouts::start_component => Deploy, Component;
         projects::list_projects => View, Cluster;
         projects::get_spec => View, Project;
+        // This has secrets, which only those may see who could extract them by a deploy.
+        projects::get_checkout => Deploy, Project;
         projects::list_releases => View, Project;
         blobs::missing_blobs => Deploy, Cluster;
         sources::list_sources => View, Cluster;

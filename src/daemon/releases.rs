@@ -1,5 +1,6 @@
 //! Plans and executes releases, watches rollouts and removes expired previews.
 
+pub(crate) mod checkouts;
 pub(crate) mod controller;
 pub(crate) mod image_volumes;
 pub(crate) mod locks;
@@ -11,4 +12,5 @@ pub(crate) mod removal;
 pub(crate) mod rollout;
 pub(crate) mod rpc;
 pub(crate) mod status;
+pub(crate) mod updates;
 pub(crate) mod waiting;

@@ -83,6 +83,8 @@ pub enum ProblemKind {
     Listener,
     /// The password file of a route has a hash that cannot be checked.
     Password,
+    /// A scheduled update of a project's images has failed, or its registry keeps failing to answer.
+    Update,
 }
 
 impl ProblemKind {

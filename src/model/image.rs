@@ -210,6 +210,83 @@ fn is_digest(text: &str) -> bool {
             .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
 }
 
+/// When the cluster looks up a project's image tags, and deploys those that have moved.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct UpdatePolicy {
+    /// A cron schedule in UTC. Absent if the images do not update themselves. A preview ignores it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// The value of `maelctl deploy --update`, which is remembered for the next release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flag: Option<String>,
+    /// Whether a component follows its tag. By default it does, unless a service with that tag keeps data
+    /// in a volume.
+    #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub follows: std::collections::BTreeMap<String, bool>,
+}
+
+impl UpdatePolicy {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The fields of a definition that say which image its tag stands for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ImagePin {
+    /// As `NAME@DIGEST`. Absent if the tag has not been resolved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned: Option<String>,
+    /// `cluster` for an upload, and `local` for a node's own image. Absent for a registry's image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pull: Option<String>,
+}
+
+impl ImagePin {
+    pub fn new(pinned: String, pull: Option<&str>) -> Self {
+        Self {
+            pinned: Some(pinned),
+            pull: pull.map(str::to_owned),
+        }
+    }
+
+    pub fn of(doc: &serde_json::Value) -> Self {
+        let pull = doc["pull"].as_str();
+        Self {
+            pinned: doc["pinned"].as_str().map(str::to_owned),
+            pull: pull
+                .filter(|it| ["cluster", "local"].contains(it))
+                .map(str::to_owned),
+        }
+    }
+
+    /// Replaces the pin of a definition.
+    pub fn apply(&self, doc: &mut serde_json::Value) {
+        let had_origin = Self::of(doc).pull.is_some();
+        let Some(fields) = doc.as_object_mut() else {
+            return;
+        };
+        fields.remove("pinned");
+        fields.extend(
+            self.pinned
+                .clone()
+                .map(|it| ("pinned".to_owned(), it.into())),
+        );
+
+        if let Some(pull) = &self.pull {
+            if let Some(serde_json::Value::Object(long_form)) = fields.get_mut("image") {
+                long_form.remove("pull");
+            }
+            fields.insert("pull".to_owned(), pull.as_str().into());
+        } else if had_origin {
+            fields.remove("pull");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -79,6 +79,11 @@ pub trait ComponentDefinitions: Debug + Send + Sync {
     /// as one of the project's components.
     fn is_releasing(&self, project: &ProjectName) -> bool;
 
+    /// Whether that release is a scheduled update, for which nobody waits.
+    fn is_updating(&self, _: &ProjectName) -> bool {
+        false
+    }
+
     /// Whether a release in progress has yet to change a component, or one that it depends on.
     fn is_outgoing(&self, _: &ComponentName) -> bool {
         false

@@ -210,6 +210,7 @@ impl Node {
         let mut seen = seen?;
         if seen.cause.is_none() && self.definitions.is_releasing(name) {
             seen.cause = Some("a release".into());
+            seen.is_update = self.definitions.is_updating(name);
         }
         Some(seen)
     }

@@ -23,6 +23,7 @@ use super::edit::{Edit, EditError};
 
 pub mod alerts;
 pub mod certificates;
+pub mod checkouts;
 pub mod components;
 #[cfg(test)]
 mod convergence;
@@ -53,6 +54,7 @@ pub mod sources;
 pub mod tls_keys;
 pub mod tokens;
 pub mod unknown;
+pub mod updates;
 pub mod used_tickets;
 pub mod volume_claims;
 pub mod volume_moves;
@@ -223,6 +225,8 @@ kinds! {
     projects: ProjectRows,
     project_nodes: ProjectNodeRows,
     releases: ReleaseRows,
+    checkouts: CheckoutRows,
+    updates: UpdateRows,
     alerts: AlertRows,
     notification_logs: NotificationLogRows,
     certificates: CertificateRows,

@@ -305,6 +305,10 @@ impl Runtime for DockerRuntime {
         })
     }
 
+    fn images_changed(&self, since: maelstrom_base::time::Wall) -> BoxFuture<'_, ()> {
+        Box::pin(image::changed(&self.0.client, since))
+    }
+
     fn volumes(&self) -> BoxFuture<'_, Option<BTreeSet<String>>> {
         Box::pin(async {
             let found = volumes::list(&self.0.client).await;

@@ -332,6 +332,8 @@ pub struct ImageDigest {
     pub digest: String,
     /// Whether `digest` is the ID of this node's image, because no registry returned a digest.
     pub is_local: bool,
+    /// For a local image, why its registry has not said whether it has the tag.
+    pub outage: Option<String>,
 }
 
 /// Fetches uploaded artifacts from any node that has them.
@@ -402,12 +404,12 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { None })
     }
 
-    /// Resolves an image tag to its digest, which is the same on all nodes. Returns within seconds,
-    /// with an explanation on failure.
+    /// Resolves an image tag to its digest, which is the same on all nodes. Returns within seconds, or
+    /// within half a minute for an image that is always pulled.
     ///
-    /// Without a digest from the registry, this node's image of that name is used, unless `image`
-    /// is already pinned or always pulled. The error is then `unavailable`, except if the registry
-    /// has no such tag.
+    /// Without a digest from the registry, this node's image of that name is used, unless `image` is
+    /// already pinned. One that is always pulled needs the registry to say that it has no such tag. Any
+    /// other answer makes the error `unavailable`.
     fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {
         let _ = image;
         let name = self.name();
@@ -421,6 +423,12 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// support images.
     fn images(&self) -> BoxFuture<'_, Option<Vec<String>>> {
         Box::pin(async { None })
+    }
+
+    /// Resolves once [`Self::images`] may have changed since the given time.
+    fn images_changed(&self, since: Wall) -> BoxFuture<'_, ()> {
+        let _ = since;
+        Box::pin(std::future::pending())
     }
 
     /// Lists named volumes, excluding anonymous ones. `None` if unsupported or the runtime is

@@ -24,6 +24,7 @@ const STORED: &[(&str, &str)] = &[
     ("src/daemon/agent/fencing/leases.rs", "Record"),
     ("src/daemon/monitor/alerts.rs", "AlertDefinition"),
     ("src/daemon/pki/acme/client.rs", "PendingOrder"),
+    ("src/daemon/releases/checkouts.rs", "Kept"),
     ("src/daemon/volumes/offsite.rs", "Manifest"),
     ("src/model/blob.rs", "Manifest"),
     ("src/model/component/network.rs", "ProjectNetwork"),

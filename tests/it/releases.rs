@@ -6,6 +6,8 @@ mod compose_parity;
 mod deploys;
 mod encryption;
 mod examples;
+mod handover;
+mod images;
 mod operators;
 mod previews;
 mod projects;

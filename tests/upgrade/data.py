@@ -113,7 +113,7 @@ volumes:
         write('shop/uploads/seed', 'uploaded seed\n')
         create('shop', 'n1', self.COMPOSE % 1)
         write('shop/compose.yaml', self.COMPOSE % 2)
-        deploy('shop')
+        deploy('shop', '--update "@every 30s"' if '--update' in ctl('deploy --help') else '')
         ctl('volume snapshot shop_data')
         self.snapshot = json.loads(ctl('volume show shop_data -o json'))['snapshots'][0]['id']
         request('shop', '/cgi-bin/write', 'after')
@@ -130,6 +130,10 @@ volumes:
     def check_a_value_from_the_env_file_is_encrypted_and_delivered(self) -> None:
         expect('(encrypted)', json.loads(ctl('comp show shop-web -o json'))['definition']['env']['HOOK'])
         expect('HOOK=fake-hook', ctl('exec shop-web -- busybox env'))
+
+    def check_the_stored_files_and_variables_give_the_same_project(self) -> None:
+        expect('DB_PASSWORD', ctl('secret ls -p shop'))
+        expect('no changes', ctl('deploy -p shop --stored --dry-run'))
 
     def check_the_logs_are_readable(self) -> None:
         expect('started release 1', ctl('logs shop-web --since 1d'))

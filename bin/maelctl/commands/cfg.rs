@@ -10,12 +10,14 @@ use crate::names;
 use crate::targets;
 
 mod ls;
+mod project;
 mod put;
 mod rm;
 mod show;
 
 const AFTER_HELP: &str = "\
-    To pass a cluster-wide configuration value to a component outside a project, run \
+    With -p and without --component, put, ls and rm act on the variables that the project keeps, and a \
+    change is an ordinary release. To pass a cluster-wide configuration value to a component outside a project, run \
     `maelctl comp set COMPONENT --cfg NAME`. A configuration value that you create with \
     --component is passed to that component automatically. A component receives each configuration \
     value as an environment variable or as a file. Changing a configuration value triggers a \
@@ -23,7 +25,7 @@ const AFTER_HELP: &str = "\
 
 #[derive(Debug, Subcommand)]
 #[command(
-    before_help = "Examples:\n  maelctl cfg put LOG_LEVEL=debug\n  maelctl cfg put DATABASE_URL --secret --file - --component api\n  maelctl cfg ls\n",
+    before_help = "Examples:\n  maelctl cfg put -p shop LOG_LEVEL=debug\n  maelctl cfg put DATABASE_URL --secret --file - --component api\n  maelctl cfg ls\n",
     after_help = AFTER_HELP,
     disable_help_subcommand = true
 )]
@@ -49,8 +51,10 @@ pub(crate) async fn run(command: SettingCommand, context: &Context) -> Result<()
 
 #[derive(Debug, Subcommand)]
 #[command(
-    before_help = "Examples:\n  maelctl secret put API_KEY --file api.key --component api\n  maelctl secret ls\n",
-    after_help = "A secret is a configuration value that is stored encrypted. The --cfg flag \
+    before_help = "Examples:\n  maelctl secret put -p shop API_KEY --file api.key\n  maelctl secret ls -p shop\n",
+    after_help = "A secret is a configuration value that is stored encrypted. With -p and without \
+                  --component, these commands act on the variables and secret files that the project \
+                  keeps, and a change is an ordinary release. Outside a project, the --cfg flag \
                   injects both secrets and plain-text configuration values into a component, as in \
                   `maelctl comp set api --cfg API_KEY`. Creating a secret replaces any plain-text \
                   configuration value that was stored with the same name and --component.",
@@ -97,6 +101,14 @@ pub(crate) struct ScopeArgs {
 impl ScopeArgs {
     async fn expand(&mut self, context: &Context) -> Result<(), Failure> {
         targets::expand(&mut self.component, context).await
+    }
+
+    /// The project whose own variables the command is about.
+    fn project<'a>(&self, context: &'a Context) -> Option<&'a str> {
+        context
+            .project
+            .as_deref()
+            .filter(|_| self.component.is_none())
     }
 
     fn key(&self, name: &CfgName) -> CfgKey {

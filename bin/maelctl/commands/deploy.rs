@@ -9,9 +9,10 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use maelstrom_admin::ErrorCode;
 use maelstrom_admin::api::{ProjectPlan, ProjectSpec, ReleaseQuery};
 use maelstrom_admin::client::ClientError;
+use maelstrom_base::text::Join as _;
 use maelstrom_compose::{
-    AllowRule, ComposeFiles, Consent, Diagnostics, HostFlag, Hosts, PermissionKind, Project,
-    check_inputs, unset_name,
+    AllowRule, ComposeFiles, Consent, HostFlag, Hosts, PermissionKind, Project, check_inputs,
+    unset_name,
 };
 use maelstrom_model::seed::OnConflict;
 use strum::VariantNames as _;
@@ -25,6 +26,7 @@ use crate::release::{self, Detail};
 
 mod consent;
 mod git;
+pub(super) mod kept;
 mod lambda;
 mod notes;
 pub(super) mod one_off;
@@ -36,8 +38,8 @@ mod upload;
 
 use notes::Notes;
 use source::{ServiceArgs, Source};
-use upload::LocalArtifacts;
 pub(super) use upload::upload_local_image;
+use upload::{Images, LocalArtifacts};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,6 +48,7 @@ Examples:
   maelctl deploy --host staging.example.com --idle 15m
   maelctl deploy --dry-run -f compose.yaml -f compose.prod.yaml --env-file prod.env
   maelctl deploy --preview pr-12 --env-file preview.env
+  maelctl deploy -p shop --stored --pull
   maelctl deploy function.zip --handler index.handler
 ";
 
@@ -91,6 +94,14 @@ pub(crate) struct DeployArgs {
     /// this value unless the Compose file sets one [default: off]
     #[arg(long, value_name = "DURATION")]
     failover: Option<String>,
+    /// Deploy newer images of the project's tags on this cron schedule, in UTC; `off` ends that. Later
+    /// deployments reuse this value unless the Compose file sets one [default: off]
+    #[arg(long, value_name = "SCHEDULE")]
+    update: Option<String>,
+    /// Deploy the project that -p names from the Compose files, variables, built images and uploads that
+    /// the cluster keeps. Reads nothing from this machine
+    #[arg(long, conflicts_with_all = ["path", "files", "env_files", "profiles", "preview", "build", "print", "ServiceArgs"])]
+    stored: bool,
     /// Show the full plan with all notes and requested permissions, and change nothing. Exits with
     /// code 3 if there are changes. Skips files outside the project directory unless you have
     /// allowed them
@@ -119,8 +130,12 @@ pub(crate) struct DeployArgs {
     /// Deploy without a variable, env file, Compose file or profile that an earlier release had
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     unset: Vec<String>,
-    /// Update these services, or all, to the images that their tags have now. Otherwise a service
-    /// with a writable volume keeps its image until you change its tag
+    /// Let these credentials return to a value that a release has replaced
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    reuse: Vec<String>,
+    /// Update these services, or all, to the images that their tags have now, and fail if a registry
+    /// does not say which. Otherwise a service with a writable volume keeps its image until you change
+    /// its tag
     #[arg(long, value_name = "SERVICE", num_args = 0..=1, value_delimiter = ',')]
     pull: Option<Vec<String>>,
     /// Use existing local images instead of building them
@@ -145,6 +160,9 @@ pub(crate) struct DeployArgs {
     /// a container [default: list them and change nothing]
     #[arg(long, value_name = "ACTION", value_parser = on_conflict_parser())]
     on_conflict: Option<OnConflict>,
+    /// Whether no service follows its tag, because the command is about something else.
+    #[arg(skip)]
+    keeps_images: bool,
     #[command(flatten)]
     waiting: Waiting,
     #[command(flatten)]
@@ -156,33 +174,53 @@ fn on_conflict_parser() -> impl TypedValueParser<Value = OnConflict> {
 }
 
 pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), Failure> {
-    let Some(source) = source::select(&mut args, context)? else {
-        return Ok(());
+    let source = if args.stored {
+        Some(kept::stored(
+            kept::fetch_all(context).await?,
+            &args,
+            context,
+        )?)
+    } else {
+        source::select(&mut args, context)?
     };
+    match source {
+        Some(source) => deploy(args, source, context).await,
+        None => Ok(()),
+    }
+}
 
+async fn deploy(args: DeployArgs, source: Source, context: &Context) -> Result<(), Failure> {
     let mut notes = Notes::default();
     let (mut files, mut project) = args.load(&source, &mut notes, context).await?;
     if let Some(services) = &args.pull {
         request_pulls(&mut project.spec, services)?;
+    } else if args.keeps_images {
+        project
+            .spec
+            .components
+            .values_mut()
+            .for_each(|it| it.pull = Some(false));
     }
 
-    let builds = if args.dry_run {
-        args.build
+    let images = if args.stored {
+        Images::Stored
+    } else if args.no_build || (args.dry_run && !args.build) {
+        Images::Existing
     } else {
-        !args.no_build
+        Images::Built
     };
     let tls_servers = project.former_tls_servers.clone();
     let new_routes = project.new_routes.clone();
-    let mut artifacts = LocalArtifacts::new(project, builds, context).await?;
+    let mut artifacts = LocalArtifacts::new(project, images, context).await?;
 
     let query = ReleaseQuery {
         dry_run: true,
         prune: args.prune,
-        directory: files
-            .dir
-            .canonicalize()
-            .ok()
+        directory: (!args.stored)
+            .then(|| files.dir.canonicalize().ok())
+            .flatten()
             .map(|dir| dir.display().to_string()),
+        reuse: Some(args.reuse.join(",")).filter(|it| !it.is_empty()),
         no_snapshot: args.no_snapshot,
         allow_empty: args.allow_empty,
         open_routes: files.consent.covers_all(PermissionKind::OpenRoutes),
@@ -194,6 +232,9 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     if let Some(open) = &plan.release
         && !args.dry_run
     {
+        if args.stored {
+            return Err(kept::busy(&files.name));
+        }
         context.require_confirmation("A release is in progress. Replace it?", yes)?;
         context.print_status("replacing the release that is still in progress");
         release::abort(&files.name, open, true, args.waiting.time, context).await?;
@@ -215,20 +256,31 @@ pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), F
     }
 
     artifacts.spec.notes = notes.seen;
+    artifacts.confirm(&plan);
     let is_changed = release::confirm_plan(&plan, yes, context)?;
     // Upload even if nothing changed: the nodes that stored an image may be gone.
     artifacts.send(context).await?;
-    // Even without a change, the request renews a preview and encrypts what is stored in plain text.
-    if !is_changed && files.preview.is_none() && !plan.encrypts {
+    // Even without a change, the request renews a preview, encrypts what is stored in plain text, and
+    // stores the files.
+    if !is_changed && files.preview.is_none() && !plan.encrypts && !plan.stores_checkout {
         release::unchanged(&plan, context).await?;
         return routes::check_redirects(&tls_servers, &artifacts.spec, context).await;
     }
 
+    let commit = if args.stored {
+        let releases = context.client.releases(&files.name).await?.items;
+        releases
+            .into_iter()
+            .find(|it| it.current)
+            .and_then(|it| it.commit)
+    } else {
+        git::commit(&files.dir)
+    };
     let query = ReleaseQuery {
         dry_run: false,
         on_conflict: args.on_conflict,
         base: Some(plan.base.clone()),
-        commit: git::commit(&files.dir),
+        commit,
         ..query
     };
     let started = context
@@ -256,11 +308,8 @@ impl DeployArgs {
         notes: &mut Notes,
         context: &Context,
     ) -> Result<(ComposeFiles, Project), Failure> {
-        let diagnostics = Diagnostics::default();
         let client = &context.client;
-        let Some(mut files) = ComposeFiles::open(&source.options, &diagnostics) else {
-            return report_diagnostics(None, &diagnostics, context);
-        };
+        let (mut files, diagnostics) = kept::open(&source.options, &self.unset, context).await?;
         let before = match client.project(&files.name).await {
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => Ok(None),
             view => view.map(Some),
@@ -271,8 +320,16 @@ impl DeployArgs {
             spec = client.project_spec(&files.name).await?;
         }
         if !self.dry_run {
-            notes.known = spec.notes;
+            notes.known = spec.notes.clone();
         }
+        if self.stored {
+            // Those about this machine's paths stay known.
+            notes.seen = spec.notes;
+        }
+        files.update = self
+            .update
+            .clone()
+            .or_else(|| spec.update.flag.filter(|_| !files.sets_update()));
 
         let mut last = before.as_ref().ok().cloned().flatten();
         if let Some(preview) = &files.preview {
@@ -309,7 +366,11 @@ impl DeployArgs {
 
         files.consent = Consent {
             rules: with_environment(self.allow.clone())?,
-            granted: permissions::granted(&files.dir),
+            granted: if self.stored {
+                [].into()
+            } else {
+                permissions::granted(&files.dir)
+            },
         };
 
         let translate = |files: &mut ComposeFiles, notes: &mut Notes| {
@@ -353,19 +414,37 @@ impl DeployArgs {
             }
         }
 
-        project.spec.preview_ttl_seconds = files.preview.is_some().then_some(self.ttl.as_secs());
-        let environment = &source.options.environment;
-        let inputs = check_inputs(&project.spec, required, environment, &diagnostics);
-        project.spec.inputs = report_diagnostics(inputs, &diagnostics, context)?;
-
         let is_one_off = source.options.one_off.is_some();
-        if let Some(file) = seeds::attach(&files.name, &mut project, is_one_off, context).await?
+        project.spec.preview_ttl_seconds = files.preview.is_some().then_some(self.ttl.as_secs());
+        if self.stored {
+            project.spec.architecture = spec.architecture;
+            if let Some(volume) = files.recall_seeds(&mut project.spec, project.folders.keys()) {
+                let problem =
+                    format!("the release in place has uploaded nothing for volume {volume}");
+                return Err(Failure::other(problem).hint("deploy from the project's directory"));
+            }
+        } else if let Some(file) =
+            seeds::attach(&files.name, &mut project, is_one_off, context).await?
             && !self.dry_run
         {
             let problem = format!("{} changed while it was being read", file.display());
             let hint = "nothing was changed; stop the process that is writing to the path (for \
                 example, with `docker compose stop`), or add the path to .maelignore";
             return Err(Failure::other(problem).hint(hint));
+        }
+
+        let (checkout, borrowed) = files.checkout(&project.spec, &diagnostics);
+        project.spec.checkout = files.preview.is_none().then_some(checkout);
+        project.spec.inputs = if self.stored {
+            required
+        } else {
+            report_diagnostics(check_inputs(required, &diagnostics), &diagnostics, context)?
+        };
+        if !self.stored && !borrowed.is_empty() {
+            context.print_status(&format!(
+                "note: using the cluster's values of {}",
+                borrowed.iter().join(", ")
+            ));
         }
         Ok((files, project))
     }
@@ -420,15 +499,11 @@ async fn request_plan(
 ) -> Result<ProjectPlan, Failure> {
     let client = &context.client;
     let mut plan = client.release(name, Some(&artifacts.spec), query).await?;
-    if artifacts.add_unresolved(&plan.unresolved, context).await? {
+    let (is_added, warnings) = artifacts.add_unresolved(&plan, context).await?;
+    if is_added {
         plan = client.release(name, Some(&artifacts.spec), query).await?;
     }
-
-    let unknown = plan.unresolved.iter().filter(|it| !artifacts.is_built(it));
-    let unknown = unknown.map(|image| {
-        format!("image {image} is not on this machine, and no registry returned it; check its name and tag, because only nodes that have it cached can run it")
-    });
-    plan.warnings.extend(unknown);
+    plan.warnings.extend(warnings);
     Ok(plan)
 }
 

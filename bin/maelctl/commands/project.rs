@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
 use maelstrom_admin::api::{
-    ProjectStatus, ProjectView, ReleaseQuery, ReleaseState, ReleaseView, SnapshotView,
+    ProjectStatus, ProjectView, ReleaseQuery, ReleaseState, ReleaseView, SnapshotView, UpdatesView,
 };
 use maelstrom_base::text::Join;
 
@@ -20,6 +20,8 @@ use crate::release::{
 };
 use crate::targets::{self, Kind, Scope};
 use crate::wait::WaitOptions;
+
+mod files;
 
 /// Maximum width of the problem column without `-o wide`.
 const PROBLEM_MAX: usize = 60;
@@ -38,7 +40,7 @@ pub(crate) enum ProjectCommand {
     Ls,
     /// Show a project's state, URLs, services and releases
     #[command(
-        before_help = "Examples:\n  maelctl project show\n  maelctl project show shop --wait\n",
+        before_help = "Examples:\n  maelctl project show\n  maelctl project show shop --wait\n  maelctl project show shop --save-files shop\n",
         after_help = "A component outside any project counts as a project of its own."
     )]
     Show {
@@ -47,6 +49,12 @@ pub(crate) enum ProjectCommand {
         /// Wait for the release to finish, and exit with code 1 if it fails
         #[arg(long)]
         wait: bool,
+        /// Write the Compose files to this new or empty directory instead, as they were deployed
+        #[arg(long, value_name = "DIR", conflicts_with = "wait")]
+        save_files: Option<std::path::PathBuf>,
+        /// Release whose files to write [default: the one in place]
+        #[arg(long, value_name = "RELEASE", requires = "save_files")]
+        release: Option<u32>,
         #[command(flatten)]
         time: WaitOptions,
     },
@@ -136,7 +144,18 @@ impl ProjectNameArg {
 pub(crate) async fn run(command: ProjectCommand, context: &Context) -> Result<(), Failure> {
     match command {
         ProjectCommand::Ls => list(context).await,
-        ProjectCommand::Show { which, wait, time } => {
+        ProjectCommand::Show {
+            which,
+            save_files: Some(to),
+            release,
+            ..
+        } => {
+            let name = which.resolve(&[Kind::Project], context).await?;
+            files::run(&name, release, &to, context).await
+        }
+        ProjectCommand::Show {
+            which, wait, time, ..
+        } => {
             let view = context
                 .client
                 .project(&which.resolve(&[Kind::Project], context).await?)
@@ -171,6 +190,13 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("COMPONENTS", |project| project.components.len())
         .column("EXPIRES", |project| {
             optional(project.expires_at.as_ref().map(|at| context.until(at)))
+        })
+        .column("HELD BACK", |project| {
+            project
+                .updates
+                .iter()
+                .flat_map(|it| it.held.keys())
+                .join(",")
         })
         .column("URL", |project| {
             optional(
@@ -240,6 +266,23 @@ fn recovery_table<'a>(
         })
 }
 
+fn describe_updates(updates: &UpdatesView, context: &Context) -> String {
+    let checked = updates
+        .checked_at
+        .as_ref()
+        .map(|at| format!(", last checked {} ago", context.ago(at)));
+    let held = updates
+        .held
+        .iter()
+        .map(|(name, reason)| format!("{name} has a newer image, but {reason}"));
+    let first = format!("{} (UTC){}", updates.schedule, optional(checked));
+    [first]
+        .into_iter()
+        .chain(held)
+        .chain(updates.error.clone())
+        .join("\n")
+}
+
 async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let releases = context.client.releases(&view.name).await?.items;
 
@@ -290,6 +333,14 @@ async fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         .field(
             "failover",
             optional(view.failover.as_ref().map(|it| &it.text)),
+        )
+        .field(
+            "updates",
+            optional(
+                view.updates
+                    .as_ref()
+                    .map(|it| describe_updates(it, context)),
+            ),
         )
         .field(
             "release",
@@ -390,7 +441,7 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
 
     let components: Vec<_> = view.components.into_keys().collect();
     let prompt = format!(
-        "Remove project {name} and its components ({})?",
+        "Remove project {name}, its stored files and variables, and its components ({})?",
         components.join(", ")
     );
     context.require_confirmation(&prompt, yes)?;

@@ -153,6 +153,9 @@ pub struct ProjectSummary {
     /// Omitted unless failover is turned on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<super::FailoverView>,
+    /// Omitted unless the images update themselves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub updates: Option<super::UpdatesView>,
 }
 
 /// A release of a project in the overview.

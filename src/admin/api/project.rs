@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use maelstrom_deploy::plan::{Condition, Dependency};
+use maelstrom_model::image::{ImagePin, UpdatePolicy};
 use maelstrom_model::reason::ProgramOutput;
 use maelstrom_model::seed::OnConflict;
 use maelstrom_model::snapshot::PolicyUpdate;
@@ -11,7 +12,9 @@ use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
 use super::query::flag;
-use crate::api::{ComponentDefinition, Open, OperationView, ServiceStatus, SourceDefinition};
+use crate::api::{
+    Checkout, ComponentDefinition, Open, OperationView, ServiceStatus, SourceDefinition,
+};
 
 /// The complete desired state of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -66,6 +69,12 @@ pub struct ProjectSpec {
     /// The variables, env files and flags that `maelctl deploy` requires for the next release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,
+    /// The files and variables from which the spec was made. If omitted, the stored ones are kept, unless
+    /// the spec changes a variable. A preview keeps none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkout: Option<Checkout>,
+    #[serde(skip_serializing_if = "UpdatePolicy::is_default")]
+    pub update: UpdatePolicy,
     /// Hashes of the notes that the client has shown, and omits for the next release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub notes: BTreeSet<String>,
@@ -107,6 +116,9 @@ pub struct ComponentSpec {
     /// unless a service with that tag keeps data in a volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pull: Option<bool>,
+    /// Whether the image is an uploaded copy of a registry's. Unlike a build, it is then held as `pull` says.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stand_in: bool,
     /// Whether the service declares a UDP port, which the service mesh cannot carry.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub udp: bool,
@@ -157,6 +169,8 @@ pub struct ReleaseQuery {
     /// Let a new entry of `hosts` lead to a service without the protection that another hostname gives it.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub open_routes: bool,
+    /// The variables that may return to a credential which a release has replaced, separated by commas.
+    pub reuse: Option<String>,
     /// What happens to mounted files that have changed both locally and in their volume. By default,
     /// a release fails with 409, and an undo keeps the volume's version.
     #[param(inline)]
@@ -197,8 +211,18 @@ pub struct ProjectPlan {
     /// the `changes`, and restarts nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypts: bool,
-    /// Images not found in any image registry.
+    /// Whether the spec's `checkout` differs from the stored one. It is stored even without `changes`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stores_checkout: bool,
+    /// The images for which no registry has returned a digest.
     pub unresolved: Vec<String>,
+    /// Those of them that their registry may have, each with the reason why it has not answered.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub registry_errors: BTreeMap<String, String>,
+    /// The image that each component gets. To deploy exactly these, copy their fields into the definitions.
+    /// With `pinned: null`, a tag is not looked up again either.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<String, ImagePin>,
     /// A token that identifies this plan and the cluster state it was computed from.
     pub base: String,
     /// For an undo, the release that it restores.
@@ -299,6 +323,9 @@ pub struct ProjectView {
     /// Omitted unless failover is turned on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<FailoverView>,
+    /// Omitted unless the images update themselves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub updates: Option<UpdatesView>,
     /// For a project that sleeps, what used it last, such as `GET /feed from 192.0.2.7`. Omitted in
     /// lists, like the next two fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -354,6 +381,20 @@ pub struct FailoverView {
     pub ready: bool,
     /// The state and its reason, such as `not ready, because a release is in progress`.
     pub text: String,
+}
+
+/// The scheduled updates of a project's images.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UpdatesView {
+    pub schedule: String,
+    /// When the tags were last looked up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checked_at: Option<String>,
+    /// The services whose tag has a newer image that is not deployed, each with the reason.
+    pub held: BTreeMap<String, String>,
+    /// Why the last check was incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 /// An entry in the history of a project.

@@ -39,6 +39,15 @@ impl Client {
         self.get(&["projects", name, "spec"], &()).await
     }
 
+    /// Returns the Compose files and variables of a release.
+    pub async fn checkout(
+        &self,
+        name: &str,
+        query: &crate::api::CheckoutQuery,
+    ) -> Result<crate::api::Checkout, ClientError> {
+        self.get(&["projects", name, "checkout"], query).await
+    }
+
     /// Starts a release of `spec`, or rolls back the last release if it is `None`.
     pub async fn release(
         &self,

@@ -124,8 +124,10 @@ function groupedRows(all, found, value, isCollapsed) {
 const isProjectIll = ({ members, status, latest }) =>
   members.some((member) => member.isIll) || status === 'down' || latest.halted;
 
+const heldImages = (updates) => Object.keys(updates?.held ?? {}).join(', ');
+
 /** The release that a project runs, what became of a later one, and the command that tells more. */
-function projectHeading({ name, current, latest, failover }) {
+function projectHeading({ name, current, latest, failover, updates }) {
   const { number, began, in_progress, problem, failed } = latest;
   const news = problem
     ? h('b.bad', icon('bad'), ` Release ${number} (${ago(began)}) failed and ${failureOutcome(latest)}`)
@@ -144,6 +146,7 @@ function projectHeading({ name, current, latest, failover }) {
       current && h('span.soft', `release ${current.number}, ${ago(current.began)}`),
       news,
       failover && h(failover.ready ? 'span.soft' : 'b.news', `Failover: ${failover.text}`),
+      heldImages(updates) && h('b.news', `Newer image held back: ${heldImages(updates)}`),
       command(next),
       reason && h('p.soft', { title: reason }, reason),
     ),
@@ -236,7 +239,7 @@ function rowFacts({ name, isIll, ids }, places) {
 
 /** The same for a project: the instances and requests of all its components, and the slowest one's latency. */
 function projectFacts(project, places) {
-  const { name, status, latest, failover, members } = project;
+  const { name, status, latest, failover, updates, members } = project;
   const { components, rates } = cluster.overview;
   const groups = groupsByNode(members.flatMap((member) => member.ids), places);
   const all = (field) => members.map((member) => rates[member.name]?.[field] ?? 0);
@@ -246,6 +249,7 @@ function projectFacts(project, places) {
     isTroubled(status) && status,
     release && `release ${latest.number} ${release}`,
     failover?.ready === false && 'failover not ready',
+    heldImages(updates) && 'newer image held back',
   ];
   return {
     name,

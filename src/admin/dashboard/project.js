@@ -94,7 +94,7 @@ function failure(latest, details) {
   );
 }
 
-function facts({ status, failover }, members, { value: details = {}, error }) {
+function facts({ status, failover, updates }, members, { value: details = {}, error }) {
   const { last_used_by, last_used_at, sleeps_at, expires_at, waiting } = /** @type {any} */ (details);
   const urls = members.flatMap((member) => member.urls ?? []);
   const awakeMs = Date.parse(sleeps_at) - now();
@@ -105,6 +105,11 @@ function facts({ status, failover }, members, { value: details = {}, error }) {
     'Last use': last_used_at && `${last_used_by}, ${ago(Date.parse(last_used_at))}`,
     Waiting: waiting?.map((reason) => h('p', reason)),
     Failover: failover?.text ?? 'off',
+    Updates: updates
+      ? [updates.schedule, ...Object.entries(updates.held).map((held) => held.join(': ')), updates.error]
+          .filter(Boolean)
+          .join('; ')
+      : 'off',
     Expires: expires_at && when(Date.parse(expires_at)),
   };
   const items = Object.entries(all).filter(([, value]) => value);

@@ -179,14 +179,13 @@ fn a_dockerignore_that_docker_would_misread_is_refused() {
 
 #[test]
 fn a_suggested_flag_is_quoted_for_the_shell() {
-    let spec = ProjectSpec::default();
     let diagnostics = Diagnostics::default();
     let required = ["my prod.env", "--profile=a b"].map(str::to_owned);
     for name in &required {
         diagnostics.input(name, None, None);
     }
 
-    check_inputs(&spec, required.into(), &[].into(), &diagnostics);
+    check_inputs(required.into(), &diagnostics);
     let text: String = diagnostics.take().into_iter().map(|it| it.text).collect();
     for flag in [
         "`--unset 'my prod.env'`",

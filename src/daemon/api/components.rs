@@ -488,7 +488,7 @@ impl ApiContext {
             before.value.unmask(&mut doc);
         }
 
-        let (doc, note) = pin(&self.runtime, &self.catalog, name, doc).await;
+        let (doc, note) = pin(&self.runtime, &self.catalog, name, doc, false).await;
         let declared = self.catalog.read().image_volumes.of(name).to_vec();
         let mut new = Component::parse_with(name, &doc, &declared)
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;

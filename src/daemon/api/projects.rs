@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use maelstrom_admin::api::{
-    ApiError, ComponentSpec, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
-    ReleaseState, ReleaseView, RolloutState, ServicePhase, rfc3339,
+    ApiError, Checkout, CheckoutQuery, ComponentSpec, List, ProjectPlan, ProjectSpec, ProjectView,
+    ReleaseQuery, ReleaseState, ReleaseView, RolloutState, ServicePhase, rfc3339,
 };
 use maelstrom_admin::server::{Json, JsonBody, Name, Query};
 use maelstrom_base::id::{ComponentName, ProjectName};
@@ -15,15 +15,19 @@ use maelstrom_deploy::plan::Plan;
 use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use maelstrom_model::Component;
 use maelstrom_model::encrypted;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::image::ImagePin;
 use maelstrom_model::reason::Reason;
+use maelstrom_observe::events::Subject;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::{ReleaseSide, set_field};
-use maelstrom_registry::rows::{Definitions, previews};
+use maelstrom_registry::rows::releases::ReleaseSide;
+use maelstrom_registry::rows::{Definitions, checkouts, previews};
 
 use super::{ApiContext, ApiResult, ApiState, encryption};
 use crate::agent::rpc::GetLastUse;
 use crate::monitor::project_status::project_status;
+use crate::releases::checkouts::Checkouts;
 use crate::releases::planner::held_tags;
 use crate::releases::planner::target::{
     check_spec, keep_current_secrets, keep_restart_label, undo_target,
@@ -31,7 +35,7 @@ use crate::releases::planner::target::{
 use crate::releases::planner::{ReleasePlanner, is_affected, listens_to, past_changes};
 use crate::releases::previews::plan_preview;
 use crate::releases::removal::{self, Removal};
-use crate::releases::{locks, status, waiting};
+use crate::releases::{locks, status, updates, waiting};
 use crate::volumes::failover;
 use crate::volumes::snapshots::rpc::GetOperation;
 
@@ -113,31 +117,13 @@ pub(super) async fn get_spec(
     _: Query<()>,
 ) -> ApiResult<ProjectSpec> {
     let project = context.project(&name)?;
-    let now = {
-        let definitions = context.catalog.read();
-        let known: Vec<_> = definitions
-            .current_content(&name)
-            .map(|content| &**content)
-            .into_iter()
-            .collect();
-        let mut now = definitions.project_state(&project.members, &known);
-        // A release of this spec must not take manual fields for part of the file.
-        let owner = ReleaseOwner::Project(name);
-        for (name, doc) in &mut now.sources {
-            for (field, in_file) in
-                definitions.manual_fields(&owner, &definitions.sources[name].value)
-            {
-                set_field(doc, field, in_file);
-            }
-        }
-        for (_, doc) in now.documents_mut() {
-            encrypted::mask(doc);
-        }
-        if let Some(applied) = known.first() {
-            now.remember_unrouted(applied);
-        }
-        now
-    };
+    let mut now = context
+        .catalog
+        .read()
+        .running_state(&name, &project.members);
+    for (_, doc) in now.documents_mut() {
+        encrypted::mask(doc);
+    }
 
     let components = now.components.into_iter().map(|(name, mut wanted)| {
         if let Some(password) = wanted.doc.pointer_mut("/credentials/password") {
@@ -155,6 +141,7 @@ pub(super) async fn get_spec(
                 .collect(),
             runs: wanted.runs,
             pull: None,
+            stand_in: false,
             udp: wanted.udp,
             secrets: wanted
                 .settings
@@ -178,8 +165,43 @@ pub(super) async fn get_spec(
         failover_seconds: now.failover_lease.map(|it| it.as_secs()),
         architecture: now.architecture,
         notes: now.notes,
+        update: now.update,
         ..ProjectSpec::default()
     }))
+}
+
+/// Returns the Compose files and variables that a release was made from. It is empty if the release has none.
+#[utoipa::path(
+    get,
+    path = "/v1/projects/{name}/checkout",
+    params(CheckoutQuery),
+    responses((status = 200, body = Checkout))
+)]
+pub(super) async fn get_checkout(
+    State(context): ApiState,
+    Name(name): Name<ProjectName>,
+    Query(query): Query<CheckoutQuery>,
+) -> ApiResult<Checkout> {
+    let project = context.project(&name)?;
+    let release = match query.release {
+        Some(_) if query.values => return Err(ApiError::invalid("`values` excludes `release`")),
+        Some(number) => project.releases().find(|it| it.number == number),
+        None => project.in_place(),
+    };
+
+    let mut checkout = context.checkouts(&name).read(release)?;
+    if query.values {
+        let subject = Subject::Project(name.to_string());
+        context.event_log.note(
+            EventKind::Action,
+            subject,
+            None,
+            "the values of its variables were read",
+        );
+    } else {
+        checkout.variables.iter_mut().for_each(|it| it.value = None);
+    }
+    Ok(Json(checkout))
 }
 
 /// Deploys the project definition in the request body as a new release. If any component fails to
@@ -197,9 +219,10 @@ pub(super) async fn put_project(
     Query(query): Query<ReleaseQuery>,
     document: JsonBody,
 ) -> ApiResult<ProjectPlan> {
-    let spec: ProjectSpec = document.read()?;
+    let mut spec: ProjectSpec = document.read()?;
     let ttl = spec.preview_ttl_seconds;
-    let pulls = held_tags::requested_pulls(&spec);
+    let checkout = spec.checkout.take().filter(|_| ttl.is_none());
+    let pulls = held_tags::Pulls::of(&spec);
     let selection = encryption::selection(&spec);
     let mut warnings = Vec::new();
     let may_run = |name: &ComponentName| context.may_run(name);
@@ -215,9 +238,27 @@ pub(super) async fn put_project(
     ReleasePlanner::of(&context).assign_addresses(&name, &mut target)?;
     target.prune = query.prune;
 
+    let containers = target
+        .components
+        .iter()
+        .filter(|(_, it)| it.doc.get("image").is_some());
+    let images = containers.map(|(name, it)| (name.to_string(), ImagePin::of(&it.doc)));
+    let images = images.collect();
+
+    let stored = context.catalog.read().current_checkout(&name).cloned();
+    let reused: Vec<_> = query.reuse.iter().flat_map(|it| it.split(',')).collect();
+    let stores_checkout = context
+        .checkouts(&name)
+        .attach(&mut target, checkout, &reused)?;
+    let row = target.checkout.clone();
+
     let mut plan = context
-        .release(ReleaseOwner::Project(name), target, None, &query)
+        .release(ReleaseOwner::Project(name.clone()), target, None, &query)
         .await?;
+    if let Some(row) = row.filter(|_| stores_checkout && plan.changes.is_empty() && !query.dry_run)
+    {
+        context.edit(checkouts::replace(name, stored, row)).await?;
+    }
 
     limits.retain(|(resource, _)| is_affected(&plan, resource));
     warnings.extend(limits.into_iter().map(|(_, warning)| warning));
@@ -234,7 +275,13 @@ pub(super) async fn put_project(
     }
     Ok(Json(ProjectPlan {
         encrypts,
-        unresolved,
+        images,
+        stores_checkout,
+        unresolved: unresolved.keys().cloned().collect(),
+        registry_errors: unresolved
+            .into_iter()
+            .filter_map(|(image, error)| Some((image, error?)))
+            .collect(),
         ..plan
     }))
 }
@@ -278,6 +325,7 @@ pub(super) async fn roll_back_project(
 
     let (to, mut target) = undo_target(&context.catalog.read(), &owner, &project, query.to)?;
     target.preview = context.catalog.read().previews.0.get(&name).cloned();
+    context.checkouts(&name).restore(&mut target, to)?;
     let kept = keep_current_secrets(&context.catalog.read(), &mut target);
     for (name, wanted) in &mut target.components {
         if let Some(current) = context.catalog.read().component(name) {
@@ -297,7 +345,7 @@ pub(super) async fn roll_back_project(
 
     if !kept.is_empty() {
         plan.warnings.push(format!(
-            "these secrets have changed since release {to}, and keep their current values: {}; to undo that too, restore them in `.env` or their files, and run `maelctl deploy`",
+            "these secrets have changed since release {to}, and keep their current values: {}; to undo that too, set the old values with `maelctl secret put -p {name}`",
             kept.into_iter().collect::<Vec<_>>().join(", ")
         ));
     }
@@ -392,6 +440,11 @@ pub(super) fn snapshot_outcomes(release: &Release) -> BTreeMap<String, String> {
 }
 
 impl ApiContext {
+    fn checkouts<'a>(&'a self, project: &'a ProjectName) -> Checkouts<'a> {
+        let catalog = &self.catalog;
+        Checkouts { catalog, project }
+    }
+
     fn project(&self, name: &ProjectName) -> Result<Arc<Project>, ApiError> {
         let definitions = self.catalog.read();
         definitions.require_project(name).cloned().map_err(|error| {
@@ -518,6 +571,10 @@ impl ApiContext {
             idle: flags.and_then(|content| content.idle.clone()),
             failover_flag: flags.and_then(|content| content.failover.clone()),
             failover,
+            updates: match owner {
+                ReleaseOwner::Project(name) => updates::status::view(&definitions, name),
+                ReleaseOwner::Component(_) => None,
+            },
             asleep: components
                 .values()
                 .any(|it| it.phase == ServicePhase::Asleep),

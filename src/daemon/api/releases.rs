@@ -1,15 +1,14 @@
 //! Submits a release, which is how every handler changes a project or component. The release
 //! controller executes it, even if the client or this node goes away.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use futures_util::future::join_all;
 use maelstrom_admin::api::{
     ApiError, ErrorCode, EventView, ProjectPlan, ReleaseQuery, VersionPrecondition,
 };
 use maelstrom_base::id::ComponentName;
 use maelstrom_deploy::plan::Scope;
-use maelstrom_deploy::release::{Project, Release};
+use maelstrom_deploy::release::Release;
 use maelstrom_model::Component;
 use maelstrom_model::snapshot::SnapshotPolicy;
 use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
@@ -19,10 +18,9 @@ use maelstrom_registry::rows::{components, previews};
 
 use super::{ApiContext, change};
 use crate::agent::Agent;
-use crate::agent::route_probe::RouteProbe;
 use crate::releases::controller::put_component;
 use crate::releases::locks::{check_unlocked, replaceable};
-use crate::releases::planner::gather::{Api, PlannedRelease, plan_release};
+use crate::releases::planner::gather::{Api, PlannedRelease, current_answers, plan_release};
 use crate::releases::planner::seeds;
 
 impl Api for ApiContext {
@@ -113,26 +111,9 @@ impl ApiContext {
         let target = &mut planned.begin.target;
         let is_undo = undo_to.is_some();
         seeds::resolve_seeds(self, &mut planned.plan, target, query.on_conflict, is_undo).await?;
-        planned.begin.release.answers = self.current_answers(&planned.begin).await;
+        planned.begin.release.answers = current_answers(self, &planned.begin).await;
         let (plan, _) = self.submit(planned, VersionPrecondition::Any).await?;
         Ok(plan)
-    }
-
-    /// Probes the routed services before a release, so that it is not blamed for an outage that has
-    /// already begun. One that is asleep or stopped keeps the answer of the last release.
-    async fn current_answers(&self, begin: &BeginRelease) -> BTreeMap<ComponentName, u16> {
-        let (history, before) = &begin.base;
-        let last = history.as_deref().and_then(Project::in_place);
-        let answers = begin.target.components.iter().map(async |(name, wanted)| {
-            let new = self.catalog.read().wanted(name, wanted).ok()?;
-            RouteProbe::of(&new, &begin.target)?;
-            let status = RouteProbe::of(&new, before)?
-                .send(self)
-                .await
-                .or_else(|| last?.answers.get(name).copied())?;
-            Some((name.clone(), status))
-        });
-        join_all(answers).await.into_iter().flatten().collect()
     }
 
     /// Begins a release, or applies it if it is a single edit. `precondition` applies to the owner of

@@ -37,6 +37,8 @@ pub(super) fn start(
     };
     runner.spawn(releases::controller::ReleaseController::new(agent));
     runner.spawn(rollout::RolloutController::new(context));
+    let https_port = config.https.map(|address| address.port());
+    runner.spawn(releases::updates::UpdateController::new(agent, https_port));
     runner.spawn(previews::PreviewController(Arc::clone(context)));
     runner.spawn(project_nodes::ProjectNodeController(Arc::clone(context)));
     runner.spawn(restore::jobs::RerunController(Arc::clone(agent)));

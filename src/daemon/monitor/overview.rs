@@ -137,6 +137,7 @@ impl Monitor {
                 latest: project_release(&project.release),
                 current: project.current().map(project_release),
                 failover: failover::status::view(&self.context, name),
+                updates: crate::releases::updates::status::view(&self.context.catalog.read(), name),
             };
             overview.projects.insert(name.to_string(), summary);
         }

@@ -145,6 +145,9 @@ impl Monitor {
         reported.extend(self.held_runs(now));
         reported.extend(self.schedule_problems(now));
         reported.extend(self.dead_letters());
+        reported.extend(crate::releases::updates::status::problems(
+            &self.context.catalog.read(),
+        ));
         reported.extend(self.certificate_problems(now));
         reported.extend(self.password_problems(now));
         reported.extend(volumes.iter().filter_map(|volume| volume.problem(now)));

@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 use maelstrom_admin::api::{ApiError, EventView, PlannedAction, PlannedChange, ProjectPlan};
 use maelstrom_base::hash::hash64;
-use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
 use maelstrom_base::time::Wall;
 use maelstrom_catalog::Catalog;
 use maelstrom_deploy::plan::{self, Facts, Refusal, Request, Scope, Service};
@@ -385,6 +385,30 @@ impl<'a> ReleasePlanner<'a> {
                     .push(planned(PlannedAction::Change, "volume", volume, effect));
             }
         }
+    }
+
+    /// Plans a release for a change of the update policy.
+    fn plan_updates(&self, plan: &mut ProjectPlan, project: &ProjectName, target: &ProjectState) {
+        let old = self
+            .catalog
+            .read()
+            .current_content(project)
+            .map(|it| it.update.clone());
+        let (old, new) = (old.unwrap_or_default(), &target.update);
+        if (&old.schedule, &old.follows) == (&new.schedule, &new.follows) {
+            return;
+        }
+
+        let effect = match &new.schedule {
+            Some(schedule) => {
+                format!("deploys newer images by itself, on the schedule {schedule} (UTC)")
+            }
+            None => "no longer deploys newer images by itself".to_owned(),
+        };
+        plan.changes.push(PlannedChange {
+            fields: vec!["update".to_owned()],
+            ..planned(PlannedAction::Change, "project", project, &effect)
+        });
     }
 
     /// The components of `target`, without the invalid ones, which [`Self::plan`] reports.

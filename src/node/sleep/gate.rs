@@ -36,6 +36,8 @@ pub(super) struct Observation {
     pub(super) used_by: Option<Arc<str>>,
     /// What waits for the project to be awake: an event or a release.
     pub(super) cause: Option<Arc<str>>,
+    /// Whether that is a scheduled update.
+    pub(super) is_update: bool,
     /// Whether sleep would interrupt work that does not count as use.
     pub(super) is_busy: bool,
     pub(super) has_instances: bool,
@@ -70,6 +72,8 @@ pub(super) struct Gate {
     pub(super) used_by: Option<(Arc<str>, Wall)>,
     /// Whether the last observation allows sleep.
     is_idle: bool,
+    /// Whether a scheduled update has woken the project, and nothing has used it since.
+    is_only_updated: bool,
     failure: Option<Arc<str>>,
 }
 
@@ -85,6 +89,7 @@ impl Gate {
             last_use: now.mono,
             used_by: None,
             is_idle: false,
+            is_only_updated: false,
             failure: None,
         }
     }
@@ -138,7 +143,11 @@ impl Gate {
 
     /// The reason for sleep, if the project has been idle for long enough.
     pub(super) fn expiry(&self, seen: &Observation, now: Mono) -> Option<String> {
-        let is_due = now.since(self.idle_since()?) >= seen.idle;
+        let since = self.idle_since()?;
+        if self.is_only_updated {
+            return Some("its update has ended".to_owned());
+        }
+        let is_due = now.since(since) >= seen.idle;
         is_due.then(|| format!("unused for {}", format_duration(seen.idle)))
     }
 
@@ -148,6 +157,11 @@ impl Gate {
         }
         if let Some(by) = seen.used_by.as_ref().or(seen.cause.as_ref()) {
             self.used_by = Some((Arc::clone(by), now.wall));
+        }
+        if seen.usage != UsageSample::Unused || (seen.cause.is_some() && !seen.is_update) {
+            self.is_only_updated = false;
+        } else if seen.is_update && matches!(self.state, State::Asleep(_) | State::Stopping(_)) {
+            self.is_only_updated = true;
         }
         self.is_idle = seen.usage != UsageSample::InUse && seen.cause.is_none() && !seen.is_busy;
 

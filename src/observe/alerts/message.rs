@@ -229,6 +229,7 @@ fn alert(entry: &NotificationEntry) -> Value {
     let is_mild = kind == "test"
         || [
             ProblemKind::Rollback,
+            ProblemKind::Update,
             ProblemKind::Outlier,
             ProblemKind::Disk,
             ProblemKind::Clock,

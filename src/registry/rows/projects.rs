@@ -27,8 +27,8 @@ use maelstrom_observe::events::Subject;
 use super::releases::{DesiredComponent, ProjectState, ReleaseSide};
 use super::sources::SourceRows;
 use super::{
-    Definitions, ProjectNodeRows, ReleaseRows, Rows, SettingRows, components, json_row, overrides,
-    project_nodes, revisions, values,
+    CheckoutRows, Definitions, ProjectNodeRows, ReleaseRows, Rows, SettingRows, UpdateRows,
+    checkouts, components, json_row, overrides, project_nodes, revisions, values,
 };
 use crate::access::Principal;
 use crate::audit::AuditEntry;
@@ -451,6 +451,21 @@ impl BeginRelease {
         if let Some(preview) = &target.preview {
             writes.push(preview.write(definitions)?);
         }
+        let id = project.release.id;
+        if let ReleaseOwner::Project(owner) = &name {
+            let kept: Vec<_> = project
+                .succeeded()
+                .chain(project.in_place())
+                .map(|it| it.id)
+                .collect();
+            writes.extend(definitions.checkouts.remove(owner, &kept)?);
+            if let Some(row) = &target.checkout {
+                writes.push(CheckoutRows::write(
+                    &checkouts::row_name(owner, id),
+                    Some(row.clone()),
+                )?);
+            }
+        }
         if let ReleaseOwner::Project(project) = &name {
             before.direct_node = definitions.project_nodes.named_node(project);
             if let (None, Some((node, node_name))) = (&before.direct_node, &target.direct_node) {
@@ -473,7 +488,6 @@ impl BeginRelease {
             }
         }
 
-        let id = project.release.id;
         writes.push(write_content(&name, id, ReleaseSide::Target, &target)?);
         writes.push(write_content(&name, id, ReleaseSide::Before, &before)?);
         // The first release of a component is only implied by its creation, and so has no row yet.
@@ -797,6 +811,10 @@ pub(super) fn remove_rows(
     writes.push(ProjectRows::write(owner, None)?);
     if let ReleaseOwner::Project(project) = owner {
         writes.push(ProjectNodeRows::write(project, None)?);
+        writes.extend(definitions.checkouts.remove(project, &[])?);
+        if definitions.updates.0.contains_key(project) {
+            writes.push(UpdateRows::write(project, None)?);
+        }
     }
     Ok(writes)
 }

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use maelstrom_base::id::{CallId, ComponentName, NodeId, SourceName};
+use maelstrom_base::id::{CallId, ComponentName, NodeId, ProjectName, SourceName};
 use maelstrom_base::time::Wall;
 use maelstrom_crdt::{Kind, Register, Row, Write};
 use maelstrom_deploy::plan::{Dependency, Plan};
@@ -15,6 +15,7 @@ use maelstrom_model::Source;
 use maelstrom_model::blob::Artifact;
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::{self, NodeBinding, Volume};
+use maelstrom_model::image::UpdatePolicy;
 use maelstrom_model::overrides::is_never;
 use maelstrom_model::seed::{Resolution, Seed};
 use maelstrom_model::snapshot::PolicyUpdate;
@@ -118,6 +119,11 @@ pub struct ProjectState {
     pub preview: Option<Preview>,
     /// The names of the variables and env files that the client provided.
     pub inputs: BTreeSet<String>,
+    /// The encrypted files and variables of a new target. They are stored in a row of their own.
+    #[serde(skip)]
+    pub checkout: Option<Row>,
+    #[serde(skip_serializing_if = "UpdatePolicy::is_default")]
+    pub update: UpdatePolicy,
     /// Hashes of the notes that the client has shown.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub notes: BTreeSet<String>,
@@ -225,6 +231,7 @@ impl ProjectState {
         before.architecture = self.architecture;
         before.inputs = self.inputs;
         before.notes = self.notes;
+        before.update = self.update;
         before.policies = self.policies;
         before
     }
@@ -396,6 +403,25 @@ impl Definitions {
             || self.member_settings(name, members) != wanted.settings
     }
 
+    /// The state of a project as it runs, in the form of a target that changes nothing.
+    pub fn running_state(&self, name: &ProjectName, members: &ProjectResources) -> ProjectState {
+        let known = self.current_content(name).map(|content| &**content);
+        let mut now = self.project_state(members, known.as_slice());
+        now.prune = false;
+
+        // A release of this state must not take manual fields for part of the file.
+        let owner = ReleaseOwner::Project(name.clone());
+        for (name, doc) in &mut now.sources {
+            for (field, in_file) in self.manual_fields(&owner, &self.sources[name].value) {
+                set_field(doc, field, in_file);
+            }
+        }
+        if let Some(applied) = known {
+            now.remember_unrouted(applied);
+        }
+        now
+    }
+
     /// Returns the current state of `members`. `known` supplies metadata absent from definitions,
     /// such as ordering.
     pub fn project_state(
@@ -438,6 +464,7 @@ impl Definitions {
             architecture: first.architecture.clone(),
             inputs: first.inputs.clone(),
             notes: first.notes.clone(),
+            update: first.update.clone(),
             prune: true,
             ..ProjectState::default()
         }

@@ -13,19 +13,28 @@ use maelstrom_model::image::ImageRef;
 use super::client::{CallError, Client};
 use super::local_image;
 use super::login;
-use super::pull::{ImageReferenceParts, is_denied, is_unreachable};
+use super::pull::{ImageReferenceParts, LOGIN_HINT, is_denied, is_unreachable};
 use crate::{ImageDigest, RuntimeError};
 
 /// Registry request timeout. Responses take about 100 ms; kept short because a component put blocks
 /// on it even when offline.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The same if only the registry's image will do. Docker makes up to five requests in a row.
+const REQUIRED_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// See [`crate::Runtime::digest`].
 pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
     let name = image.reference.as_str();
     let reference = ImageReferenceParts::of(name);
+    let is_required = image.pull == PullPolicy::Always;
+    let limit = if is_required {
+        REQUIRED_TIMEOUT
+    } else {
+        REGISTRY_TIMEOUT
+    };
     let query = |login: Option<DockerCredentials>| {
-        client.call("manifest inspect", REGISTRY_TIMEOUT, async move |docker| {
+        client.call("manifest inspect", limit, async move |docker| {
             docker.inspect_registry_image(name, login).await
         })
     };
@@ -41,53 +50,62 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         response = query(None).await;
     }
 
-    let is_absent = response.as_ref().is_err_and(CallError::is_missing);
-    let why = match response {
-        Ok(found) => match found.descriptor.digest.filter(|digest| is_digest(digest)) {
-            Some(digest) => {
-                return Ok(ImageDigest {
-                    digest,
-                    is_local: false,
-                });
-            }
-            None => format!(
-                "registry {} did not return a valid digest for the image",
-                reference.registry
-            ),
-        },
-        // An unresponsive registry shows up as a timeout of our Docker call.
-        Err(error) if error.status.is_none() || is_unreachable(&error.message) => {
-            format!("registry {} is unreachable", reference.registry)
+    let error = match response.map(|found| found.descriptor.digest.filter(|it| is_digest(it))) {
+        Ok(Some(digest)) => {
+            return Ok(ImageDigest {
+                digest,
+                is_local: false,
+                outage: None,
+            });
         }
-        Err(error) => format!(
-            "registry {} returned no digest ({error})",
-            reference.registry
-        ),
+        Ok(None) => CallError {
+            status: Some(200),
+            ..CallError::other("the digest is invalid".to_owned())
+        },
+        Err(error) => error,
+    };
+
+    // Docker Hub denies access to what does not exist, and an image without an owner is never private.
+    let is_absent =
+        error.is_missing() || (is_denied(&error.message) && !reference.name.contains('/'));
+    let why = explain(reference.registry, &error, is_absent, limit);
+    let failed = |reason| RuntimeError {
+        unavailable: !is_absent,
+        ..RuntimeError::new(Phase::Pull, reason)
     };
 
     // Fall back to this node's own image, unless the definition asks for the registry's.
-    if image.pinned.is_some() || image.pull == PullPolicy::Always {
-        return Err(RuntimeError {
-            unavailable: !is_absent,
-            ..RuntimeError::new(Phase::Pull, why)
-        });
+    if image.pinned.is_some() || (is_required && !is_absent) {
+        return Err(failed(why));
     }
-    let Ok(local) = client.inspect_image(name).await else {
-        let reason = format!("{why}, and this node does not have the image");
-        return Err(RuntimeError::new(Phase::Pull, reason));
-    };
-    let Some(digest) = local.id.filter(|id| is_digest(id)) else {
-        let reason = format!(
-            "{why}; using this node's local image, which must also be loaded on the other nodes"
-        );
-        return Err(RuntimeError::new(Phase::Pull, reason));
+    let local = client.inspect_image(name).await.ok();
+    let Some(digest) = local.and_then(|it| it.id).filter(|id| is_digest(id)) else {
+        return Err(failed(why));
     };
 
     local_image::keep(client, image, &digest, &digest).await;
     Ok(ImageDigest {
         digest,
         is_local: true,
+        outage: (!is_absent).then_some(why),
     })
+}
+
+/// Says why a registry has returned no digest.
+fn explain(registry: &str, error: &CallError, is_absent: bool, limit: Duration) -> String {
+    if is_absent {
+        format!("registry {registry} has no such tag")
+    } else if error.status.is_none() {
+        // An unresponsive registry shows up as a timeout of our Docker call.
+        let seconds = limit.as_secs();
+        format!("registry {registry} is unreachable, or has not answered within {seconds} s")
+    } else if is_unreachable(&error.message) {
+        format!("registry {registry} is unreachable")
+    } else if is_denied(&error.message) {
+        format!("registry {registry} has denied the node access ({LOGIN_HINT})")
+    } else {
+        format!("registry {registry} returned no digest ({error})")
+    }
 }
 
 fn is_digest(text: &str) -> bool {
@@ -145,6 +163,8 @@ mod tests {
         500,
         r#"{"message":"dial tcp: lookup registry-1.docker.io: no such host"}"#,
     );
+    const DENIED: (u16, &str) = (403, r#"{"message":"denied: requested access is denied"}"#);
+    const LIMITED: (u16, &str) = (500, r#"{"message":"toomanyrequests: rate limit"}"#);
     const ABSENT: (u16, &str) = (404, r#"{"message":"manifest unknown"}"#);
 
     #[tokio::test]
@@ -164,16 +184,17 @@ mod tests {
             .await
             .expect_err("it is not there")
             .reason;
-        assert!(
-            reason.contains("registry docker.io is unreachable")
-                && reason.contains("does not have the image"),
-            "{reason}"
-        );
+        assert_eq!(reason, "registry docker.io is unreachable");
     }
 
     #[tokio::test]
     async fn local_image_never_replaces_a_registry_pin() {
-        for (registry, is_outage) in [(DOWN, true), (ABSENT, false)] {
+        for (registry, is_outage) in [
+            (DOWN, true),
+            (DENIED, true),
+            (LIMITED, true),
+            (ABSENT, false),
+        ] {
             let found = resolve(registry, true, Some(ONE)).await;
             assert_eq!(found.map_err(|error| error.unavailable), Err(is_outage));
         }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bollard::models::ImageInspect;
-use bollard::query_parameters::ListImagesOptions;
+use bollard::query_parameters::{EventsOptionsBuilder, ListImagesOptions};
+use futures_util::StreamExt as _;
+use maelstrom_base::time::Wall;
 use maelstrom_model::component::Image;
 use parking_lot::Mutex;
 
@@ -115,6 +117,24 @@ pub(super) async fn list(client: &Client) -> Result<Vec<String>, CallError> {
         tags.chain(image.repo_digests).chain(ids)
     });
     Ok(names.filter(|name| !name.starts_with("<none>")).collect())
+}
+
+/// Resolves at Docker's first event since the given time that changes [`list`], or when the connection
+/// breaks, because events may then be lost.
+pub(super) async fn changed(client: &Client, since: Wall) {
+    let events = ["create", "delete", "import", "load", "pull", "tag", "untag"];
+    let filters = [("type", vec!["image"]), ("event", events.to_vec())];
+    let options = EventsOptionsBuilder::new()
+        .since(&format!("{}.{:03}", since.0 / 1000, since.0 % 1000))
+        .filters(&filters.into_iter().collect())
+        .build();
+
+    let docker = client.docker();
+    let mut events = std::pin::pin!(docker.events(Some(options)));
+    tokio::select! {
+        _ = events.next() => {}
+        _ = client.lost() => {}
+    }
 }
 
 fn read(found: &ImageInspect) -> ImageMetadata {

@@ -9,6 +9,8 @@ use bollard::errors::Error;
 use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::StreamExt as _;
+use maelstrom_base::time::{Backoff, Mono};
+use maelstrom_io::clock::Clock;
 use maelstrom_model::component::{Image, PullPolicy};
 use maelstrom_model::failure::Phase;
 use maelstrom_model::image::ImageRef;
@@ -24,6 +26,13 @@ use super::login::{self, RegistryAuth};
 /// Inactivity timeout for pulls. Docker reports progress several times a second, but can be silent
 /// for 30 s while connecting or unpacking a large layer.
 const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long a pull is repeated while its registry is overloaded, and the pause between attempts.
+const RETRY_TIME: Duration = Duration::from_secs(90);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
+
+pub(super) const LOGIN_HINT: &str = "for a private image, give its service `x-maelstrom: {credentials: {username: NAME, \
+    password: \"${TOKEN}\"}}`, or run `docker login` on each node";
 
 /// Image reference and credentials. Pulls with different credentials must not be coalesced.
 type PullKey = (String, Option<(String, String)>);
@@ -166,8 +175,11 @@ async fn fetch_with(
         .build();
     let credentials = login.map(|login| login.credentials.clone());
     let docker = client.docker();
-    let mut lines = docker.create_image(Some(options), None, credentials);
+    let begin = || docker.create_image(Some(options.clone()), None, credentials.clone());
+    let mut lines = begin();
 
+    let clock = Clock::new();
+    let mut failures = 0;
     let mut layers = LayerProgress::default();
     let mut lost = std::pin::pin!(client.lost());
     loop {
@@ -185,6 +197,14 @@ async fn fetch_with(
                     state.total = total;
                     changed
                 });
+            }
+            Ok(Some(Err(error)))
+                if is_overloaded(&text_of(&error)) && clock.mono().since(Mono(0)) < RETRY_TIME =>
+            {
+                failures += 1;
+                tracing::info!(image = image.reference, %error, failures, "retrying a pull");
+                tokio::time::sleep(RETRY_BACKOFF.pause(failures, fastrand::u64(..))).await;
+                lines = begin();
             }
             Ok(Some(Err(error))) => return Err(explain(client, image, &reference, login, &error)),
             Ok(None) => {
@@ -281,10 +301,9 @@ fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str)
             Some(_) => {
                 "the registry rejected the component's credentials; check that they are valid and grant pull access"
             }
-            None => {
-                "image not found or pull access denied; check the image name. For a private \
-                 image, set credentials on the component or run `docker login` on each node"
-            }
+            None => &format!(
+                "image not found or pull access denied; check the image name; {LOGIN_HINT}"
+            ),
         };
         return format!(
             "cannot pull image {image} from registry {registry}: {hint} (Docker: {text})"
@@ -307,9 +326,37 @@ pub(super) fn is_denied(text: &str) -> bool {
     .any(|pattern| lowercase.contains(pattern))
 }
 
+fn text_of(error: &Error) -> String {
+    if let Error::DockerStreamError { error: text }
+    | Error::DockerResponseServerError { message: text, .. } = error
+    {
+        text.to_lowercase()
+    } else {
+        String::new()
+    }
+}
+
+/// Whether the registry has reset the connection, or answered with 429 or 5xx. Docker passes that on only
+/// as text.
+fn is_overloaded(lowercase: &str) -> bool {
+    [
+        "connection reset",
+        "unexpected eof",
+        "\": eof",
+        "toomanyrequests",
+        "too many requests",
+        "500 internal server error",
+        "502 bad gateway",
+        "503 service unavailable",
+        "504 gateway",
+    ]
+    .iter()
+    .any(|pattern| lowercase.contains(pattern))
+}
+
 /// Whether the error is a transient registry outage. An unknown host is more likely a typo.
 fn is_transient_outage(text: &str) -> bool {
-    is_unreachable(text) && !text.contains("no such host")
+    is_overloaded(&text.to_lowercase()) || (is_unreachable(text) && !text.contains("no such host"))
 }
 
 /// Whether a Docker error indicates an unreachable registry.
@@ -479,6 +526,9 @@ mod tests {
             "dial tcp: lookup typo.example: no such host"
         ));
         assert!(!is_transient_outage("manifest unknown"));
+        assert!(is_transient_outage(
+            "received unexpected HTTP status: 503 Service Unavailable"
+        ));
     }
 
     #[test]

@@ -55,7 +55,7 @@ fn runs(laptop: &Workstation) -> usize {
 }
 
 #[test]
-fn checkout_without_env_files_does_not_replace_stored_values() {
+fn checkout_with_empty_or_deleted_variables_does_not_replace_stored_values() {
     let node = &Daemon::start("process");
     let laptop = Workstation::new();
     laptop.write(
@@ -82,8 +82,14 @@ services:
     laptop.write("extra.env", "API_TOKEN=\n");
     assert_has(&laptop.expect(1, node, "deploy"), &["--unset API_TOKEN"]);
     laptop.write(".env", "WITH_DEFAULT=\n");
-    std::fs::remove_file(laptop.path("extra.env")).expect("a file");
-    let refusal = laptop.expect(1, node, "deploy --yes");
+    laptop.write("extra.env", "");
+    let mut second = laptop.command("deploy --yes --unset API_TOKEN");
+    let (code, refusal) = outcome(
+        second
+            .env("MAEL_NODE", maelctl::address(node))
+            .env("IN_URL", ""),
+    );
+    assert_eq!(code, 1, "{refusal}");
     assert_has(
         &refusal,
         &[
@@ -103,7 +109,9 @@ services:
     );
     assert_has(&laptop.expect(0, node, "deploy"), &["no changes"]);
     laptop.expect(0, node, "rollback shop --yes");
-    assert_has(&laptop.expect(1, node, "deploy"), &["--unset IN_URL"]);
+    assert_has(&laptop.expect(1, node, "deploy"), &["--unset API_TOKEN"]);
+    let refusal = laptop.expect(1, node, "deploy --unset API_TOKEN");
+    assert_has(&refusal, &["--unset IN_COMMAND"]);
 }
 
 #[test]

@@ -20,6 +20,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    if let Some(project) = args.scope.project(context) {
+        return super::project::list(project, args.secrets_only, context).await;
+    }
+
     args.scope.expand(context).await?;
     let mut list = context.client.settings().await?;
     if let Some(component) = &args.scope.component {

@@ -16,6 +16,8 @@ use crate::local_project::report_diagnostics;
 const EXAMPLES: &str = "\
 Examples:
   maelctl cfg put LOG_LEVEL=debug
+  maelctl cfg put -p shop LOG_LEVEL=debug
+  maelctl cfg put -p shop worker.env:LOG_LEVEL=debug
   maelctl cfg put LOG_LEVEL=trace --component api
   maelctl cfg put TLS_KEY --secret --file /etc/ssl/private/api.key
   maelctl cfg put --env-file .env --component api --secret
@@ -53,15 +55,28 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
-    args.scope.expand(context).await?;
+    let is_project = args.scope.project(context).is_some();
+    let what = args.what.as_deref().unwrap_or_default();
+    // The variable of a project may be named with its env file, as in `web.env:NAME`.
+    let colon = what
+        .split('=')
+        .next()
+        .and_then(|name| name.rfind(':'))
+        .filter(|_| is_project);
+    let (origin, what) = what.split_at(colon.map_or(0, |at| at + 1));
     let all = match &args.env_file {
-        Some(path) => env_file(path, context)?,
-        None => vec![value(
-            args.what.as_deref().unwrap_or_default(),
-            args.file.as_deref(),
-        )?],
+        Some(path) => env_file(path, is_project, context)?,
+        None => vec![value(what, args.file.as_deref())?],
     };
 
+    if is_project {
+        let all = all
+            .into_iter()
+            .map(|(name, value)| (format!("{origin}{name}"), value));
+        return super::project::put(all.collect(), args.secret, args.dry_run, context).await;
+    }
+
+    args.scope.expand(context).await?;
     let expect = args.precondition.expect();
     let what = if args.secret { "secret" } else { "setting" };
     let put = async |(name, value): &(CfgName, Vec<u8>)| {
@@ -76,11 +91,15 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
 }
 
 /// Parses an env file. Validates all variables before any is written.
-fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
+fn env_file(
+    path: &str,
+    is_project: bool,
+    context: &Context,
+) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
     let text = input::read_text(path, BODY_MAX)?;
     let diagnostics = Diagnostics::default();
     let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
-    if all.remove("PORT").is_some() {
+    if !is_project && all.remove("PORT").is_some() {
         context.print_status(
             "note: skipped `PORT`, which is a reserved variable; set the component's `port` field instead",
         );

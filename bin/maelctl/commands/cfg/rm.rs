@@ -15,7 +15,7 @@ use crate::names;
 pub(crate) struct Args {
     /// Names of the configuration values or secrets
     #[arg(required = true, value_name = "NAME", add = names::settings())]
-    names: Vec<CfgName>,
+    names: Vec<String>,
     #[command(flatten)]
     scope: ScopeArgs,
     /// Remove the configuration value or secret even if it is in use. Components that reference it
@@ -29,11 +29,21 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
-    let expect = args.precondition.expect(&args.names)?;
+    if args.scope.project(context).is_some() {
+        context.confirm_removal("variable", &args.names, args.confirm.yes)?;
+        return super::project::remove(args.names, context).await;
+    }
+
+    let parse = |name: &String| {
+        name.parse()
+            .map_err(|it| Failure::usage(format!("name {name:?} {it}")))
+    };
+    let names: Vec<CfgName> = args.names.iter().map(parse).collect::<Result<_, _>>()?;
+    let expect = args.precondition.expect(&names)?;
     args.scope.expand(context).await?;
-    context.confirm_removal("setting", &args.names, args.confirm.yes)?;
+    context.confirm_removal("setting", &names, args.confirm.yes)?;
     context
-        .each(&args.names, async |name| {
+        .each(&names, async |name| {
             let key = args.scope.key(name);
             let removed = context
                 .client

@@ -9,7 +9,7 @@ use maelstrom_compose::{AllowRule, OneOff};
 use maelstrom_model::component::{ONE_OFF_LABEL, merge};
 use serde_json::{Value, json};
 
-use super::{DeployArgs, LocalArtifacts, Notes, consent, release, request_plan, source};
+use super::{DeployArgs, Images, LocalArtifacts, Notes, consent, release, request_plan, source};
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -77,7 +77,7 @@ pub(crate) async fn define(
         ..deployed
     };
     project.spec.components.insert(component.to_owned(), own);
-    let mut artifacts = LocalArtifacts::new(project, true, context).await?;
+    let mut artifacts = LocalArtifacts::new(project, Images::Built, context).await?;
 
     let before = client.project(name).await?;
     artifacts.spec.inputs = before.inputs;
@@ -109,6 +109,7 @@ pub(crate) async fn define(
     consent::obtain(&outside, &mut files.consent, context).await?;
     artifacts.send(context).await?;
 
+    artifacts.confirm(&plan);
     query.dry_run = false;
     query.base = Some(plan.base);
     let started = client.release(name, Some(&artifacts.spec), &query).await?;

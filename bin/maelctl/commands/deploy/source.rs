@@ -113,6 +113,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
             one_off: None,
             environment: crate::input::environment(),
             working_dir: dir.clone(),
+            ..Options::default()
         },
         installs_dependencies: false,
     };
@@ -151,7 +152,10 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
     source.installs_dependencies = file["services"]["app"]["build"].is_object();
     // What the caller typed needs no further consent.
     for named in args.env_files.iter().chain(&args.service.layers) {
-        let named = named.canonicalize().map_err(unreadable(named))?;
+        // The cluster may have an env file that is missing here.
+        let Ok(named) = named.canonicalize() else {
+            continue;
+        };
         args.allow.push(AllowRule::Exact(
             PermissionKind::LocalPaths,
             named.display().to_string(),

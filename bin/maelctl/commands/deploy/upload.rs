@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 
 use maelstrom_admin::ErrorCode;
-use maelstrom_admin::api::{BlobList, ComponentSpec, ProjectSpec, PutResponse};
+use maelstrom_admin::api::{BlobList, ComponentSpec, ProjectPlan, ProjectSpec, PutResponse};
 use maelstrom_admin::client::ClientError;
-use maelstrom_compose::{Blob, Docker, LocalImage, Permission, Project};
+use maelstrom_compose::{Blob, Docker, LocalImage, Permission, Project, SavedImage};
 use maelstrom_model::blob::Digest;
-use maelstrom_model::image::ImageRef;
+use maelstrom_model::image::{ImagePin, ImageRef};
 use maelstrom_model::units::round_bytes;
 use serde_json::Value;
 
@@ -20,8 +20,19 @@ use crate::output::transfer_bar;
 /// Upload attempts per blob. Connections can break, e.g. when a laptop sleeps.
 const UPLOAD_ATTEMPTS: u32 = 3;
 
+/// Where the images of services with `build` come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Images {
+    Built,
+    /// This machine's Docker, without a build.
+    Existing,
+    /// The release in place. This machine's Docker is not used at all.
+    Stored,
+}
+
 #[derive(Debug)]
 pub(super) struct LocalArtifacts {
+    images: Images,
     pub(super) spec: ProjectSpec,
     pub(super) permissions: BTreeSet<Permission>,
     /// The names of the images that the project builds.
@@ -46,7 +57,7 @@ pub(crate) async fn upload_local_image(
         .and_then(|image| image.get("reference"))
         .unwrap_or_else(|| &doc["image"])
         .as_str()
-        .filter(|name| is_unpinned(doc) && local_docker().inspect(name).is_some());
+        .filter(|name| is_unpinned(doc) && local_docker().inspect(name, None).is_some());
     let Some(name) = name.map(str::to_owned) else {
         return Ok(());
     };
@@ -65,8 +76,8 @@ pub(crate) async fn upload_local_image(
     };
     project.spec.components.insert(name.clone(), component);
 
-    let mut artifacts = LocalArtifacts::new(project, false, context).await?;
-    artifacts.add_unresolved(&[name], context).await?;
+    let mut artifacts = LocalArtifacts::new(project, Images::Existing, context).await?;
+    artifacts.add_local(&name, context).await?;
     if !dry_run {
         artifacts.send(context).await?;
     }
@@ -80,6 +91,28 @@ pub(crate) async fn upload_local_image(
 /// Whether a definition sets neither `pinned` nor `pull`.
 fn is_unpinned(doc: &Value) -> bool {
     doc.get("pinned").or_else(|| doc.get("pull")).is_none()
+}
+
+/// Where an image on this machine has come from.
+#[derive(Debug, Clone, Copy)]
+enum Origin {
+    Registry,
+    /// It was built or loaded here, and so deploys like a build.
+    Own,
+}
+
+/// Nodes report `app` as `app:latest`.
+fn is_same_image(left: &str, right: &str) -> bool {
+    ImageRef::parse(left).ok() == ImageRef::parse(right).ok()
+}
+
+/// Whether a service has this image, and has yet to get a digest.
+fn uses(component: &ComponentSpec, image: &str) -> bool {
+    let doc = &component.definition;
+    is_unpinned(doc)
+        && doc["image"]
+            .as_str()
+            .is_some_and(|it| is_same_image(it, image))
 }
 
 fn local_docker() -> Docker {
@@ -110,151 +143,235 @@ fn list(sizes: impl IntoIterator<Item = (Digest, u64)>) -> BlobList {
 }
 
 impl LocalArtifacts {
-    /// Builds and pins the images of services with `build`. Other images are uploaded only if no
-    /// registry has them; see [`Self::add_unresolved`].
+    /// Pins the images of services with `build`. For the others, see [`Self::add_unresolved`].
     pub(super) async fn new(
         project: Project,
-        builds: bool,
+        images: Images,
         context: &Context,
     ) -> Result<Self, Failure> {
-        let docker = local_docker();
         let nodes = context.client.nodes().await?.items.into_iter();
-        let architectures: BTreeSet<_> = nodes
-            .map(|node| node.processor)
-            .filter(|processor| !processor.is_empty())
-            .collect();
-        let only = if architectures.len() == 1 {
-            architectures.first()
-        } else {
-            None
+        let architectures = nodes.map(|node| node.processor).filter(|it| !it.is_empty());
+        let mut this = Self {
+            images,
+            built: project.builds.keys().cloned().collect(),
+            spec: project.spec.clone(),
+            permissions: project.permissions.clone(),
+            docker: local_docker(),
+            architectures: architectures.collect(),
+            blobs: project
+                .blobs
+                .iter()
+                .map(|it| (it.digest, it.clone()))
+                .collect(),
         };
 
-        if builds {
-            for (build, images) in project.distinct_builds().iter() {
-                context.print_status(&format!("building image {}", images.join(", ")));
-                docker
-                    .build(images, build, only.map(String::as_str))
+        for (build, names) in project.distinct_builds() {
+            if images == Images::Built {
+                context.print_status(&format!("building image {}", names.join(", ")));
+                this.docker
+                    .build(&names, build, this.processor())
                     .map_err(failed)?;
+            }
+
+            for name in names {
+                let is_found = this.add_local(name, context).await?.is_some();
+                if !is_found && images == Images::Built {
+                    return Err(failed(format!(
+                        "the build has not given Docker an image {name}"
+                    )));
+                }
             }
         }
 
-        let blobs = project
-            .blobs
-            .into_iter()
-            .map(|blob| (blob.digest, blob))
-            .collect();
-        let built: Vec<_> = project.builds.into_keys().collect();
-        let mut this = Self {
-            built: built.clone(),
-            spec: project.spec,
-            permissions: project.permissions,
-            docker,
-            architectures,
-            blobs,
-        };
-        this.add_unresolved(&built, context).await?;
+        if images == Images::Stored {
+            for (name, pinned) in this.own_images().map(std::mem::take).unwrap_or_default() {
+                this.pin(&name, &pinned, false);
+            }
+        }
         Ok(this)
     }
 
-    /// Whether the project builds this image.
-    pub(super) fn is_built(&self, image: &str) -> bool {
-        let parse = |name: &str| ImageRef::parse(name).ok();
-        self.built.iter().any(|name| parse(name) == parse(image))
+    /// The CPU architecture of the nodes, if all have the same.
+    fn processor(&self) -> Option<&str> {
+        let only = self
+            .architectures
+            .first()
+            .filter(|_| self.architectures.len() == 1);
+        only.map(String::as_str)
     }
 
-    /// Adds those `images` that exist locally to the upload. Returns whether any was added.
+    fn own_images(&mut self) -> Option<&mut BTreeMap<String, String>> {
+        Some(&mut self.spec.checkout.as_mut()?.images)
+    }
+
+    fn is_built(&self, image: &str) -> bool {
+        self.built.iter().any(|name| is_same_image(name, image))
+    }
+
+    /// Lets this machine's copies stand in for the images that no registry has returned. Returns whether any
+    /// was added, and warnings.
     pub(super) async fn add_unresolved(
         &mut self,
-        images: &[String],
+        plan: &ProjectPlan,
         context: &Context,
-    ) -> Result<bool, Failure> {
-        // Nodes report `app` as `app:latest`.
-        let parse = |name: &str| ImageRef::parse(name).ok();
-        let docs = self
-            .spec
-            .components
-            .values()
-            .map(|component| &component.definition);
-        let names: BTreeSet<String> = docs
-            .filter(|doc| is_unpinned(doc))
-            .filter_map(|doc| Some(doc["image"].as_str()?.to_owned()))
-            .filter(|name| images.iter().any(|image| parse(image) == parse(name)))
-            .collect();
-
+    ) -> Result<(bool, Vec<String>), Failure> {
         let mut is_added = false;
-        for name in &names {
-            if let Some(image) = self.docker.inspect(name) {
-                self.add_image(name, &image, context).await?;
-                is_added = true;
+        let mut warnings = Vec::new();
+        for image in &plan.unresolved {
+            if self.is_built(image) {
+                continue;
+            }
+
+            let mut users = self.spec.components.values().filter(|it| uses(it, image));
+            let is_pulled = users.any(|it| it.pull == Some(true));
+            let mut own = self.spec.checkout.iter().flat_map(|it| it.images.keys());
+            let was_own = own.any(|it| is_same_image(it, image));
+            let error = plan.registry_errors.get(image);
+            let reason = error.map_or("its registry has no such tag", String::as_str);
+
+            let copy = self.add_local(image, context).await?;
+            is_added |= copy.is_some();
+            match copy {
+                Some(Origin::Own) => {}
+                None if was_own => {}
+                _ if is_pulled && (copy.is_some() || error.is_some()) => {
+                    let hint = "nothing was changed; to use a copy of the image, deploy without `--pull` and `pull_policy: always`";
+                    return Err(Failure::other(format!("cannot pull image {image}: {reason}")).hint(hint));
+                }
+                Some(Origin::Registry) => warnings.push(format!(
+                    "this machine's copy of image {image} stands in, and may be outdated: {reason}"
+                )),
+                None => warnings.push(format!(
+                    "image {image} is not on this machine, and only nodes that have a copy can run it: {reason}"
+                )),
             }
         }
-        Ok(is_added)
+        Ok((is_added, warnings))
     }
 
-    async fn add_image(
+    /// Gives each service the image that `plan` has shown, whatever its registry answers next.
+    pub(super) fn confirm(&mut self, plan: &ProjectPlan) {
+        for (name, component) in &mut self.spec.components {
+            if let Some(pin) = plan.images.get(name) {
+                pin.apply(&mut component.definition);
+                component.definition["pinned"] = pin.pinned.clone().into();
+                component.stand_in = false;
+            }
+        }
+
+        if let Some(own) = self.own_images() {
+            let digest = |pinned: &str| Some(ImageRef::parse(pinned).ok()?.digest);
+            let planned: Vec<_> = plan
+                .images
+                .values()
+                .filter_map(|it| digest(it.pinned.as_ref()?))
+                .collect();
+            own.retain(|_, pinned| digest(pinned).is_some_and(|it| planned.contains(&it)));
+        }
+    }
+
+    /// Adds this machine's image of that name to the upload, if there is one.
+    async fn add_local(
+        &mut self,
+        name: &str,
+        context: &Context,
+    ) -> Result<Option<Origin>, Failure> {
+        if self.images == Images::Stored {
+            return Ok(None);
+        }
+        let Some(image) = self.docker.inspect(name, self.processor()) else {
+            return Ok(None);
+        };
+        self.check_platform(name, &image.architecture, context)?;
+        self.spec.architecture = Some(image.architecture.clone());
+
+        let saved = self.save(name, &image, context).await?;
+        let is_copy = !self.is_built(name) && image.is_from_registry(name, &saved);
+        let plain = name.split('@').next().unwrap_or(name);
+        self.pin(name, &format!("{plain}@{}", saved.manifest), is_copy);
+        Ok(Some(if is_copy {
+            Origin::Registry
+        } else {
+            Origin::Own
+        }))
+    }
+
+    fn check_platform(
+        &self,
+        name: &str,
+        architecture: &str,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let others = self.architectures.iter().map(String::as_str);
+        let others: Vec<_> = others.filter(|other| *other != architecture).collect();
+        let Some(other) = others.first() else {
+            return Ok(());
+        };
+
+        let problem = format!(
+            "platform mismatch: image {name} is built for {architecture}, but the cluster has {} nodes",
+            others.join(" and ")
+        );
+        if !self.architectures.contains(architecture) {
+            let hint = format!(
+                "nothing was uploaded; build or pull the image with `--platform linux/{other}`"
+            );
+            return Err(Failure::other(problem).hint(hint));
+        }
+        context.print_status(&format!(
+            "warning: {problem}; exclude incompatible nodes with `x-maelstrom: {{constraints: [...]}}`"
+        ));
+        Ok(())
+    }
+
+    /// Saves an image, unless this deploy or the cluster has its blobs.
+    async fn save(
         &mut self,
         name: &str,
         image: &LocalImage,
         context: &Context,
-    ) -> Result<(), Failure> {
-        let architecture = &image.architecture;
-        let others: Vec<_> = self
-            .architectures
-            .iter()
-            .filter(|other| *other != architecture)
-            .map(String::as_str)
-            .collect();
-        if let Some(other) = others.first() {
-            let problem = format!(
-                "platform mismatch: image {name} is built for {architecture}, but the cluster has {} nodes",
-                others.join(" and ")
-            );
-            if !self.architectures.contains(architecture) {
-                let hint = format!(
-                    "nothing was uploaded; build or pull the image with `--platform linux/{other}`"
-                );
-                return Err(Failure::other(problem).hint(hint));
+    ) -> Result<SavedImage, Failure> {
+        if let Some(saved) = self.docker.remembered(image) {
+            let blobs = list(saved.sizes.clone());
+            if self.blobs.contains_key(&saved.manifest)
+                || context.client.missing_blobs(&blobs).await?.blobs.is_empty()
+            {
+                return Ok(saved);
             }
-            context.print_status(&format!(
-                "warning: {problem}; exclude incompatible nodes with `x-maelstrom: {{constraints: [...]}}`"
-            ));
         }
 
-        self.spec.architecture = Some(architecture.clone());
+        context.print_status(&format!("saving image {name}"));
+        let (saved, blobs) = self.docker.save(image).map_err(failed)?;
+        self.blobs
+            .extend(blobs.into_iter().map(|blob| (blob.digest, blob)));
+        Ok(saved)
+    }
 
-        let manifest = match self.docker.remembered(image) {
-            // The image was already saved under another name.
-            Some((manifest, _)) if self.blobs.contains_key(&manifest) => manifest,
-            Some((manifest, sizes))
-                if context
-                    .client
-                    .missing_blobs(&list(sizes.clone()))
-                    .await?
-                    .blobs
-                    .is_empty() =>
-            {
-                manifest
-            }
-            Some(_) | None => {
-                let (manifest, blobs) = self.docker.save(image).map_err(failed)?;
-                self.blobs
-                    .extend(blobs.into_iter().map(|blob| (blob.digest, blob)));
-                manifest
-            }
-        };
-
-        let docs = self
+    /// Gives the services with the image `name` an upload.
+    fn pin(&mut self, name: &str, pinned: &str, is_copy: bool) {
+        let (plain, digest) = pinned.split_once('@').unwrap_or((name, ""));
+        for component in self
             .spec
             .components
             .values_mut()
-            .map(|component| &mut component.definition);
-        for doc in docs.filter(|doc| doc["image"] == name && is_unpinned(doc)) {
-            let plain = name.split('@').next().unwrap_or(name);
-            doc["image"] = plain.into();
-            doc["pinned"] = format!("{plain}@{manifest}").into();
-            doc["pull"] = "cluster".into();
+            .filter(|it| uses(it, name))
+        {
+            let doc = &mut component.definition;
+            let written = doc["image"]
+                .as_str()
+                .filter(|it| !it.contains('@'))
+                .unwrap_or(plain)
+                .to_owned();
+            let pinned = format!("{written}@{digest}");
+            doc["image"] = written.into();
+            ImagePin::new(pinned, Some("cluster")).apply(doc);
+            component.stand_in = is_copy;
         }
-        Ok(())
+
+        if let Some(own) = self.own_images() {
+            own.retain(|other, _| !is_same_image(other, name));
+            own.extend((!is_copy).then(|| (name.to_owned(), pinned.to_owned())));
+        }
     }
 
     /// Uploads missing blobs.

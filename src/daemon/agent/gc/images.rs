@@ -5,16 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom_base::time::Mono;
+use maelstrom_base::time::{Mono, Wall};
+use maelstrom_io::clock::Clock;
 use maelstrom_model::alert::ProblemKind;
 use maelstrom_node::status::image_hash;
-use tokio::sync::watch;
 
 use crate::agent::Agent;
 use crate::context::controller::{BoxError, LocalController};
 
-/// Image listing interval while definitions are unchanged. Docker takes about 100 ms for hundreds
-/// of images.
+/// Interval between checks for a full disk.
 const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Minimum interval between listings. Short, because users deploy a component right after building
@@ -32,7 +31,9 @@ const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) struct ImageController {
     agent: Arc<Agent>,
-    changes: watch::Receiver<u64>,
+    /// When the published images were listed, unless they have changed since. A listing costs Docker two
+    /// CPU-seconds per hundred images.
+    listed_at: Option<Wall>,
     gc_candidates: GcCandidates,
     next_cleanup: Mono,
 }
@@ -41,7 +42,7 @@ impl ImageController {
     pub(crate) fn new(agent: &Arc<Agent>) -> Self {
         Self {
             agent: Arc::clone(agent),
-            changes: agent.context.catalog.changes(),
+            listed_at: None,
             gc_candidates: GcCandidates::default(),
             next_cleanup: Mono(0),
         }
@@ -60,15 +61,20 @@ impl LocalController for ImageController {
 
     async fn reconcile(&mut self) -> Result<(), BoxError> {
         let context = &self.agent.context;
-        let Some(names) = context.runtime.images().await else {
-            return Ok(());
-        };
+        if self.listed_at.is_none() {
+            let began = Clock::wall();
+            let Some(names) = context.runtime.images().await else {
+                return Ok(());
+            };
 
-        let distinct: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
-        let hashes = distinct.into_iter().take(MAX_PUBLISHED).collect();
-        self.agent
-            .update_info(move |info| info.images = hashes)
-            .await;
+            let distinct: BTreeSet<u32> =
+                names.iter().filter_map(|name| image_hash(name)).collect();
+            let hashes = distinct.into_iter().take(MAX_PUBLISHED).collect();
+            self.agent
+                .update_info(move |info| info.images = hashes)
+                .await;
+            self.listed_at = Some(began);
+        }
 
         let blobs = &self.agent.blobs;
         let now = context.clock.mono();
@@ -85,7 +91,11 @@ impl LocalController for ImageController {
 
     async fn wait(&mut self) {
         tokio::time::sleep(MIN_INTERVAL).await;
-        _ = tokio::time::timeout(INTERVAL, self.changes.changed()).await;
+        let since = self.listed_at.unwrap_or_else(Clock::wall);
+        let changed = self.agent.context.runtime.images_changed(since);
+        if tokio::time::timeout(INTERVAL, changed).await.is_ok() {
+            self.listed_at = None;
+        }
     }
 }
 

@@ -134,6 +134,7 @@ pub(super) fn of(
                 ],
             ],
         ),
+        ProblemKind::Update => ("project", "Project {} cannot update its images", &[PROJECT]),
         ProblemKind::Failover => ("project", "Project {} cannot fail over", &[PROJECT]),
         ProblemKind::FailedOver => (
             "project",

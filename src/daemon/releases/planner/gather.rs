@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::join_all;
 use maelstrom_admin::api::{ApiError, ErrorCode, EventView, ProjectPlan, ReleaseQuery};
 use maelstrom_base::id::{ComponentName, NodeId};
 use maelstrom_deploy::plan::Scope;
@@ -21,6 +22,7 @@ use super::volume_checks::{
 use super::{DataSearch, PlanOptions, Planned, ReleasePlanner};
 use crate::agent::Agent;
 use crate::agent::host_checks::{HostSurvey, host_conflicts};
+use crate::agent::route_probe::RouteProbe;
 use crate::context::Context;
 use crate::context::event_log::AUTHOR;
 
@@ -175,6 +177,26 @@ pub(crate) async fn plan_release(
     })
 }
 
+/// Probes the routed services before a release, so that it is not blamed for an outage that has
+/// already begun. One that is asleep or stopped keeps the answer of the last release.
+pub(crate) async fn current_answers(
+    context: &Context,
+    begin: &BeginRelease,
+) -> BTreeMap<ComponentName, u16> {
+    let (history, before) = &begin.base;
+    let last = history.as_deref().and_then(Project::in_place);
+    let answers = begin.target.components.iter().map(async |(name, wanted)| {
+        let new = context.catalog.read().wanted(name, wanted).ok()?;
+        RouteProbe::of(&new, &begin.target)?;
+        let status = RouteProbe::of(&new, before)?
+            .send(context)
+            .await
+            .or_else(|| last?.answers.get(name).copied())?;
+        Some((name.clone(), status))
+    });
+    join_all(answers).await.into_iter().flatten().collect()
+}
+
 /// Asks the nodes about the release, and removes the ports and container names that it cannot have
 /// from `target`.
 async fn gather(
@@ -272,6 +294,7 @@ impl ReleasePlanner<'_> {
                 )?;
             }
             self.plan_failover(plan, name, target, components);
+            self.plan_updates(plan, name, target);
         }
         plan.warnings.extend_from_slice(closed_ports);
 

@@ -17,7 +17,7 @@ use maelstrom_deploy::release::{Project, Release, Stage};
 use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::{Kind, merge};
 use maelstrom_model::failover::LEASE_RANGE;
-use maelstrom_model::{Component, Source};
+use maelstrom_model::{Component, Source, schedule};
 use maelstrom_registry::rows::projects::ReleaseOwner;
 use maelstrom_registry::rows::releases::{DesiredComponent, ProjectState, ReleaseSide, SettingRow};
 use maelstrom_registry::rows::settings::{Setting, SettingRows};
@@ -31,8 +31,8 @@ fn parsed<T: FromStr<Err: Display>>(what: &str, text: &str) -> Result<T, ApiErro
     text.parse().map_err(invalid)
 }
 
-/// Validates a spec. Also returns the images not found in any registry, and adds a warning for each
-/// whose registry could not be asked.
+/// Validates a spec. Also returns the images that no registry has resolved, each with its registry's error
+/// unless that lacks the tag. One that keeps its registry's last digest gets a warning instead.
 ///
 /// The caller authorizes each component: `may_run` an existing one before its image is resolved, and
 /// `complete` the parsed definition.
@@ -43,7 +43,7 @@ pub(crate) async fn check_spec(
     warnings: &mut Vec<String>,
     may_run: &impl Fn(&ComponentName) -> Result<(), ApiError>,
     complete: &impl Fn(&mut Component) -> Result<(), ApiError>,
-) -> Result<(ProjectState, Vec<String>), ApiError> {
+) -> Result<(ProjectState, BTreeMap<String, Option<String>>), ApiError> {
     if !(1..=ProjectSpec::COMPONENTS_MAX).contains(&spec.components.len()) {
         let count = spec.components.len();
         return Err(ApiError::invalid(format!(
@@ -58,11 +58,14 @@ pub(crate) async fn check_spec(
         Ok::<_, ApiError>((checked, name))
     });
     let mut content = ProjectState::default();
-    let mut unresolved = BTreeSet::new();
+    let mut unresolved = BTreeMap::new();
     for ((wanted, unpinned), name) in try_join_all(checked).await? {
         match unpinned {
             Some(unpinned) if unpinned.is_kept => warnings.push(unpinned.note),
-            Some(_) => unresolved.extend(wanted.doc["image"].as_str().map(str::to_owned)),
+            Some(unpinned) => {
+                let image = wanted.doc["image"].as_str().unwrap_or_default();
+                unresolved.insert(image.to_owned(), unpinned.outage);
+            }
             None => {}
         }
         content.components.insert(name, wanted);
@@ -102,6 +105,7 @@ pub(crate) async fn check_spec(
 
     if spec.preview_ttl_seconds.is_none() {
         content.failover = spec.failover;
+        content.update = spec.update;
         content.failover_lease = spec.failover_seconds.map(Duration::from_secs);
     }
     if content
@@ -113,6 +117,10 @@ pub(crate) async fn check_spec(
         ));
     }
 
+    if let Some(Err(error)) = content.update.schedule.as_deref().map(schedule::read) {
+        return Err(ApiError::invalid(format!("update.schedule: {error}")));
+    }
+
     content.architecture = spec.architecture;
     content.inputs = spec.inputs;
     content.notes = spec.notes;
@@ -121,7 +129,7 @@ pub(crate) async fn check_spec(
     for name in &spec.volumes_from {
         content.volumes_from.insert(parsed("volumes_from", name)?);
     }
-    Ok((content, unresolved.into_iter().collect()))
+    Ok((content, unresolved))
 }
 
 /// Validates one component. Also returns why no registry resolved its image.
@@ -143,7 +151,24 @@ async fn check_component(
         before.value.lend_credentials(&mut doc);
         keep_restart_label(&before.value, &mut doc);
     }
-    let (doc, unpinned) = pin(&context.runtime, &context.catalog, name, doc).await;
+
+    let is_pulled = spec.pull == Some(true);
+    let (doc, unpinned) = match doc.get("pinned") {
+        Some(_) => (doc, None),
+        None => pin(&context.runtime, &context.catalog, name, doc, is_pulled).await,
+    };
+    if let Some(unpinned) = unpinned.as_ref().filter(|it| is_pulled && it.was_pulled) {
+        let image = doc["image"].as_str().unwrap_or_default();
+        let reason = unpinned
+            .outage
+            .as_deref()
+            .unwrap_or("its registry no longer has the tag");
+        let message = format!("nothing was changed: cannot pull image {image}: {reason}");
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint(
+            "to keep the deployed image, deploy without `--pull` and `pull_policy: always`",
+        ));
+    }
+
     let mut component = Component::parse(name, &doc)
         .map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
 
