@@ -178,14 +178,11 @@ def _(reader):
     reader.file.write_text(working)
 
 
-@section('deploy-and-roll-back: Pull images from a private registry')
+@section('deploy-and-roll-back: Run a project without its directory')
 def _(reader):
-    reader.merge(API, 'api')
-    reader.deploy()
-    reader.write('registry-token.txt', 'token')
-    reader.next()
-    reader.deploy()
-    has(reader.ask('maelctl comp show api'), 'acme')
+    reader.directory = reader.home
+    reader.rest()
+    expect((reader.home / 'shop-files/compose.yaml').read_text() == reader.deployed, 'the file is not the one that was deployed')
 
 
 @section('deploy-and-roll-back: Staging environments')
@@ -492,6 +489,20 @@ def _(reader):
         reader.next()
     has(reader.next(), 'SECRET_KEY')
     has(reader.ask('maelctl exec web -- env'), 'LOG_LEVEL=info', 'SECRET_KEY=')
+
+
+@section('settings-and-secrets: Update or rotate a secret')
+def _(reader):
+    env_file = reader.project / '.env'
+    others = re.sub(r'SECRET_KEY=.*\n', '', env_file.read_text())
+    old = reader.ask('maelctl exec web -- env | grep ^SECRET_KEY=')
+    reader.rest()
+    reader.deploy()
+    new = reader.ask('maelctl exec web -- env | grep ^SECRET_KEY=')
+    expect(new != old, 'the secret has not changed')
+
+    # Later pages add to the file.
+    env_file.write_text(f'{others}{new.strip()}\n')
 
 
 @section('settings-and-secrets: Share a value between projects')
