@@ -1,7 +1,9 @@
 """Times the commands of an ordinary day with maelctl and with Docker Compose, on one engine.
 
 The project has a web service and a worker from one Dockerfile, and a database with a volume. The tools take turns, and
-figures are medians. Needs root and a local Docker engine. Exits with 1 if a target is missed.
+figures are medians. images.py adds the CPU time that images cost.
+
+Needs root and a local Docker engine. Exits with 1 if a target is missed.
 """
 import argparse
 import os
@@ -11,6 +13,7 @@ from collections import defaultdict
 from pathlib import Path
 from statistics import median
 
+import images
 from harness import free_ports, run, workspace
 from report import table, target
 from wake import docker_node, seconds
@@ -63,18 +66,14 @@ def play(name, tool, column, times):
     os.chdir('..')
 
 
-def main():
-    parser = argparse.ArgumentParser(prog='scripts/bench everyday', description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument('--rounds', type=int, default=5, help='default: %(default)s')
-    rounds = parser.parse_args().rounds
-
+def commands(stack, programs, rounds):
+    """Prints the results, and returns whether each target is met."""
     times = defaultdict(list)
-    with workspace() as stack:
-        node = docker_node(stack, Path(os.environ['MAEL_BIN']).resolve())
-        tools = [lambda *words: run('docker-compose', *words), node.ctl]
-        for number in range(rounds):
-            for column, tool in enumerate(tools):
-                play(f'day{number}{column}-{node.http}', tool, column, times)
+    node = docker_node(stack, programs)
+    tools = [lambda *words: run('docker-compose', *words), node.ctl]
+    for number in range(rounds):
+        for column, tool in enumerate(tools):
+            play(f'day{number}{column}-{node.http}', tool, column, times)
 
     medians = {step: [median(times[step, column]) for column in (0, 1)] for step in STEPS}
     table(['Seconds', 'Docker Compose', 'Maelstrom'], [[step, *(f'{it:.2f}' for it in both)] for step, both in medians.items()])
@@ -83,6 +82,23 @@ def main():
     met = [target(f'{step}, seconds longer', longer[step], at_most=5) for step in DEPLOYS]
     met += [target(f'{step}, seconds longer', longer[step], at_most=5) for step in ['`restart`', '`start`']]
     met += [target(f'{step}, seconds longer', longer[step], at_most=0) for step in [*STARTING_NOTHING, '`stop`', 'Remove']]
+    return met
+
+
+PARTS = {'commands': commands, 'images': images.measure}
+
+
+def main():
+    parser = argparse.ArgumentParser(prog='scripts/bench everyday', description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument('--rounds', type=int, default=5, help='default: %(default)s')
+    parser.add_argument('--only', choices=PARTS)
+    options = parser.parse_args()
+
+    met = []
+    for name, measure in PARTS.items():
+        if options.only in (None, name):
+            with workspace() as stack:
+                met += measure(stack, Path(os.environ['MAEL_BIN']).resolve(), options.rounds)
     return not all(met)
 
 
