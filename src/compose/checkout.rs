@@ -69,7 +69,9 @@ impl ComposeFiles {
         for variable in checkout.variables.iter_mut().filter(|it| it.file.is_none()) {
             let value = variable.value.as_deref().unwrap_or_default();
             let is_credential = is_secret(&variable.name, value) || secrets.contains(value);
-            variable.secret |= is_credential && !SHELL_VARIABLES.contains(&variable.name.as_str());
+            variable.declared = self.variables.declared.contains(&variable.name);
+            variable.secret |= variable.declared
+                || is_credential && !SHELL_VARIABLES.contains(&variable.name.as_str());
         }
 
         let is_used = |name: &String| {
@@ -194,19 +196,26 @@ pub enum VariableError {
     NoFile(String),
     #[error("the value of {0} is not text; only a secret file can hold it")]
     Binary(String),
+    #[error("the value of {0} is empty; to remove the variable, run `maelctl cfg rm`")]
+    Empty(String),
 }
 
 /// Sets a variable or secret file, which `name` gives as `NAME` or `ORIGIN:NAME`. A new one goes into the
 /// project's `.env`, if it has one.
 ///
 /// # Errors
-/// The name is ambiguous or names an unknown file, or a variable is given a value that is not text.
+/// The name is ambiguous or names an unknown file, the value is empty, or that of a variable is not text.
 pub fn set_variable(
     checkout: &mut Checkout,
     name: &str,
     value: &[u8],
     is_secret: bool,
 ) -> Result<(), VariableError> {
+    // The command before a pipe may have failed.
+    if value.trim_ascii().is_empty() {
+        return Err(VariableError::Empty(name.to_owned()));
+    }
+
     let named: Vec<_> = checkout
         .variables
         .iter()
@@ -259,7 +268,7 @@ pub fn set_variable(
         };
         variable.value = Some(text);
         variable.template = false;
-        variable.secret |= is_secret;
+        variable.declared |= is_secret && variable.file.is_none();
         variable.manual = variable.file.is_none();
     }
     Ok(())

@@ -91,6 +91,12 @@ impl Disk {
             .insert(key, BASE64_STANDARD.encode(bytes));
     }
 
+    /// Whether the cluster has the values of this env file or secret file.
+    pub(super) fn keeps(&self, path: &Path) -> bool {
+        let key = Some(self.key(path));
+        self.kept.variables.iter().any(|it| it.path == key)
+    }
+
     pub(super) fn has_env_file(&self, path: &Path) -> bool {
         (!self.is_stored && path.is_file()) || self.kept_variables(path).is_some()
     }

@@ -96,8 +96,8 @@ pub fn image(data: &[u8]) -> io::Result<()> {
             .push((*kind != b'x').then(|| ring::digest::digest(&ring::digest::SHA256, content)));
     }
 
-    if let Ok((manifest, blobs)) = docker::split(&Arc::new(archive.into_inner()?)) {
-        for blob in blobs.iter().filter(|blob| blob.digest != manifest) {
+    if let Ok((saved, blobs)) = docker::split(&Arc::new(archive.into_inner()?)) {
+        for blob in blobs.iter().filter(|blob| blob.digest != saved.manifest) {
             assert!(
                 contents
                     .iter()

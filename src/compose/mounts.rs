@@ -499,6 +499,14 @@ impl MountTranslator<'_> {
             return self.mount_stored_path(service, mount, path);
         }
 
+        if !path.exists() && self.files.disk.keeps(path) {
+            let text = "the cluster keeps its values, but not the file; restore it, or mount it as a secret";
+            return diagnostics.error(
+                node,
+                format!("bind mount source {source} does not exist: {text}"),
+            );
+        }
+
         let nested = self.nested(path).into_iter();
         let mut filter = self.project.filter.clone();
         filter.only_sources = filter.is_preview && self.volumes.contains_key(path);

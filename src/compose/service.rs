@@ -447,8 +447,9 @@ impl Service<'_> {
 
         let made_of_secrets = self.find_secrets(files);
         for (name, value) in &environment {
-            if is_secret(name, value) || made_of_secrets.contains(name) && fits_setting(name, value)
-            {
+            let is_known =
+                made_of_secrets.contains(name) || files.variables.declared.contains(name);
+            if is_secret(name, value) || is_known && fits_setting(name, value) {
                 self.secrets
                     .insert(name.clone(), Some(value.clone().into_bytes()));
             } else if !(name == "PORT" && value.is_empty()) {

@@ -2,7 +2,7 @@
 //!
 //! Diagnostics never include variable values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::Options;
@@ -38,6 +38,8 @@ pub(super) struct Variables {
     all: BTreeMap<String, String>,
     /// Those of the shell, and the cluster's that stand in for it.
     pub(super) shell: BTreeMap<String, String>,
+    /// Those that are secrets whatever their names.
+    pub(super) declared: BTreeSet<String>,
 }
 
 impl Variables {
@@ -107,7 +109,14 @@ impl Variables {
             own.append(&mut all);
             all = own;
         }
-        Self { all, shell }
+
+        let declared = disk.kept.variables.iter().filter(|it| it.declared);
+        let declared = declared.map(|it| it.name.clone()).collect();
+        Self {
+            all,
+            shell,
+            declared,
+        }
     }
 
     /// The variables of a preview's env files.
@@ -134,7 +143,9 @@ impl Variables {
     /// Returns the names and values of the secret variables referenced under `node`.
     pub(super) fn secrets_in<'a>(&'a self, node: &'a Node) -> Vec<(String, &'a str)> {
         let mut all = self.referenced_in(node);
-        all.retain(|(name, value)| name != "PWD" && is_secret(name, value));
+        all.retain(|(name, value)| {
+            self.declared.contains(name) || (name != "PWD" && is_secret(name, value))
+        });
         all
     }
 

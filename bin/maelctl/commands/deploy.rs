@@ -195,11 +195,7 @@ async fn deploy(args: DeployArgs, source: Source, context: &Context) -> Result<(
     if let Some(services) = &args.pull {
         request_pulls(&mut project.spec, services)?;
     } else if args.keeps_images {
-        project
-            .spec
-            .components
-            .values_mut()
-            .for_each(|it| it.pull = Some(false));
+        kept::keep_images(&mut project.spec);
     }
 
     let images = if args.stored {
@@ -414,24 +410,12 @@ impl DeployArgs {
             }
         }
 
-        let is_one_off = source.options.one_off.is_some();
         project.spec.preview_ttl_seconds = files.preview.is_some().then_some(self.ttl.as_secs());
         if self.stored {
             project.spec.architecture = spec.architecture;
-            if let Some(volume) = files.recall_seeds(&mut project.spec, project.folders.keys()) {
-                let problem =
-                    format!("the release in place has uploaded nothing for volume {volume}");
-                return Err(Failure::other(problem).hint("deploy from the project's directory"));
-            }
-        } else if let Some(file) =
-            seeds::attach(&files.name, &mut project, is_one_off, context).await?
-            && !self.dry_run
-        {
-            let problem = format!("{} changed while it was being read", file.display());
-            let hint = "nothing was changed; stop the process that is writing to the path (for \
-                example, with `docker compose stop`), or add the path to .maelignore";
-            return Err(Failure::other(problem).hint(hint));
         }
+        self.attach_seeds(source, &files, &mut project, context)
+            .await?;
 
         let (checkout, borrowed) = files.checkout(&project.spec, &diagnostics);
         project.spec.checkout = files.preview.is_none().then_some(checkout);
@@ -447,6 +431,32 @@ impl DeployArgs {
             ));
         }
         Ok((files, project))
+    }
+
+    /// Gives the volumes that are made from local paths their content.
+    async fn attach_seeds(
+        &self,
+        source: &Source,
+        files: &ComposeFiles,
+        project: &mut Project,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let is_one_off = source.options.one_off.is_some();
+        if self.stored {
+            if let Some(volume) = files.recall_seeds(&mut project.spec, project.folders.keys()) {
+                let problem =
+                    format!("the release in place has uploaded nothing for volume {volume}");
+                return Err(Failure::other(problem).hint("deploy from the project's directory"));
+            }
+        } else if let Some(file) = seeds::attach(&files.name, project, is_one_off, context).await?
+            && !self.dry_run
+        {
+            let problem = format!("{} changed while it was being read", file.display());
+            let hint = "nothing was changed; stop the process that is writing to the path (for \
+                example, with `docker compose stop`), or add the path to .maelignore";
+            return Err(Failure::other(problem).hint(hint));
+        }
+        Ok(())
     }
 
     /// Warns about the changes that a dry run cannot detect.

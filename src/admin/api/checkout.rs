@@ -59,6 +59,9 @@ pub struct Variable {
     /// Whether it is a credential. A rollback keeps its current value, and a replaced one needs `reuse`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub secret: bool,
+    /// Whether `maelctl secret put` has made it one, whatever its name. Later deploys keep that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub declared: bool,
     /// Whether a command has set it, so that it is no mistake if an env file lacks it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub manual: bool,

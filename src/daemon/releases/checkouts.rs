@@ -10,7 +10,9 @@ use maelstrom_base::text::Join as _;
 use maelstrom_catalog::Catalog;
 use maelstrom_crdt::Row;
 use maelstrom_crdt::row::ROW_MAX;
-use maelstrom_deploy::release::Release;
+use maelstrom_deploy::release::{ProjectResources, Release};
+use maelstrom_model::Component;
+use maelstrom_model::cfg::CfgKey;
 use maelstrom_model::component::ONE_OFF_LABEL;
 use maelstrom_model::shell_words::quote;
 use maelstrom_registry::edit::EditError;
@@ -40,7 +42,7 @@ struct Kept {
 
 /// A name such as `AUTH_ENABLED` makes a credential of what is none.
 fn mark(variable: &Variable) -> Option<Mark> {
-    let value = variable.value.as_deref().filter(|_| variable.secret)?;
+    let value = variable.value.as_deref()?;
     let is_number = value
         .trim_start_matches('-')
         .bytes()
@@ -51,7 +53,18 @@ fn mark(variable: &Variable) -> Option<Mark> {
 
 impl Kept {
     fn marks(&self) -> BTreeSet<Mark> {
-        self.checkout.variables.iter().filter_map(mark).collect()
+        self.marks_of(|it| it.secret)
+    }
+
+    /// A value that the shell overrides is left out.
+    fn marks_of(&self, is_secret: impl Fn(&Variable) -> bool) -> BTreeSet<Mark> {
+        let all = &self.checkout.variables;
+        let shell = all.iter().filter(|it| it.path.is_none());
+        let shell: BTreeSet<_> = shell.map(|it| &it.name).collect();
+        let is_used =
+            |it: &&Variable| it.path.is_none() || it.file.is_some() || !shell.contains(&it.name);
+        let used = all.iter().filter(is_used);
+        used.filter(|it| is_secret(it)).filter_map(mark).collect()
     }
 
     /// What a release of `checkout` keeps, if this is of the last one that has succeeded.
@@ -62,11 +75,10 @@ impl Kept {
         };
         let marks = next.marks();
         let names: BTreeSet<_> = next.checkout.variables.iter().map(|it| &it.name).collect();
-        next.replaced.extend(
-            self.marks()
-                .into_iter()
-                .filter(|(name, _)| names.contains(name)),
-        );
+        let secrets: BTreeSet<_> = marks.iter().map(|(name, _)| name).collect();
+        let old = self
+            .marks_of(|it| secrets.contains(&it.name) || (it.secret && names.contains(&it.name)));
+        next.replaced.extend(old);
         next.replaced.retain(|it| !marks.contains(it));
 
         for name in names {
@@ -96,7 +108,7 @@ impl Kept {
             let has_place = variables
                 .iter()
                 .any(|it| is_same(it) && it.path == now.path);
-            if !variables.iter().any(is_same) && (now.manual || (now.secret && !is_known)) {
+            if !variables.iter().any(is_same) && now.secret && (now.manual || !is_known) {
                 variables.push(now.clone());
                 self.checkout
                     .env_files
@@ -106,7 +118,7 @@ impl Kept {
             let own = variables
                 .iter_mut()
                 .filter(|it| is_same(it) && (!has_place || it.path == now.path));
-            for old in own.filter(|_| now.secret) {
+            for old in own.filter(|it| now.secret && (it.secret || now.declared)) {
                 *old = Variable {
                     path: old.path.take(),
                     ..now.clone()
@@ -219,9 +231,11 @@ impl Checkouts<'_> {
         }
 
         let last = self.of(project.as_ref().and_then(|it| it.current()))?;
-        let last = last.unwrap_or_else(|| self.of_secrets());
+        let last = last.unwrap_or_else(|| self.of_secrets(false));
         let next = last.followed_by(given);
         let mut revived = last.revived(&in_place, &next);
+        let overwritten = &self.of_secrets(true).marks() & &next.marks();
+        revived.extend(overwritten.into_iter().map(|(name, _)| name));
         revived.retain(|name| !reused.contains(&name.as_str()));
         if !revived.is_empty() {
             return Err(refuse(&revived));
@@ -238,9 +252,44 @@ impl Checkouts<'_> {
         };
         if let Some(current) = self.of(project.in_place())? {
             let old = self.of(project.releases().find(|it| it.number == number))?;
+            self.keep_declared(target, &project.members, &current.checkout);
             target.checkout = Some(self.seal(&old.unwrap_or_default().restored(current))?);
         }
         Ok(())
+    }
+
+    /// Gives `target` the current secrets in place of variables that were no secrets until a command said so.
+    fn keep_declared(
+        &self,
+        target: &mut ProjectState,
+        members: &ProjectResources,
+        current: &Checkout,
+    ) {
+        let declared = current.variables.iter().filter(|it| it.declared);
+        let values: Vec<_> = declared.filter_map(|it| it.value.as_deref()).collect();
+        let now = self.catalog.read().project_state(members, &[]);
+
+        for (component, now) in now.components {
+            for (name, row) in now.settings {
+                let value = self.decrypt(&format!("{component}/{name}"), &row.row());
+                if value.is_some_and(|value| values.iter().any(|it| value.contains(it)))
+                    && let Some(wanted) = target.components.get_mut(&component)
+                    && let Some(env) = wanted.doc.get_mut("env").and_then(|it| it.as_object_mut())
+                    && env.remove(&name).is_some()
+                {
+                    wanted.settings.insert(name, row);
+                    if let Ok(parsed) = Component::parse(&component, &wanted.doc) {
+                        wanted.doc = parsed.to_doc_with_kind();
+                    }
+                }
+            }
+        }
+    }
+
+    /// The value of a setting, if it is a secret and text.
+    fn decrypt(&self, row_name: &str, row: &Row) -> Option<String> {
+        let key = SettingRows::key(&row_name.to_owned()).ok()?;
+        String::from_utf8(self.catalog.cluster_key.decrypt(&key, row).ok()?).ok()
     }
 
     /// Whether `target` gives a deployed service other secrets or variables.
@@ -254,8 +303,9 @@ impl Checkouts<'_> {
         })
     }
 
-    /// Stands for the checkout of a release that has none, so that its secrets count once they are replaced.
-    fn of_secrets(&self) -> Kept {
+    /// The secrets of the release in place, which may have no checkout. With `overwritten`, only those that a
+    /// command for one component has replaced since.
+    fn of_secrets(&self, overwritten: bool) -> Kept {
         let definitions = self.catalog.read();
         let has_succeeded = definitions
             .projects
@@ -268,12 +318,17 @@ impl Checkouts<'_> {
         let mut kept = Kept::default();
         for (component, wanted) in state.iter().flat_map(|it| &it.components) {
             for (name, row) in &wanted.settings {
-                let key = SettingRows::key(&format!("{component}/{name}")).ok();
-                let value =
-                    key.and_then(|key| self.catalog.cluster_key.decrypt(&key, &row.row()).ok());
+                let row_name = format!("{component}/{name}");
+                let value = self.decrypt(&row_name, &row.row());
+                let now = CfgKey::from_row_name(&row_name).and_then(|key| {
+                    self.decrypt(&row_name, definitions.settings.get(&key)?.row()?)
+                });
+                if overwritten && (now.is_none() || now == value) {
+                    continue;
+                }
                 kept.checkout.variables.push(Variable {
                     name: name.clone(),
-                    value: value.and_then(|it| String::from_utf8(it).ok()),
+                    value,
                     secret: true,
                     ..Variable::default()
                 });

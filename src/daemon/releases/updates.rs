@@ -28,7 +28,7 @@ use maelstrom_placement::controller::Scope;
 use maelstrom_placement::rendezvous::Key;
 use maelstrom_registry::edit::EditError;
 use maelstrom_registry::rows::projects::{BeginRelease, ReleaseOwner};
-use maelstrom_registry::rows::releases::ProjectState;
+use maelstrom_registry::rows::releases::{ProjectState, ReleaseSide};
 use maelstrom_registry::rows::updates::{self, Hold, Newer, Updates};
 use tokio::sync::watch;
 
@@ -171,7 +171,19 @@ impl UpdateController {
                 .iter()
                 .any(|it| definitions.overrides.of(it).is_stopped);
             let current = definitions.projects.get(name).map_or(project, |it| it);
-            decide::hold(&mut newer, &old.failed, current, is_stopped);
+            let undone = decide::undone(current)
+                .filter_map(|it| definitions.releases.get(name, it.id, ReleaseSide::Target))
+                .flat_map(|it| it.components.values())
+                .filter_map(|it| {
+                    Some(ImagePin::of(&it.doc).pinned?.rsplit('@').next()?.to_owned())
+                });
+            decide::hold(
+                &mut newer,
+                &old.failed,
+                &undone.collect(),
+                current,
+                is_stopped,
+            );
             newer.retain(|name, it| {
                 status::deployed_digest(&definitions, name) == Some(it.deployed.as_ref())
             });

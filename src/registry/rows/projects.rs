@@ -466,6 +466,7 @@ impl BeginRelease {
                 )?);
             }
         }
+
         if let ReleaseOwner::Project(project) = &name {
             before.direct_node = definitions.project_nodes.named_node(project);
             if let (None, Some((node, node_name))) = (&before.direct_node, &target.direct_node) {

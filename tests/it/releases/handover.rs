@@ -81,6 +81,18 @@ fn a_fresh_clone_uses_the_variables_of_the_cluster() {
     assert!(!output.contains("hush"), "{output}");
     assert_eq!(reads(), 1);
 
+    // An empty directory must not take the place of the file.
+    let mounting = clone();
+    mounting.edit(
+        "compose.yaml",
+        "services:",
+        "services:\r\n  app: {image: app, volumes: ['./.env:/.env:ro']}",
+    );
+    assert_has(
+        &mounting.expect(1, node, "deploy"),
+        &["keeps its values, but not the file"],
+    );
+
     // A local value wins, but a file that is present must be complete.
     colleague.write("web.env", "COLOR=blue\n");
     assert_has(&colleague.expect(1, node, "deploy"), &["--unset API_KEY"]);
@@ -123,12 +135,49 @@ fn a_replaced_credential_returns_only_by_name_and_not_by_a_rollback() {
     owner.expect(0, node, "rollback --to 1 --yes");
     owner.expect(6, node, "deploy");
     nobody.expect(0, node, "deploy -p shop --stored");
-    assert_env(node, &["DATABASE=postgres://shop:hush-second@db"]);
+    assert_env(
+        node,
+        &["DATABASE=postgres://shop:hush-second@db", "LEVEL=info"],
+    );
 
     owner.expect(0, node, "deploy --reuse DB_PASSWORD");
     assert_env(node, &["DATABASE=postgres://shop:hush-first@db"]);
     nobody.expect(0, node, "cfg rm -p shop COLOR --yes");
     assert!(!node.ask("shop.test", "/env").1.contains("COLOR"));
+}
+
+#[test]
+fn a_secret_of_any_name_stays_one_and_no_command_undoes_another() {
+    let node = &Daemon::start("process");
+    let owner = owner(node);
+    let nobody = Workstation::new();
+    assert_has(
+        &nobody.expect(2, node, "secret put -p shop API_KEY="),
+        &["is empty"],
+    );
+
+    nobody.expect(0, node, "secret put -p shop COLOR=hush-blue");
+    assert_has(&owner.expect(6, node, "deploy"), &["--reuse COLOR"]);
+    owner.expect(0, node, "rollback --to 1 --yes");
+    assert_env(node, &["COLOR=hush-blue"]);
+
+    nobody.expect(
+        0,
+        node,
+        "secret put API_KEY=hush-direct --component shop-web",
+    );
+    assert_has(
+        &nobody.expect(6, node, "deploy -p shop --stored"),
+        &["--reuse API_KEY"],
+    );
+    nobody.expect(0, node, "secret put -p shop API_KEY=hush-direct");
+
+    nobody.expect(0, node, "comp set shop-web --env EXTRA=1 --wait");
+    assert_has(
+        &nobody.expect(6, node, "cfg put -p shop LEVEL=debug"),
+        &["shop-web differs"],
+    );
+    assert_env(node, &["EXTRA=1", "API_KEY=hush-direct"]);
 }
 
 #[test]

@@ -188,7 +188,7 @@ fn a_token_and_a_clone_or_only_a_token_are_enough_to_run_a_project() {
     assert_has(&env(node, "web"), &["MARK=second", "API_KEY=hush-first"]);
 
     let third = User {
-        token: second.token.clone(),
+        token: second.token,
         ..User::new(&machines.engines[1])
     };
     owner.push(&image, "new");

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom_admin::api::CheckoutQuery;
+use maelstrom_admin::api::{Checkout, CheckoutQuery, VersionPrecondition};
 use maelstrom_base::text::Join as _;
 use maelstrom_compose::{origin, set_variable, unset_variable};
 use serde::Serialize;
 
-use crate::commands::deploy::kept::{self, Change};
+use crate::commands::deploy::kept;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
@@ -63,48 +63,39 @@ pub(super) async fn put(
     dry_run: bool,
     context: &Context,
 ) -> Result<(), Failure> {
-    let mut kept = kept::fetch_all(context).await?;
-    for (name, value) in &values {
-        set_variable(&mut kept, name, value, is_secret)
-            .map_err(|error| Failure::usage(error.to_string()))?;
-    }
+    let names: Vec<_> = values.iter().map(|(name, _)| name.as_str()).collect();
+    let set = |kept: &mut Checkout| {
+        let mut all = values.iter();
+        all.try_for_each(|(name, value)| set_variable(kept, name, value, is_secret))
+            .map_err(|error| Failure::usage(error.to_string()))
+    };
+    kept::release(&names, dry_run, context, set).await?;
 
-    let names: Vec<_> = values.into_iter().map(|(name, _)| name).collect();
-    let text = format!("stored {}", names.join(", "));
-    kept::release(
-        Change {
-            kept,
-            names,
-            is_removal: false,
-            dry_run,
-        },
-        context,
-    )
-    .await?;
     if !dry_run {
-        context.print_status(&text);
+        context.print_status(&format!("stored {}", names.join(", ")));
     }
     Ok(())
 }
 
-pub(super) async fn remove(names: Vec<String>, context: &Context) -> Result<(), Failure> {
-    let mut kept = kept::fetch_all(context).await?;
-    if let Some(name) = names.iter().find(|name| !unset_variable(&mut kept, name)) {
-        let hint = "`maelctl cfg ls -p PROJECT` lists its variables";
-        return Err(Failure::new(
-            Exit::NotFound,
-            format!("the project has no variable {name}"),
-        )
-        .hint(hint));
+pub(super) async fn remove(names: &[String], context: &Context) -> Result<(), Failure> {
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    let unset = |kept: &mut Checkout| {
+        let Some(name) = names.iter().find(|name| !unset_variable(kept, name)) else {
+            return Ok(());
+        };
+        let problem = format!("the project has no variable {name}");
+        Err(Failure::new(Exit::NotFound, problem)
+            .hint("`maelctl cfg ls -p PROJECT` lists its variables"))
+    };
+    kept::release(&names, false, context, unset).await
+}
+
+/// A project's variables have no versions of their own.
+pub(super) fn refuse_precondition(expected: &VersionPrecondition) -> Result<(), Failure> {
+    match expected {
+        VersionPrecondition::Any => Ok(()),
+        VersionPrecondition::Absent | VersionPrecondition::Version(_) => Err(Failure::usage(
+            "--if-version and --if-absent do not apply to the variables of a project",
+        )),
     }
-    kept::release(
-        Change {
-            kept,
-            names,
-            is_removal: true,
-            dry_run: false,
-        },
-        context,
-    )
-    .await
 }

@@ -70,6 +70,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     };
 
     if is_project {
+        super::project::refuse_precondition(&args.precondition.expect())?;
         let all = all
             .into_iter()
             .map(|(name, value)| (format!("{origin}{name}"), value));

@@ -3,11 +3,11 @@
 
 use clap::Parser as _;
 use maelstrom_admin::ErrorCode;
-use maelstrom_admin::api::{Checkout, CheckoutQuery, ReleaseState};
+use maelstrom_admin::api::{Checkout, CheckoutQuery, ProjectSpec, ReleaseQuery, ReleaseState};
 use maelstrom_admin::client::ClientError;
 use maelstrom_compose::{ComposeFiles, Diagnostics, Options, unset_variable};
 
-use super::{DeployArgs, Source};
+use super::{DeployArgs, Images, LocalArtifacts, Notes, Source, request_plan};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::local_project::report_diagnostics;
@@ -77,7 +77,7 @@ fn project_name(context: &Context) -> Result<&str, Failure> {
 }
 
 /// The checkout of the project that `-p` names, with its values.
-pub(crate) async fn fetch_all(context: &Context) -> Result<Checkout, Failure> {
+pub(super) async fn fetch_all(context: &Context) -> Result<Checkout, Failure> {
     let name = project_name(context)?;
     let state = context.client.project(name).await?.state;
     if !matches!(
@@ -127,31 +127,70 @@ pub(super) fn stored(
     })
 }
 
-/// A change to the variables of a stored project.
-#[derive(Debug)]
-pub(crate) struct Change {
-    /// The checkout after the change.
-    pub(crate) kept: Checkout,
-    /// The names of the variables that the user has set or removed.
-    pub(crate) names: Vec<String>,
-    pub(crate) is_removal: bool,
-    pub(crate) dry_run: bool,
+/// Lets no service follow its tag.
+pub(super) fn keep_images(spec: &mut ProjectSpec) {
+    for component in spec.components.values_mut() {
+        component.pull = Some(false);
+    }
 }
 
-/// Releases a change to the variables of the project that `-p` names.
-pub(crate) async fn release(change: Change, context: &Context) -> Result<(), Failure> {
-    let mut args = DeployArgs::parse_from(["deploy", "--stored", "--yes"]);
-    args.dry_run = change.dry_run;
-    let source = stored(change.kept, &args, context)?;
+/// Releases a change to the variables `names` of the project that `-p` names. `edit` makes it.
+pub(crate) async fn release(
+    names: &[&str],
+    dry_run: bool,
+    context: &Context,
+    edit: impl FnOnce(&mut Checkout) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let old = fetch_all(context).await?;
+    let mut new = old.clone();
+    edit(&mut new)?;
 
-    let plain = change
-        .names
-        .iter()
-        .map(|it| it.rsplit(':').next().unwrap_or(it).to_owned());
-    args.reuse = plain.collect();
-    if change.is_removal {
-        args.unset.clone_from(&args.reuse);
-    }
+    let mut args = DeployArgs::parse_from(["deploy", "--stored", "--yes"]);
+    let plain = names.iter().filter_map(|it| it.rsplit(':').next());
+    args.reuse = plain.map(str::to_owned).collect();
+    require_unchanged(stored(old, &args, context)?, &args, context).await?;
+
+    let is_removed = |name: &&String| new.variables.iter().all(|it| it.name != **name);
+    args.unset = args.reuse.iter().filter(is_removed).cloned().collect();
+    let source = stored(new, &args, context)?;
+    args.dry_run = dry_run;
     args.keeps_images = true;
     super::deploy(args, source, context).await
+}
+
+/// Refuses if the stored files would undo what other commands have changed, except in the variables that
+/// are about to change anyway.
+async fn require_unchanged(
+    source: Source,
+    args: &DeployArgs,
+    context: &Context,
+) -> Result<(), Failure> {
+    let (files, mut project) = args.load(&source, &mut Notes::default(), context).await?;
+    keep_images(&mut project.spec);
+    let mut artifacts = LocalArtifacts::new(project, Images::Stored, context).await?;
+    let query = ReleaseQuery {
+        dry_run: true,
+        reuse: Some(args.reuse.join(",")),
+        ..ReleaseQuery::default()
+    };
+    let plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
+
+    let is_named = |field: &String| {
+        args.reuse
+            .iter()
+            .any(|it| field.rsplit(['.', ' ']).next() == Some(it))
+    };
+    let mut changes = plan.changes.iter();
+    let Some(change) = changes.find(|it| !it.fields.iter().all(is_named)) else {
+        return Ok(());
+    };
+    let problem = format!(
+        "nothing was changed: {} differs from the project's stored files in {}, which this release would undo",
+        change.name,
+        change.fields.join(", ")
+    );
+    Err(Failure::new(Exit::Conflict, problem).hint(format!(
+        "put that into the Compose file and deploy it, or undo it with `maelctl deploy -p {} --stored`",
+        files.name
+    )))
 }

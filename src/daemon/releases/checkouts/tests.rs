@@ -48,6 +48,26 @@ fn only_a_replaced_credential_counts_as_revived() {
 }
 
 #[test]
+fn a_value_of_an_env_file_that_the_shell_has_overridden_counts_as_replaced() {
+    let mut on_disk = checkout(&[("KEY", "old")]);
+    on_disk.variables[0].path = Some(".env".to_owned());
+    let mut rotated = on_disk.clone();
+    rotated.variables.push(Variable {
+        path: None,
+        ..checkout(&[("KEY", "new")]).variables.remove(0)
+    });
+
+    let last = Kept::default()
+        .followed_by(on_disk.clone())
+        .followed_by(rotated.clone());
+    assert_eq!(last.revived(&last, &last.followed_by(rotated)), [].into());
+    assert_eq!(
+        last.revived(&last, &last.followed_by(on_disk)),
+        ["KEY".to_owned()].into()
+    );
+}
+
+#[test]
 fn a_credential_that_changes_with_every_deploy_displaces_no_other() {
     let mut last = after("API_KEY", &["leaked"]);
     for number in 0..100 {

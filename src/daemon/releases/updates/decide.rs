@@ -6,7 +6,7 @@ use std::time::Duration;
 use maelstrom_base::id::ComponentName;
 use maelstrom_base::time::{Wall, millis};
 use maelstrom_cron::FireTimes;
-use maelstrom_deploy::release::Project;
+use maelstrom_deploy::release::{Project, Release};
 use maelstrom_registry::rows::updates::{Hold, Newer, Updates};
 
 /// How long after its time a check may begin. A schedule names the hours in which a restart does no harm.
@@ -27,10 +27,23 @@ pub(super) fn due(
     FireTimes::in_utc(schedule).ok()?.after(last.max(missed))
 }
 
-/// Holds the newer images that have `failed`, and all of them if an operator has taken charge.
+/// The kept releases that an operator has gone back from.
+pub(super) fn undone(project: &Project) -> impl Iterator<Item = &Release> {
+    project.releases().filter(|release| {
+        let mut all = project.releases();
+        all.any(|undo| {
+            undo.undo_to
+                .is_some_and(|to| to < release.number && release.number < undo.number)
+        })
+    })
+}
+
+/// Holds the newer images that have `failed` or were `undone`, and all of them if an operator has taken
+/// charge.
 pub(super) fn hold(
     newer: &mut BTreeMap<ComponentName, Newer>,
     failed: &BTreeSet<String>,
+    undone: &BTreeSet<String>,
     project: &Project,
     is_stopped: bool,
 ) {
@@ -46,7 +59,11 @@ pub(super) fn hold(
     };
     for entry in newer.values_mut() {
         let has_failed = failed.contains(&entry.digest);
-        entry.hold = has_failed.then_some(Hold::Failed).or(of_project);
+        let of_image = undone.contains(&entry.digest).then_some(Hold::RolledBack);
+        entry.hold = has_failed
+            .then_some(Hold::Failed)
+            .or(of_project)
+            .or(of_image);
     }
 }
 
@@ -79,7 +96,7 @@ pub(super) fn concluded(mut updates: Updates, project: &Project) -> Updates {
 #[cfg(test)]
 mod tests {
     use maelstrom_base::id::NodeId;
-    use maelstrom_deploy::release::{ProjectResources, Release, ReleaseFailure, Stage};
+    use maelstrom_deploy::release::{ProjectResources, ReleaseFailure, Stage};
 
     use super::*;
 
@@ -138,9 +155,38 @@ mod tests {
             (&undone, false, "other", Some(Hold::RolledBack)),
         ] {
             let mut newer = newer(&["web"]);
-            hold(&mut newer, &[failed.to_owned()].into(), project, is_stopped);
+            hold(
+                &mut newer,
+                &[failed.to_owned()].into(),
+                &[].into(),
+                project,
+                is_stopped,
+            );
             assert_eq!(newer.into_values().next().and_then(|it| it.hold), expected);
         }
+    }
+
+    #[test]
+    fn an_image_that_was_rolled_back_stays_held_after_another_release() {
+        let mut rolled_back = project(&[Stage::Done, Stage::Done, Stage::Done]);
+        rolled_back.release.undo_to = Some(1);
+        let next = Release::new(Some(&rolled_back), 4, Wall(0), NodeId(1));
+        let project = Project::begin(Some(&rolled_back), next, ProjectResources::default());
+        assert!(undone(&project).map(|it| it.number).eq([2]));
+
+        let mut newer = newer(&["api", "web"]);
+        let after = self::project(&[Stage::Done]);
+        hold(
+            &mut newer,
+            &[].into(),
+            &["web".to_owned()].into(),
+            &after,
+            false,
+        );
+        assert_eq!(
+            newer.into_values().map(|it| it.hold).collect::<Vec<_>>(),
+            [None, Some(Hold::RolledBack)]
+        );
     }
 
     #[test]
