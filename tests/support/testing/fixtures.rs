@@ -16,6 +16,7 @@ pub const FIXTURES: &[(&str, u64)] = &[
     ("adfbb4a8", 0x4c55_d69f_64c5_91b6),
     ("60e580ae", 0xa32e_668e_f5d6_ad31),
     ("43691969", 0x5fe6_a1b3_6670_f23b),
+    ("c3e7dff3", 0x3019_0331_a75a_c239),
 ];
 
 /// The oldest fixture whose nodes can share a cluster with today's.
