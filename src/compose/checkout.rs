@@ -8,6 +8,7 @@ use maelstrom_admin::api::{Checkout, ProjectSpec, Variable};
 use maelstrom_base::text::Join as _;
 use maelstrom_model::component::SINGLE_FILE;
 
+use super::diagnostics::Severity;
 use super::inputs::unset_name;
 use super::preview::SHELL_VARIABLES;
 use super::service::is_secret;
@@ -64,6 +65,28 @@ impl ComposeFiles {
             let is_own = it.name == "COMPOSE_PROJECT_NAME";
             it.file.is_some() || is_passed_on || (!is_shadowed && !is_own && (is_used || it.manual))
         });
+
+        for set in disk.kept.variables.iter().filter(|it| it.manual) {
+            let (name, project) = (&set.name, &self.name);
+            let mut same = checkout.variables.iter().filter(|it| it.name == *name);
+            let is_passed_on = set
+                .path
+                .as_ref()
+                .is_some_and(|it| disk.passed_on.borrow().contains(it));
+            let text = if !is_passed_on && !inputs.contains_key(name) && name != "COMPOSE_PROFILES"
+            {
+                format!(
+                    "project {project} has the variable {name}, but its files do not use it; check the name, or remove it with `maelctl cfg rm -p {project} {name}`"
+                )
+            } else if set.value.is_some() && same.all(|it| it.value != set.value) {
+                format!(
+                    "your value of {name} replaces the one that `maelctl cfg put` or `secret put` has set"
+                )
+            } else {
+                continue;
+            };
+            diagnostics.add(Severity::Warning, None, text);
+        }
 
         let secrets = secret_values(spec);
         for variable in checkout.variables.iter_mut().filter(|it| it.file.is_none()) {

@@ -702,6 +702,9 @@ impl MountTranslator<'_> {
                     access = Some(found);
                     Ok(bytes)
                 }
+                Err(_) if disk.is_stored => {
+                    Err("a service uses it, so it cannot be removed".to_owned())
+                }
                 Err(error) => Err(format!("cannot read {}: {error}", path.display())),
             },
             (_, Some(name), _) => self.variable_value(service, declared, name),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
 
+use maelstrom_admin::api::Variable;
 use maelstrom_base::hash::hash64;
 use maelstrom_model::cfg::{CfgName, VALUE_MAX};
 use maelstrom_model::component::START_TIMEOUT;
@@ -370,9 +371,15 @@ impl Service<'_> {
         all
     }
 
-    /// Refuses a variable that the cluster's copy of an env file in `list` has, unless the service `gets` it.
-    /// The local copy may be outdated.
-    fn refuse_deleted(&self, list: &Node, gets: impl Fn(&str) -> bool, files: &ComposeFiles) {
+    /// Refuses a variable that the cluster's copy of an env file in `list` has, and that `values` lack or
+    /// have empty, unless the service `overrides` it. The local copy may be outdated.
+    fn refuse_deleted(
+        &self,
+        list: &Node,
+        values: &BTreeMap<String, String>,
+        overrides: impl Fn(&str) -> bool,
+        files: &ComposeFiles,
+    ) {
         for entry in list.items() {
             let path = self.disk.key(&files.local_path(entry.key_or_text("path")));
             // It may have lacked consent.
@@ -381,8 +388,19 @@ impl Service<'_> {
             }
             let path = Some(path);
             let kept = self.disk.kept.variables.iter();
-            for variable in kept.filter(|it| it.path == path && !it.inherited && !gets(&it.name)) {
-                self.diagnostics.error(entry, missing(&variable.name));
+            let record = self.disk.record.borrow();
+            let is_empty = |it: &Variable| it.value.as_deref() == Some("");
+            let own = record.variables.iter().filter(|it| it.path == path);
+            // The last line with a name counts.
+            let empty: BTreeMap<_, _> = own.map(|it| (&it.name, is_empty(it))).collect();
+
+            for variable in kept.filter(|it| it.path == path && !it.inherited) {
+                let is_emptied = !is_empty(variable) && empty.get(&variable.name) == Some(&true);
+                if !overrides(&variable.name)
+                    && (is_emptied || !values.contains_key(&variable.name))
+                {
+                    self.diagnostics.error(entry, missing(&variable.name));
+                }
             }
         }
     }
@@ -403,11 +421,7 @@ impl Service<'_> {
                     .collect();
             } else {
                 environment = self.read_env_files(list.items(), &lookup, files);
-                self.refuse_deleted(
-                    list,
-                    |name| environment.contains_key(name) || own.contains_key(name),
-                    files,
-                );
+                self.refuse_deleted(list, &environment, |name| own.contains_key(name), files);
             }
 
             // A copy of `.env.example` has the names of the secrets, but no values.

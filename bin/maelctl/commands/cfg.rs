@@ -64,7 +64,7 @@ pub(crate) enum SecretCommand {
     /// Create or replace a secret
     #[command(
         mut_arg("secret", |arg| arg.hide(true)),
-        before_help = "Examples:\n  maelctl secret put API_KEY --file api.key\n  maelctl secret put --env-file .env --component api\n"
+        before_help = "Examples:\n  maelctl secret put -p shop API_KEY --file api.key\n  maelctl secret put -p shop worker.env:API_KEY --file -\n  maelctl secret put --env-file .env --component api\n"
     )]
     Put(put::Args),
     /// List secrets without their values

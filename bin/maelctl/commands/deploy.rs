@@ -419,11 +419,12 @@ impl DeployArgs {
 
         let (checkout, borrowed) = files.checkout(&project.spec, &diagnostics);
         project.spec.checkout = files.preview.is_none().then_some(checkout);
-        project.spec.inputs = if self.stored {
-            required
+        let inputs = if self.stored {
+            Some(required)
         } else {
-            report_diagnostics(check_inputs(required, &diagnostics), &diagnostics, context)?
+            check_inputs(required, &diagnostics)
         };
+        project.spec.inputs = report_diagnostics(inputs, &diagnostics, context)?;
         if !self.stored && !borrowed.is_empty() {
             context.print_status(&format!(
                 "note: using the cluster's values of {}",

@@ -44,7 +44,7 @@ pub struct Variable {
     /// The env file or secret file. Absent for the shell.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// In base64 for a secret file. Responses have it only if the request asks for values.
+    /// In base64 for a secret file. Responses have it only if it is empty, or the request asks for values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// Whether `value` refers to other variables, as in `${NAME}`.

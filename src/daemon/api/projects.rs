@@ -199,7 +199,10 @@ pub(super) async fn get_checkout(
             "the values of its variables were read",
         );
     } else {
-        checkout.variables.iter_mut().for_each(|it| it.value = None);
+        // That a value is empty tells a deploy that its own may be so too.
+        for variable in &mut checkout.variables {
+            variable.value.take_if(|it| !it.is_empty());
+        }
     }
     Ok(Json(checkout))
 }

@@ -52,7 +52,15 @@ fn each_endpoint_enforces_its_minimum_role() {
             );
             let least = match only_admin.iter().position(|endpoint| *endpoint == line) {
                 Some(at) => (only_admin.swap_remove(at), 2).1,
-                None if ["GET calls/x", "GET volumes/x/operations/{id}"].contains(&&*line) => 1,
+                None if [
+                    "GET calls/x",
+                    "GET projects/x/checkout",
+                    "GET volumes/x/operations/{id}",
+                ]
+                .contains(&&*line) =>
+                {
+                    1
+                }
                 None => usize::from(method != "get"),
             };
             let (_, body) = call(&node, &uploader, &format!("{line}?unknown=1"), &Value::Null);

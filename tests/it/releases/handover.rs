@@ -94,9 +94,14 @@ fn a_fresh_clone_uses_the_variables_of_the_cluster() {
     );
 
     // A local value wins, but a file that is present must be complete.
-    colleague.write("web.env", "COLOR=blue\n");
+    colleague.write("web.env", "API_KEY=hush-leaked\nCOLOR=\n");
+    assert_has(&colleague.expect(1, node, "deploy"), &["--unset COLOR"]);
+    colleague.write("web.env", "COLOR=blue\nEMPTY=\n");
     assert_has(&colleague.expect(1, node, "deploy"), &["--unset API_KEY"]);
     colleague.expect(0, node, "deploy --unset API_KEY");
+    let typo = colleague.expect(0, node, "cfg put -p shop LEVLE=debug");
+    assert_has(&typo, &["LEVLE, but its files do not use it"]);
+    assert_has(&colleague.expect(0, node, "deploy"), &["no changes"]);
     assert_env(
         node,
         &[
@@ -140,7 +145,8 @@ fn a_replaced_credential_returns_only_by_name_and_not_by_a_rollback() {
         &["DATABASE=postgres://shop:hush-second@db", "LEVEL=info"],
     );
 
-    owner.expect(0, node, "deploy --reuse DB_PASSWORD");
+    let reused = owner.expect(0, node, "deploy --reuse DB_PASSWORD");
+    assert_has(&reused, &["your value of DB_PASSWORD replaces"]);
     assert_env(node, &["DATABASE=postgres://shop:hush-first@db"]);
     nobody.expect(0, node, "cfg rm -p shop COLOR --yes");
     assert!(!node.ask("shop.test", "/env").1.contains("COLOR"));

@@ -26,7 +26,8 @@ services:
     x-maelstrom: {http: {port: 80}}
 
 To deploy your own code, add a Dockerfile, or pass `--handler FILE.FUNCTION` for a Lambda
-function or `--command 'CMD ARGS'` for a host process.";
+function or `--command 'CMD ARGS'` for a host process. To deploy the files that the cluster keeps,
+pass `-p PROJECT --stored`.";
 
 /// What to deploy.
 #[derive(Debug)]

@@ -327,7 +327,8 @@ pub(crate) fn undo_target(
         // A series of failures can push the previous release out of the history.
         let found = numbered(number).or_else(|| previous().filter(|(it, _)| *it == number));
         return found.ok_or_else(|| {
-            let message = format!("release {number} of {name} was not found or did not succeed");
+            let message =
+                format!("release {number} of {name} did not succeed, or is no longer kept");
             let hint = format!("`maelctl project show {name}` lists its releases");
             ApiError::new(ErrorCode::NotFound, message).hint(hint)
         });
