@@ -217,7 +217,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
         &["rollback", "api", "--yes", "--to", "9"],
     );
     assert!(
-        code == 5 && text.contains("release 9 of api was not found"),
+        code == 5 && text.contains("release 9 of api did not succeed, or is no longer kept"),
         "{code} {text}"
     );
     assert_eq!(maelctl(&cluster.nodes[2], &["comp", "rm", "api"]).0, 0);

@@ -13,8 +13,9 @@ fn no_request_fails_while_a_new_version_takes_its_urls_to_other_ports() {
     let cluster = machines.cluster();
     let laptop = laptop();
     let deploy = |code, listens: u16, routed: u16| {
-        // Only a release that is meant to fail can afford timeouts that a busy machine exceeds.
-        let seconds = if code == 0 { 60 } else { 6 };
+        // Only a release that is meant to fail can afford timeouts that a busy machine exceeds. Its
+        // first start must time out well before the deadline, or the failure cannot name the port.
+        let (seconds, deadline) = if code == 0 { (60, 60) } else { (6, 25) };
         let file = format!(
             "name: p
 services:
@@ -25,7 +26,7 @@ services:
     x-maelstrom:
       http: [{{host: a.test, port: 8080}}, {{host: b.test, port: {routed}}}]
       start_timeout: {seconds}s
-      rollout: {{bake_time: 1s, deadline: {seconds}s}}
+      rollout: {{bake_time: 1s, deadline: {deadline}s}}
 "
         );
         laptop.write("compose.yaml", &file);
