@@ -638,6 +638,7 @@ impl Simulation {
     }
 
     fn check_instances(&self) -> Result<(), String> {
+        self.check_answers()?;
         self.check_project()?;
         let Some(process) = &self.machines[0].process else {
             return Ok(());

@@ -159,6 +159,22 @@ impl Simulation {
         Ok(())
     }
 
+    /// Checks that every node which has lost the project has answered, because it may yet take it back.
+    pub fn check_answers(&self) -> Result<(), String> {
+        for (host, machine) in self.machines.iter().enumerate() {
+            let Some(process) = &machine.process else {
+                continue;
+            };
+            let all = process.components.all();
+            let has_members = all.values().any(|(it, _)| it.locality().is_colocated());
+            let row = process.definitions.project_nodes.get(&project());
+            if has_members && row.is_some_and(|it| it.awaits(process.id)) {
+                return Err(format!("host {host} has not answered the project's move"));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that the direct services and the members that sleep run on one host, once the cluster has settled.
     pub fn check_project(&self) -> Result<(), String> {
         let is_direct = |name| {
