@@ -4,8 +4,8 @@ use clap::{Args as _, Command, CommandFactory as _};
 use maelstrom_daemon::config::Config;
 use maelstrom_testing::{clap_markdown, reference};
 
-use crate::EXIT_CLONED_DATA_DIR;
 use crate::cli::Cli;
+use crate::{EXIT_CLONED_DATA_DIR, EXIT_NO_MEMBER};
 use reference::{check_page, table};
 
 const DAEMON: &str = "# maelstromd reference
@@ -45,6 +45,7 @@ fn daemon_reference_is_up_to_date() {
             2,
             "A flag, environment variable or configuration key is invalid",
         ),
+        (EXIT_NO_MEMBER, "`join` got no response from any node"),
         (
             EXIT_CLONED_DATA_DIR,
             "The data directory was cloned from another node (see `--new-id`)",

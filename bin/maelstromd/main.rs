@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
-use maelstrom_daemon::{DaemonError, ServeError};
+use maelstrom_daemon::{DaemonError, IdentityError, ServeError};
 use maelstrom_runtime::docker::run_thaw_watchdog;
 
 use cli::{Cli, Command};
@@ -35,6 +35,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// Exit code used when the data directory is a clone of another node's. The systemd unit does not
 /// restart the daemon after this code.
 const EXIT_CLONED_DATA_DIR: u8 = 78;
+
+/// Exit code of `join` when no node responds. `maelctl node add` reads it.
+const EXIT_NO_MEMBER: u8 = 69;
 
 /// Environment variable through which a shell requests completions.
 const COMPLETE_ENV_VAR: &str = "MAELSTROMD_COMPLETE";
@@ -118,12 +121,10 @@ fn serve(flags: cli::Serve) -> Result<(), ServeError> {
 fn report(error: &anyhow::Error) -> ExitCode {
     eprintln!("error: {}", format_error_chain(error));
 
-    let is_clone = matches!(
-        error.downcast_ref(),
-        Some(ServeError::Daemon(DaemonError::ClonedDataDir { .. }))
-    );
-    if is_clone {
+    if let Some(ServeError::Daemon(DaemonError::ClonedDataDir { .. })) = error.downcast_ref() {
         EXIT_CLONED_DATA_DIR.into()
+    } else if let Some(DaemonError::Identity(IdentityError::NoMember(_))) = error.downcast_ref() {
+        EXIT_NO_MEMBER.into()
     } else {
         ExitCode::FAILURE
     }

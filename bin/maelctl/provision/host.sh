@@ -149,10 +149,16 @@ stage() { # stage SHA256 ACME-ROOT 'KEY = "VALUE"'... <PACKAGE
 }
 
 # Runs before the package starts the daemon, which would otherwise create a cluster of its own.
+# Prints something only if no node responded.
 join_cluster() { # join_cluster <TOKEN
     lock
-    PATH=$staging/usr/bin:$PATH maelstromd join --data-dir "$data"
-    touch $pending
+    code=0
+    PATH=$staging/usr/bin:$PATH maelstromd join --data-dir "$data" >/dev/null || code=$?
+    case $code in
+    0) touch $pending ;;
+    69) echo unanswered ;;
+    *) exit $code ;;
+    esac
 }
 
 install_docker() {

@@ -232,21 +232,14 @@ impl<'a> Plan<'a> {
         let token = member
             .run("create a join token", &["create_token"], &[])
             .await?;
-        match self
-            .host
-            .run("join the cluster", &["join_cluster"], &token)
-            .await
-        {
-            // The daemon's own advice also covers a lost cluster, but the member is known to run.
-            Err(failure) if failure.message.contains("UDP") => {
-                let seed = member
-                    .client
-                    .node(member.node.as_deref().unwrap_or_default())
-                    .await?;
-                Err(udp_blocked(self.host, &seed))
-            }
-            result => result.map(drop),
+        let join = self.host.run("join the cluster", &["join_cluster"], &token);
+        if join.await?.is_empty() {
+            return Ok(());
         }
+
+        // The daemon's own advice also covers a lost cluster, but the member is known to run.
+        let seed = member.node.as_deref().unwrap_or_default();
+        Err(udp_blocked(self.host, &member.client.node(seed).await?))
     }
 }
 
