@@ -234,7 +234,7 @@ class Play:
         if self.options.screenshots:
             await self.open('/c/shop-checkout?range=15m')
         await self.picture('component', height=1000)
-        await self.page.click('.past a:text-is("view logs")')
+        await self.page.click('.past a:text-is("View logs")')
         await self.shows('.view:has(h1:text-is("Logs for shop-checkout")) .log :text("PAYMENT_KEY")')
 
     async def peak_covers_the_present(self, strip):

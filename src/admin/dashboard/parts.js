@@ -82,6 +82,7 @@ export function problemCard(problem, heading) {
       h('p', 'Since ', h('b', when(problem.since)), ` (${ago(problem.since)}). ${problem.text}`),
       problem.output && h('p', lastOutput(problem.output)),
       release && h('p', 'Last deployed: ', h('b', release.name), `, ${when(release.at)}.`),
+      component && h('p', logsLink(component)),
       project &&
         location.hash !== link(['p', project]) &&
         h('p', h('a.more', { href: link(['p', project]) }, `Open project ${project}`)),
@@ -95,15 +96,11 @@ export function lastOutput(lines) {
 }
 
 export function advice(commands) {
-  const items = commands.map((step) => h('li.step', nextStep(step)));
+  const items = commands.map(([text, why]) => h('li.step', command(text), h('span.soft', why)));
   return h('div.advice', h('b', 'Next steps'), h('ul', items));
 }
 
-/** A command and its purpose. Logs need no terminal, so that purpose is a link. */
-function nextStep([text, why]) {
-  const [, component] = text.match(/^maelctl logs (\S+)$/) ?? [];
-  return [command(text), component ? h('a.more', { href: link(['logs', component]) }, why) : h('span.soft', why)];
-}
+const logsLink = (component) => h('a.more', { href: link(['logs', component]) }, 'View logs');
 
 /** A problem that is over, with a link to its time. */
 export function pastProblem(problem) {
@@ -118,7 +115,7 @@ export function pastProblem(problem) {
       h('span.soft', problem.text && `. ${problem.text}`),
       problem.output && h('p.soft', lastOutput(problem.output)),
       // A failed release is over at once, but still has to be fixed.
-      problem.kind === 'rollback' && h('p.step', nextStep(problem.commands[0])),
+      problem.kind === 'rollback' && h('p.step', command(problem.commands[0][0]), logsLink(problem.component)),
     ),
   );
 }
@@ -137,21 +134,13 @@ const BAD_EVENTS = new Set([
 /** Whom an event concerns. Instances have names that nobody knows. */
 const eventSubject = (event) => (event.what === 'instance' && event.component) || event.subject;
 
-/** What happened and its details. The text of some events begins with what happened, as in `ready after 80 ms`. */
-function eventWords({ kind, text }) {
-  const [first] = text.match(/^\w*/);
-  if (first === kind) return [kind, text.slice(kind.length)];
-  if (kind === 'put' && text.startsWith('changed ')) return ['was changed', `: ${text.slice(first.length + 1)}`];
-  if (kind === 'put' && first.endsWith('ed')) return [`was ${first}`, text.slice(first.length)];
-  return [kind.replaceAll('-', ' '), text && `: ${text}`];
-}
+const eventKind = (event) => event.kind.replaceAll('-', ' ');
 
-export const eventSentence = (event) => `${eventSubject(event)} ${eventWords(event).join('')}`;
+export const eventSentence = (event) => `${eventSubject(event)} (${eventKind(event)}) ${event.text}`;
 
 /** `event.more` counts further events that say the same. */
 export function eventItem(event, time = when(event.at)) {
   const subject = eventSubject(event);
-  const [happened, details] = eventWords(event);
   return h(
     'li.entry',
     { key: `${event.at} ${event.subject}`, title: `${event.what} ${event.subject}, reported by ${event.node}` },
@@ -161,8 +150,9 @@ export function eventItem(event, time = when(event.at)) {
       event.component
         ? h('a.name', { href: link(['c', event.component], { at: event.at }) }, subject)
         : h('b', subject),
-      h('span', { class: BAD_EVENTS.has(event.kind) && 'bad' }, ` ${happened}`),
-      h('span.soft', details, event.by && ` (by ${event.by})`, event.more > 0 && ` (and ${event.more} more)`),
+      ' ',
+      h('span.kind', { class: BAD_EVENTS.has(event.kind) && 'bad' }, eventKind(event)),
+      h('span.soft', ` ${event.text}`, event.by && ` (by ${event.by})`, event.more > 0 && ` (and ${event.more} more)`),
     ),
   );
 }

@@ -546,7 +546,7 @@ fn update(
 ) -> Vec<ProblemView> {
     let mut views: BTreeMap<_, _> = open
         .into_iter()
-        .map(explain)
+        .map(|diagnosis| explain(facts, diagnosis))
         .map(|view| (view.key.clone(), view))
         .collect();
     attribute_to_nodes(facts, &mut views, symptoms);
@@ -631,19 +631,20 @@ fn recent_failures(facts: &Facts) -> Vec<LocalProblem> {
 }
 
 /// Starts a problem's text with its cause. Only a problem without one suggests a rollback.
-fn explain((mut view, cause): Diagnosis) -> ProblemView {
+fn explain(facts: &Facts, (mut view, cause): Diagnosis) -> ProblemView {
     let Some((cause, fault)) = cause else {
         return view;
     };
 
     view.release = None;
-    let sentence = if view.component.as_deref() == Some(cause.as_str()) {
-        fault.sentence()
-    } else {
-        fault.sentence_as_cause(&cause)
-    };
-    if !view.text.starts_with(&sentence) {
-        view.text = format!("{sentence} {}", view.text);
+    let is_own = view.component.as_deref() == Some(cause.as_str());
+    // A component's own fault is already the text of its `Unavailable` problem.
+    let is_stated = view.kind == ProblemKind::Unavailable
+        && facts.faults.get(&cause).is_some_and(|(_, it)| *it == fault);
+    if !is_own {
+        view.text = format!("{} {}", fault.sentence_as_cause(&cause), view.text);
+    } else if !is_stated {
+        view.text = format!("{} {}", fault.sentence(), view.text);
     }
 
     view.planned = fault == Fault::Moving;
