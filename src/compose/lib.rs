@@ -44,6 +44,7 @@ mod proxy_logins;
 mod schema;
 mod secret_files;
 mod service;
+mod setting;
 mod sleep;
 mod snapshots;
 #[cfg(test)]

@@ -8,44 +8,26 @@ use maelstrom_model::units::{format_duration, parse_duration};
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
 use super::service::Service;
+use super::setting::Setting;
 use super::topology::Topology;
 use super::yaml::Node;
 
-const PREVIEW_IDLE: &str = "5m";
+const PREVIEW_IDLE: Duration = Duration::from_mins(5);
 
 impl ComposeFiles {
     /// The time without use after which the project sleeps. `top` has the top-level keys.
     pub(super) fn sleep_after(&self, top: &Node, diagnostics: &Diagnostics) -> Option<Duration> {
-        let in_file = if self.idle.is_none() {
-            top.get("x-maelstrom.idle")
-        } else {
-            None
+        let Some(setting) = Setting::find(self.idle.as_deref(), top, "idle") else {
+            return self.preview.as_ref().map(|_| PREVIEW_IDLE);
         };
-        let given = in_file
-            .map(|node| node.text().unwrap_or("a map or list"))
-            // An empty variable leaves the default.
-            .filter(|text| !text.is_empty());
-        let default = self.preview.as_ref().map(|_| PREVIEW_IDLE);
-        let text = self.idle.as_deref().or(given).or(default)?;
 
-        let idle = parse_duration(text)
-            .ok()
-            .filter(|idle| SLEEP_AFTER_RANGE.contains(idle));
-        if idle.is_none() && text != "never" {
-            let problem = format!(
-                "invalid idle time ({text}); use `never`, or a duration from 1s to 365d, such as 15m"
-            );
-            match in_file {
-                Some(node) => diagnostics.error(node, problem),
-                None => diagnostics.fail(problem),
-            }
+        let idle = parse_duration(setting.text).ok();
+        let idle = idle.filter(|idle| SLEEP_AFTER_RANGE.contains(idle));
+        if idle.is_none() && setting.text != "never" {
+            let valid = "`never`, or a duration from 1s to 365d, such as 15m";
+            setting.refuse("idle time", valid, diagnostics);
         }
         idle
-    }
-
-    /// Whether the files set the project's idle time.
-    pub fn sets_idle(&self) -> bool {
-        self.root.get("x-maelstrom.idle").is_some()
     }
 
     /// Makes all services sleep with the project.

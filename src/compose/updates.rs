@@ -5,6 +5,7 @@ use maelstrom_model::schedule;
 
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
+use super::setting::Setting;
 use super::yaml::Node;
 
 impl ComposeFiles {
@@ -19,27 +20,15 @@ impl ComposeFiles {
             flag: self.update.clone(),
             ..UpdatePolicy::default()
         };
-        let in_file = top
-            .get("x-maelstrom.update")
-            .filter(|_| self.update.is_none());
-        let text = self
-            .update
-            .as_deref()
-            .or_else(|| Some(in_file?.text().unwrap_or("a map or list")));
-        // An empty variable leaves the default.
-        let Some(text) = text.filter(|text| !["off", ""].contains(text)) else {
+        let setting = Setting::find(self.update.as_deref(), top, "update");
+        let Some(setting) = setting.filter(|it| it.text != "off") else {
             return policy;
         };
 
-        policy.schedule = schedule::parse(text).ok();
+        policy.schedule = schedule::parse(setting.text).ok();
         if policy.schedule.is_none() {
-            let problem = format!(
-                "invalid update schedule ({text}); use `off`, or a cron schedule in UTC, such as `0 4 * * *` or `@daily`"
-            );
-            match in_file {
-                Some(node) => diagnostics.error(node, problem),
-                None => diagnostics.fail(problem),
-            }
+            let valid = "`off`, or a cron schedule in UTC, such as `0 4 * * *` or `@daily`";
+            setting.refuse("update schedule", valid, diagnostics);
         }
 
         let pulls = spec
@@ -48,10 +37,5 @@ impl ComposeFiles {
             .filter_map(|(name, it)| Some((name.clone(), it.pull?)));
         policy.follows = pulls.collect();
         policy
-    }
-
-    /// Whether the files set the project's update schedule.
-    pub fn sets_update(&self) -> bool {
-        self.root.get("x-maelstrom.update").is_some()
     }
 }

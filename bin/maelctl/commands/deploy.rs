@@ -322,12 +322,19 @@ impl DeployArgs {
             // Those about this machine's paths stay known.
             notes.seen = spec.notes;
         }
-        files.update = self
-            .update
-            .clone()
-            .or_else(|| spec.update.flag.filter(|_| !files.sets_update()));
 
-        let mut last = before.as_ref().ok().cloned().flatten();
+        let deployed = before.as_ref().ok().and_then(Option::as_ref);
+        let idle = deployed.and_then(|it| it.idle.as_deref());
+        let failover = deployed.and_then(|it| it.failover_flag.as_deref());
+        files.idle = files.remembered("idle", self.idle.as_deref(), idle);
+        files.failover = files.remembered("failover", self.failover.as_deref(), failover);
+        files.update = files.remembered(
+            "update",
+            self.update.as_deref(),
+            spec.update.flag.as_deref(),
+        );
+
+        let mut last = deployed.cloned();
         if let Some(preview) = &files.preview {
             notes.print("note: preview environments ignore .env, shell variables and secret files; use --env-file to set variables", context);
             if last.as_ref().is_none_or(|view| view.host.is_none()) {
@@ -343,15 +350,6 @@ impl DeployArgs {
             last_components: spec.components,
             last_unrouted: spec.unrouted_ports,
         };
-
-        files.idle = self.idle.clone().or_else(|| match &before {
-            Ok(Some(deployed)) if !files.sets_idle() => deployed.idle.clone(),
-            _ => None,
-        });
-        files.failover = self.failover.clone().or_else(|| match &before {
-            Ok(Some(deployed)) if !files.sets_failover() => deployed.failover_flag.clone(),
-            _ => None,
-        });
 
         if files.is_generated && self.env_files.is_empty() && files.dir.join(".env").is_file() {
             notes.print("note: the application gets no variables from .env unless you add `--env-file .env`", context);

@@ -452,22 +452,15 @@ impl BeginRelease {
             writes.push(preview.write(definitions)?);
         }
         let id = project.release.id;
-        if let ReleaseOwner::Project(owner) = &name {
-            let kept: Vec<_> = project
-                .succeeded()
-                .chain(project.in_place())
-                .map(|it| it.id)
-                .collect();
-            writes.extend(definitions.checkouts.remove(owner, &kept)?);
-            if let Some(row) = &target.checkout {
-                writes.push(CheckoutRows::write(
-                    &checkouts::row_name(owner, id),
-                    Some(row.clone()),
-                )?);
-            }
-        }
-
+        let kept = project.succeeded().chain(project.in_place());
+        let kept: Vec<_> = kept.map(|it| it.id).collect();
         if let ReleaseOwner::Project(project) = &name {
+            writes.extend(definitions.checkouts.remove(project, &kept)?);
+            if let Some(row) = target.checkout.clone() {
+                let name = checkouts::row_name(project, id);
+                writes.push(CheckoutRows::write(&name, Some(row))?);
+            }
+
             before.direct_node = definitions.project_nodes.named_node(project);
             if let (None, Some((node, node_name))) = (&before.direct_node, &target.direct_node) {
                 writes.push(project_nodes::write(project, *node, node_name)?);
