@@ -16,7 +16,7 @@ mod rm;
 mod show;
 
 const AFTER_HELP: &str = "\
-    With -p and without --component, put, ls and rm act on the variables that the project keeps, and a \
+    With -p and without --component, these commands act on the variables that the project keeps, and a \
     change is an ordinary release. To pass a cluster-wide configuration value to a component outside a project, run \
     `maelctl comp set COMPONENT --cfg NAME`. A configuration value that you create with \
     --component is passed to that component automatically. A component receives each configuration \

@@ -400,6 +400,9 @@ impl<'a> ReleasePlanner<'a> {
         }
 
         let effect = match &new.schedule {
+            Some(_) if old.schedule == new.schedule => {
+                "changes which services follow their tags on its schedule".to_owned()
+            }
             Some(schedule) => {
                 format!("deploys newer images by itself, on the schedule {schedule} (UTC)")
             }

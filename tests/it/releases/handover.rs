@@ -70,6 +70,14 @@ fn a_fresh_clone_uses_the_variables_of_the_cluster() {
         listed,
         "API_KEY\nCOLOR\nDATABASE_URL\nDB_PASSWORD\nREGION\n"
     );
+    assert_has(
+        &owner.expect(0, node, "cfg show -p shop API_KEY"),
+        &["(secret)"],
+    );
+    assert_has(
+        &owner.expect(5, node, "cfg show -p shop API_KYE"),
+        &["cfg ls -p shop"],
+    );
     assert_eq!(reads(), 0);
 
     let colleague = clone();

@@ -10,6 +10,7 @@ use serde::Serialize;
 use crate::commands::deploy::kept;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::output::DetailView;
 
 /// A variable, without its value.
 #[derive(Debug, Default, Serialize)]
@@ -20,11 +21,17 @@ struct VariableView {
     from: BTreeSet<String>,
 }
 
-pub(super) async fn list(
-    project: &str,
-    secrets_only: bool,
-    context: &Context,
-) -> Result<(), Failure> {
+impl VariableView {
+    fn value(&self) -> &'static str {
+        if self.secret {
+            "(secret)"
+        } else {
+            "(encrypted)"
+        }
+    }
+}
+
+async fn variables(project: &str, context: &Context) -> Result<Vec<VariableView>, Failure> {
     let kept = context
         .client
         .checkout(project, &CheckoutQuery::default())
@@ -40,21 +47,45 @@ pub(super) async fn list(
         view.secret |= variable.secret;
         view.from.insert(origin(variable).to_owned());
     }
-    let items = by_name
-        .into_values()
-        .filter(|it| it.secret || !secrets_only);
-    let list = maelstrom_admin::api::List::new(items.collect::<Vec<_>>());
+    Ok(by_name.into_values().collect())
+}
+
+pub(super) async fn list(
+    project: &str,
+    secrets_only: bool,
+    context: &Context,
+) -> Result<(), Failure> {
+    let mut items = variables(project, context).await?;
+    items.retain(|it| it.secret || !secrets_only);
+    let list = maelstrom_admin::api::List::new(items);
 
     let table = context
         .table(&list.items, |it| &it.name)
         .column("NAME", |it| &it.name)
-        .column(
-            "VALUE",
-            |it| if it.secret { "(secret)" } else { "(encrypted)" },
-        )
+        .column("VALUE", VariableView::value)
         .column("FROM", |it| it.from.iter().join(", "));
     let empty = format!("none; set one with `maelctl secret put -p {project} NAME --file -`");
     context.list(&list, &table, &empty)
+}
+
+pub(super) async fn show(project: &str, name: &str, context: &Context) -> Result<(), Failure> {
+    let all = variables(project, context).await?;
+    let found = all.iter().find(|it| it.name == name);
+    let variable = found.ok_or_else(|| not_found(project, name))?;
+
+    let mut details = DetailView::default();
+    details
+        .field("name", name)
+        .field("project", project)
+        .field("from", variable.from.iter().join(", "))
+        .field("value", variable.value());
+    context.show(variable, name, details)
+}
+
+fn not_found(project: &str, name: &str) -> Failure {
+    let problem = format!("project {project} has no variable {name}");
+    Failure::new(Exit::NotFound, problem)
+        .hint(format!("`maelctl cfg ls -p {project}` lists its variables"))
 }
 
 pub(super) async fn put(
@@ -77,15 +108,15 @@ pub(super) async fn put(
     Ok(())
 }
 
-pub(super) async fn remove(names: &[String], context: &Context) -> Result<(), Failure> {
+pub(super) async fn remove(
+    project: &str,
+    names: &[String],
+    context: &Context,
+) -> Result<(), Failure> {
     let names: Vec<_> = names.iter().map(String::as_str).collect();
     let unset = |kept: &mut Checkout| {
-        let Some(name) = names.iter().find(|name| !unset_variable(kept, name)) else {
-            return Ok(());
-        };
-        let problem = format!("the project has no variable {name}");
-        Err(Failure::new(Exit::NotFound, problem)
-            .hint("`maelctl cfg ls -p PROJECT` lists its variables"))
+        let unknown = names.iter().find(|name| !unset_variable(kept, name));
+        unknown.map_or(Ok(()), |name| Err(not_found(project, name)))
     };
     kept::release(&names, false, context, unset).await
 }

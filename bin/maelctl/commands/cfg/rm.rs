@@ -29,10 +29,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
-    if args.scope.project(context).is_some() {
+    if let Some(project) = args.scope.project(context) {
         super::project::refuse_precondition(&args.precondition.expect(&args.names)?)?;
         context.confirm_removal("variable", &args.names, args.confirm.yes)?;
-        return super::project::remove(&args.names, context).await;
+        return super::project::remove(project, &args.names, context).await;
     }
 
     let parse = |name: &String| {

@@ -21,6 +21,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    if let Some(project) = args.scope.project(context) {
+        return super::project::show(project, args.name.as_str(), context).await;
+    }
+
     args.scope.expand(context).await?;
     let setting = context.client.setting(&args.scope.key(&args.name)).await?;
     let component = setting.component.as_deref().unwrap_or("(shared)");
