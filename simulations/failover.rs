@@ -44,7 +44,7 @@ type Coverage = BTreeMap<&'static str, u64>;
 enum Weather {
     /// Restarts, releases, moves, bad snapshots, a hung Docker, a full disk, and peers that fail one after another.
     Ordinary,
-    /// The same, and then the home is lost.
+    /// The same, and then the home is lost, maybe with a second crash or a broken standby.
     Loss,
     /// Any fault at any time.
     Storm,
@@ -266,7 +266,13 @@ pub fn property_of(mutant: maelstrom_base::mutants::Mutant) -> Option<&'static s
         | Mutant::WaitNotRestarted
         | Mutant::NewerOfferIgnored
         | Mutant::StartsAtCommit => ONE_WRITER,
-        Mutant::SealedButFree | Mutant::SealedAfterWake | Mutant::LeaseFromUpload => BOUNDED_LOSS,
+        Mutant::SealedButFree
+        | Mutant::SealedAfterWake
+        | Mutant::LeaseFromUpload
+        | Mutant::CrashRenewsPoint => BOUNDED_LOSS,
+        Mutant::FailedDiskWithdraws | Mutant::CrashWithdraws | Mutant::SameStandbyAgain => {
+            FAILS_OVER
+        }
         Mutant::AnyPointIsStale => NO_HIDDEN_WRITES,
         Mutant::NeverOutbids => RECOVERS,
         Mutant::NeverWithdraws | Mutant::OffersWithoutStandbys => NO_STOP,

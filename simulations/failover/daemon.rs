@@ -22,6 +22,12 @@ const STEP_TIMEOUT: u64 = 15;
 /// Ticks in which a majority acknowledges an offer on a healthy network.
 const ROUND: u64 = 3;
 
+/// Ticks that the project must be awake on a dead disk until the daemon has noticed.
+const DISK_DETECTION: u64 = 4;
+
+/// Ticks in which a daemon that has crashed syncs and takes a snapshot, on a healthy cluster.
+const FIRST_SNAPSHOT: u64 = 5;
+
 /// The most actions of the state machine in one tick.
 const ACTIONS_MAX: usize = 6;
 
@@ -33,6 +39,12 @@ pub struct Daemon {
     pub synced: BTreeSet<NodeId>,
     pub stalled_until: u64,
     pub is_stopping: bool,
+    /// Whether it tells its peers that they must treat it as lost.
+    pub is_lost: bool,
+    /// The ticks for which the project has been awake on a dead disk.
+    disk_errors: u64,
+    /// When the snapshot is stored for which a start waits after a crash.
+    resumes_at: u64,
     sleep: Option<Wall>,
     upload: Option<Upload>,
     restore: Option<Restore>,
@@ -79,6 +91,12 @@ impl World {
             synced: BTreeSet::new(),
             stalled_until: 0,
             is_stopping: false,
+            is_lost: false,
+            disk_errors: 0,
+            resumes_at: machine
+                .lease
+                .as_ref()
+                .map_or(0, |_| self.tick + FIRST_SNAPSHOT),
             sleep: None,
             upload: None,
             restore: None,
@@ -125,8 +143,10 @@ impl World {
             .point()
             .is_some_and(|point| !self.points[&point.id].1.is_disjoint(&facts.live));
 
-        if daemon.is_stopping || !is_majority(&daemon.synced, &facts.members) {
-            facts.obstacle = Some("its node is starting or stopping".to_owned());
+        facts.has_failed_disk = daemon.disk_errors >= DISK_DETECTION && !facts.held.is_empty();
+        facts.is_fenced = !is_majority(&daemon.synced, &facts.members);
+        if daemon.is_stopping {
+            facts.obstacle = Some("its node is stopping".to_owned());
         }
         facts
     }
@@ -142,6 +162,7 @@ impl World {
     fn act(&mut self, host: usize) -> bool {
         let facts = self.facts(host);
         let now = self.hosts[host].now(self.tick);
+        self.daemon(host).is_lost = facts.counts_as_lost(id(host));
         let Some(action) = self.daemon(host).failover.poll(&facts, now) else {
             return false;
         };
@@ -218,13 +239,18 @@ impl World {
         } else {
             daemon.sleep.or(Some(now.wall))
         };
-        daemon.blocked = if is_wanted && may_start && !has_lease {
+        daemon.disk_errors = if machine.is_disk_dead {
+            daemon.disk_errors + u64::from(daemon.sleep.is_none())
+        } else {
+            0
+        };
+        let is_resumed = self.tick > daemon.resumes_at;
+        daemon.blocked = if is_wanted && may_start && !has_lease && is_resumed {
             daemon.blocked + 1
         } else {
             0
         };
-        // A start waits for a majority: of the withdrawal after a reboot, and of the offer that
-        // may overtake it.
+        // A start waits for a majority: of a withdrawal, and of the offer that may overtake it.
         if daemon.blocked > 2 * ROUND && self.weather == Weather::Ordinary {
             self.fail(NO_STOP, &format!("host {host} cannot start it"));
         }
@@ -243,7 +269,9 @@ impl World {
         if let Some(upload) = self.daemon(host).upload.take_if(|it| it.done_at <= tick) {
             let peers = (0..self.hosts.len()).filter(|it| *it != host && self.reaches(host, *it));
             let replicas: BTreeSet<_> = peers.take(2).map(id).collect();
-            let has_failed = self.upload_max.is_none() || self.hosts[host].is_docker_down;
+            let machine = &self.hosts[host];
+            let has_failed =
+                self.upload_max.is_none() || machine.is_docker_down || machine.is_disk_dead;
             let result = if replicas.is_empty() || has_failed {
                 Err("its snapshots fail".to_owned())
             } else {
@@ -295,7 +323,7 @@ impl World {
         self.daemon(host).failover.handle_standby(result, now);
     }
 
-    /// Any standby may ask any other, because elections and plans can disagree.
+    /// In a storm, any standby may ask any other, because elections and plans can disagree.
     fn take_over(&mut self, host: usize, claim: Claim, facts: &Facts) {
         let terms = &claim.offer.as_ref().expect("an offer").terms;
         let (point, lease) = terms.offered().expect("a point");
@@ -313,12 +341,18 @@ impl World {
         };
 
         let live: Vec<_> = facts.eligible.iter().copied().map(index).collect();
-        let target = live[self.below(live.len() as u64) as usize];
+        let candidates = self.daemon(host).failover.takeover_candidates(facts);
+        let mut target = index(*candidates.first().expect("an eligible node"));
+        if self.weather == Weather::Storm {
+            target = live[self.below(live.len() as u64) as usize];
+        }
+
         let is_restoring = |peer: &usize| {
             let daemon = self.hosts[*peer].daemon.as_ref();
             self.reaches(host, *peer) && daemon.is_some_and(|it| it.restore.is_some())
         };
         if self.reaches(host, target) && (!live.iter().any(is_restoring) || self.misfortune(10)) {
+            self.daemon(host).failover.handle_takeover(Some(id(target)));
             self.begin_restore(target, Some(claim), Some(data));
         }
     }
@@ -382,6 +416,10 @@ impl World {
             restore.due = tick;
             self.daemon(host).restore = Some(restore);
             return;
+        }
+
+        if step != Step::Propose && restore.data.is_some() && self.hosts[host].is_disk_dead {
+            return self.note(host, "restore failed on a dead disk");
         }
 
         let is_complete = match step {

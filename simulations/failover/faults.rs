@@ -83,6 +83,24 @@ impl World {
         self.hosts[host].is_running &= keeps_instances;
     }
 
+    fn lose_disk(&mut self, host: usize) {
+        self.note(host, "disk dead");
+        self.hosts[host].is_disk_dead = true;
+    }
+
+    /// Powers a host off, and again soon after it has returned.
+    fn crash_twice(&mut self, host: usize) {
+        self.note(host, "crashed twice");
+        self.power_off(host);
+        let outage = self.below(LEASE / 2);
+        self.run_for(outage);
+
+        self.boot(host);
+        let uptime = self.below(PAUSE);
+        self.run_for(uptime);
+        self.power_off(host);
+    }
+
     fn stop_daemon(&mut self, host: usize) {
         if let Some(daemon) = &mut self.hosts[host].daemon {
             daemon.is_stopping = true;
@@ -190,7 +208,7 @@ impl World {
         let host = if self.below(3) > 0 { home } else { other };
         let is_up = self.hosts[host].is_responsive(self.tick);
 
-        match self.below(27) {
+        match self.below(29) {
             0 => self.kill_daemon(host),
             1 => self.power_off(host),
             2 => self.stop_daemon(host),
@@ -241,6 +259,8 @@ impl World {
                 self.lose_docker(host, keeps_instances);
             }
             21 => self.hosts[host].is_disk_full = true,
+            22 => self.lose_disk(host),
+            23 => self.crash_twice(host),
             _ => self.reconnect(),
         }
     }
@@ -296,6 +316,7 @@ impl World {
         for host in 0..self.hosts.len() {
             self.hosts[host].is_docker_down = false;
             self.hosts[host].is_disk_full = false;
+            self.hosts[host].is_disk_dead = false;
             self.boot(host);
         }
     }
@@ -320,16 +341,29 @@ impl World {
         let offer = self.hosts[home].definitions.failovers.get(&project()).offer;
         let is_sealed = offer.is_some_and(|it| matches!(it.terms, Terms::Sealed { .. }));
 
-        let fault = self.below(6);
+        self.sleeps = false;
+        let fault = self.below(8);
         match fault {
             0 => self.power_off(home),
             1 => self.kill_daemon(home),
             2 => self.lose_docker(home, false),
+            6 => self.lose_disk(home),
+            7 => {
+                // A use would move it before its home is back.
+                self.is_used &= !is_sealed;
+                self.crash_twice(home);
+            }
             _ => self.isolate(home),
         }
+        // Only a use shows that a disk is dead.
+        self.is_used = self.below(2) == 0 || fault == 6;
 
-        self.sleeps = false;
-        self.is_used = self.below(2) == 0;
+        let has_broken_standby = fault != 3 && self.below(4) == 0;
+        if has_broken_standby {
+            self.lose_disk(usize::from(home == 0));
+        }
+        // Otherwise the home has replaced its sealed offer, or the first attempt fails.
+        let is_prompt = fault < 6 && !has_broken_standby;
 
         // What an impatient operator may do, on either side of a partition.
         let other = (home + 1) % self.hosts.len();
@@ -343,13 +377,13 @@ impl World {
         }
 
         let has_moved = |world: &Self| world.running().iter().any(|it| *it != home);
-        if is_sealed && self.is_used && !self.run_until(SEALED_TAKEOVER, has_moved) {
+        if is_sealed && is_prompt && self.is_used && !self.run_until(SEALED_TAKEOVER, has_moved) {
             self.fail(MOVES_ON_USE, "no other host runs it");
         }
 
         self.run_for(LEASE);
         self.is_used = true;
-        if !self.run_until(LEASE, has_moved) {
+        if !self.run_until(if is_prompt { LEASE } else { 2 * LEASE }, has_moved) {
             self.fail(FAILS_OVER, "no other host runs it");
         }
 

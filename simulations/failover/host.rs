@@ -62,6 +62,8 @@ pub struct Host {
     pub is_docker_down: bool,
     /// While it is, a lease can only be ended.
     pub is_disk_full: bool,
+    /// While it is, snapshots and restores fail. The daemon and the instances keep running.
+    pub is_disk_dead: bool,
     pub is_destroyed: bool,
     pub daemon: Option<Daemon>,
 }
@@ -201,6 +203,7 @@ impl World {
             is_running: false,
             is_docker_down: false,
             is_disk_full: false,
+            is_disk_dead: false,
             is_destroyed: false,
             daemon: None,
         });
@@ -233,7 +236,11 @@ impl World {
 
             let is_synced =
                 peer == host || (!self.congested.contains(&peer) && self.fetch(host, peer));
-            let is_unable = self.hosts[peer].is_unable();
+            let has_given_up = self.hosts[peer]
+                .daemon
+                .as_ref()
+                .is_some_and(|it| it.is_lost);
+            let is_unable = has_given_up || self.hosts[peer].is_unable();
             let daemon = self.hosts[host].daemon.as_mut().expect("a daemon");
             if is_unable {
                 daemon.heard.remove(&id(peer));

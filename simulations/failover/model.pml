@@ -3,6 +3,7 @@
  * A node has three rows, which travel one by one, at any time or never: the OFFER, the highest CLAIM, and the restore
  * EPOCH, whose remainder by 3 is the node that holds the data. There is no failure detector, so any standby may claim at
  * any time, and needs no wait for a sealed offer.
+ * No node is ever obliged to act, which covers a home that leaves its offer alone, with a failed disk or after a crash.
  * Crashes, sleeps, snapshots and time are unbounded; offers and claims are bounded.
  *
  * The simulator covers what is left out: clock drift, membership changes, lost disks, several volumes, moves, manual
@@ -35,6 +36,7 @@
 #define starts_at_commit 7
 #define never_outbids 8
 #define no_watchdog 9
+#define crash_renews_point 10
 /* So must each witness, or the model would be safe by doing nothing. */
 #define reach_lossless_takeover 21
 #define reach_lossy_takeover 22
@@ -49,7 +51,8 @@ typedef Node {
     unsigned claim : 4; unsigned epoch : 4;
     unsigned offer : 5; unsigned terms : 2; unsigned offer_epoch : 4; unsigned offer_behind : 2;
     unsigned behind : 2; unsigned may_lose : 2; unsigned left : 2;
-    unsigned running : 1;
+    /* `sealed` says that a majority has acknowledged the offer, and that nothing has run since its point. */
+    unsigned running : 1; unsigned sealed : 1;
     /* In the daemon. `granted` is the lease once the offer is acknowledged. */
     unsigned step : 2; unsigned granted : 2; unsigned waited : 2; unsigned mine : 4;
     unsigned claimed : 5; unsigned claimed_terms : 2; unsigned claimed_behind : 2;
@@ -75,17 +78,17 @@ inline forget(i) { n[i].has_point = 0; n[i].unchanged = 0; n[i].age = 0; n[i].po
 inline publish(i, kind, lease) {
     offers++; n[i].offer = (n[i].offer / 3 + 1) * 3 + i; n[i].terms = kind; n[i].offer_epoch = n[i].epoch;
     n[i].offer_behind = (kind == WITHDRAWN -> 0 : n[i].point_behind);
-    n[i].step = PUBLISHED; n[i].granted = lease;
+    n[i].step = PUBLISHED; n[i].granted = lease; n[i].sealed = 0;
     when(kind != SEALED || M != sealed_but_free, n[i].left = min(n[i].left, n[i].granted));
     when(M == renews_without_majority, n[i].left = n[i].granted)
 }
 inline learn_offer(i, j) {
     n[i].offer = n[j].offer; n[i].terms = n[j].terms; n[i].offer_epoch = n[j].offer_epoch;
-    n[i].offer_behind = n[j].offer_behind; n[i].waited = 0;
+    n[i].offer_behind = n[j].offer_behind; n[i].waited = 0; n[i].sealed = 0;
     when(n[i].step == PUBLISHED, idle(i))
 }
 /* A node that holds no data gives up its lease. It is NOT stopped here: its daemon may be too slow for that. */
-inline learn_epoch(i, j) { n[i].epoch = n[j].epoch; n[i].left = FREE; n[i].waited = 0; idle(i); forget(i) }
+inline learn_epoch(i, j) { n[i].epoch = n[j].epoch; n[i].left = FREE; n[i].waited = 0; n[i].sealed = 0; idle(i); forget(i) }
 inline propose(i) {
     idle(i); claims++; n[i].step = PROPOSED;
     n[i].mine = ((n[i].claim > n[i].epoch -> n[i].claim : n[i].epoch) / 3 + 1) * 3 + i; n[i].claim = n[i].mine;
@@ -94,7 +97,7 @@ inline propose(i) {
 inline commit(i) {
     when(!home(i), n[i].behind = n[i].claimed_behind; n[i].may_lose = (n[i].claimed_terms == TIMED -> L : 0);
         when(M != starts_at_commit, n[i].left = 0));
-    n[i].epoch = n[i].mine; n[i].waited = 0; idle(i); forget(i)
+    n[i].epoch = n[i].mine; n[i].waited = 0; n[i].sealed = 0; idle(i); forget(i)
 }
 /* The copy of node i becomes the project's data. */
 inline adopt(i) {
@@ -119,7 +122,8 @@ inline adopt(i) {
     :: d_step { n[j].offer > n[i].offer -> learn_offer(i, j) } \
     :: d_step { n[j].epoch > n[i].epoch -> learn_epoch(i, j) } \
     :: d_step { n[j].claim > n[i].claim -> n[i].claim = n[j].claim } \
-    :: d_step { acknowledges(j, i) -> n[i].left = n[i].granted; idle(i); when(n[i].left == 0, n[i].running = 0) } \
+    :: d_step { acknowledges(j, i) -> n[i].left = n[i].granted; n[i].sealed = (n[i].terms == SEALED); idle(i); \
+        when(n[i].left == 0, n[i].running = 0) } \
     :: d_step { confirms(j, i) -> n[i].step = CONFIRMED }
 
 #define NODE(i) \
@@ -129,6 +133,8 @@ inline adopt(i) {
     :: d_step { n[i].running -> n[i].running = 0 } \
     :: d_step { may_offer(i) && n[i].may_lose == 0 -> n[i].has_point = 1; n[i].unchanged = !n[i].running; n[i].age = 0; \
         n[i].point_behind = n[i].behind } \
+    :: d_step { may_offer(i) && !n[i].has_point && (n[i].sealed || M == crash_renews_point && n[i].terms == TIMED) -> \
+        n[i].has_point = 1; n[i].unchanged = !n[i].running; n[i].age = 0; n[i].point_behind = n[i].offer_behind } \
     :: d_step { may_offer(i) -> publish(i, WITHDRAWN, FREE) } \
     :: d_step { may_offer(i) && n[i].unchanged && !n[i].running -> publish(i, SEALED, 0) } \
     :: d_step { may_offer(i) && n[i].has_point && n[i].age < L -> n[i].unchanged = 0; publish(i, TIMED, L - n[i].age) } \

@@ -108,6 +108,14 @@ pub enum Mutant {
     OffersWithoutStandbys,
     /// A former home calls its sealed copy stale, whichever recovery point was restored.
     AnyPointIsStale,
+    /// A home withdraws its offer when the disk of its volumes fails.
+    FailedDiskWithdraws,
+    /// A home withdraws its offer when it returns from a crash.
+    CrashWithdraws,
+    /// After a crash, the home offers its last recovery point as if it had just been taken.
+    CrashRenewsPoint,
+    /// A takeover that has failed is repeated on the same node.
+    SameStandbyAgain,
 
     // Mutants that violate recovery.
     /// New nodes wait to be admitted by a voter even after all voters were removed.

@@ -16,6 +16,7 @@
 //! 5. A home that meets a claim outbids it, with a restore in place that copies nothing.
 //! 6. The home withdraws its offer whenever it may be unable to renew it, or no standby could take it up.
 //!    But if it cannot run the project either, it leaves the offer as it is and counts as lost.
+//! 7. After a crash, which may be the first of several, the home keeps its offer until it has a new one.
 //!
 //! There are no heartbeats, and no clocks are compared. Their rates may differ by a tenth.
 //!

@@ -406,6 +406,14 @@ impl SnapshotHistory {
         self.snapshots.iter().find(|snapshot| snapshot.id == id)
     }
 
+    /// The latest snapshot of the same data as snapshot `id`, if it has changes which that one lacks.
+    pub fn after(&self, id: &str) -> Option<&Snapshot> {
+        let earlier = self.find(id)?;
+        let mut same = self.restore_points().filter(|it| it.epoch == earlier.epoch);
+        same.next()
+            .filter(|it| it.sequence > earlier.sequence && it.version != earlier.version)
+    }
+
     /// Exempts the existing snapshots from rotation for [`RETIRED_RETENTION`], so that a new, empty
     /// volume of the same name cannot displace them.
     pub fn retire(&mut self, now: Wall) {

@@ -92,6 +92,7 @@ fn released_rpcs_are_compatible() {
     check::<fencing::FindForeignVolume>();
     check::<fencing::GetEpochs>();
     check::<fencing::GetOwnership>();
+    check::<volumes::rpc::CheckDisk>();
     check::<fencing::GetVote>();
     check::<fencing::Unfence>();
     check::<moves::rpc::GetMove>();

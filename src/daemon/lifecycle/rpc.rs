@@ -40,6 +40,7 @@ pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Ro
         .route::<fencing::FindForeignVolume>(context)
         .route::<fencing::GetEpochs>(&context.catalog)
         .route::<fencing::GetOwnership>(&context.catalog)
+        .route::<volumes::rpc::CheckDisk>(agent)
         .route::<fencing::GetVote>(&context.catalog)
         .route::<fencing::Unfence>(manager)
         .route::<moves::rpc::GetMove>(manager)

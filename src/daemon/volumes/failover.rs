@@ -2,6 +2,7 @@
 //!
 //! Each project has a task, so that one that waits for a slow peer lets no other lease expire.
 
+mod disk_watch;
 mod recovery_point;
 mod standby;
 pub(crate) mod status;
@@ -235,10 +236,9 @@ impl VolumeManager {
             return facts;
         }
 
+        facts.is_fenced = fencing::is_fenced(context);
         if self.failovers.is_stopping.load(Ordering::Relaxed) {
             facts.obstacle = Some("its node was shut down or is being upgraded".to_owned());
-        } else if fencing::is_fenced(context) {
-            facts.obstacle = Some("its node has not synced with a majority".to_owned());
         } else if facts.obstacle.is_none() {
             let definitions = context.catalog.read();
             let mut volumes = facts.volumes.iter();

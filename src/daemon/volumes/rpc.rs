@@ -216,6 +216,23 @@ impl Rpc for FindComposeMounts {
     }
 }
 
+/// Returns the error with which the disk of the node's volumes fails, if it does.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CheckDisk;
+
+impl Rpc for CheckDisk {
+    const METHOD: &'static str = "check_disk";
+    type Response = Option<String>;
+    type State = Agent;
+
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+        match &agent.copier {
+            Some(copier) => Ok(copier.disk_fault(None).await),
+            None => Ok(None),
+        }
+    }
+}
+
 /// Deletes a volume and its data.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RemoveVolume(pub(crate) String);

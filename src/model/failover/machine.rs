@@ -27,6 +27,9 @@ const STANDBY_WAIT: f64 = 1.1;
 /// A standby's wait for a sleeping project that is needed. It lets a daemon or Docker restart.
 const SEALED_WAIT: Duration = Duration::from_secs(10);
 
+/// Time in which a home that has crashed hears from all its peers again.
+const REJOIN_TIME: Duration = Duration::from_secs(4);
+
 /// What a node knows about a project and the cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
@@ -51,11 +54,15 @@ pub struct Facts {
     pub eligible: BTreeSet<NodeId>,
     /// Whether this node is the home, but its container engine is down and nothing of the project runs.
     pub is_unable: bool,
+    /// Whether this node is the home, and the project's volumes keep returning I/O errors.
+    pub has_failed_disk: bool,
+    /// Whether this node has yet to sync with a majority since it started.
+    pub is_fenced: bool,
     /// Whether a use that would wake the project is waiting on any node.
     pub is_awaited: bool,
     /// Any further reason why the project must not fail over now, such as a release.
     pub obstacle: Option<String>,
-    /// Whether live peers still store [`Failover::point`].
+    /// Whether live peers still store [`Failover::point`], and nothing has replaced it.
     pub is_point_stored: bool,
     /// Identifies the project's present sleep, during which nothing runs or asks to.
     pub sleep: Option<Wall>,
@@ -82,9 +89,27 @@ impl Facts {
         }
     }
 
-    /// Whether the home must leave its offer as it is, so that the lease runs out (rule 6).
-    fn is_giving_up(&self) -> bool {
-        self.is_unable && self.lease.is_some() && self.obstacle.is_none()
+    /// Whether the other nodes must treat the home `me` as lost (rule 6). With a failed disk the project
+    /// may still do some of its work, so it is given up only to a standby.
+    pub fn counts_as_lost(&self, me: NodeId) -> bool {
+        let has_standby = self
+            .own_offer(me)
+            .is_some_and(|offer| self.takeover_obstacle(offer).is_none());
+        let gives_way = self.has_failed_disk && !mutants::is(Mutant::FailedDiskWithdraws);
+        self.is_unable || gives_way && has_standby && self.may_fail_over()
+    }
+
+    fn may_fail_over(&self) -> bool {
+        self.lease.is_some() && self.obstacle.is_none()
+    }
+
+    /// The current offer, if `me` has made it, and it has a recovery point that no restore has voided.
+    fn own_offer(&self, me: NodeId) -> Option<&Offer> {
+        self.state.offer.as_ref().filter(|offer| {
+            offer.id.home == me
+                && offer.terms.offered().is_some()
+                && offer.epochs == self.epochs_of(&self.volumes)
+        })
     }
 }
 
@@ -134,7 +159,7 @@ struct Published {
     is_acknowledged: bool,
 }
 
-/// The state machine. Only its lease must survive a restart, after which it first withdraws.
+/// The state machine. Only its lease must survive a restart.
 #[derive(Debug)]
 pub struct Failover {
     me: NodeId,
@@ -148,6 +173,10 @@ pub struct Failover {
     standby: Option<(Result<Standby, String>, Mono)>,
     /// Since when this standby has seen an offer without its home.
     waiting: Option<(OfferId, Mono)>,
+    /// The nodes that this standby has asked to take up that offer.
+    asked: BTreeSet<NodeId>,
+    /// Since when this home could have replaced the offer of the previous process.
+    rejoined: Option<Mono>,
 }
 
 impl Failover {
@@ -162,6 +191,8 @@ impl Failover {
             last_snapshot: None,
             standby: None,
             waiting: None,
+            asked: BTreeSet::new(),
+            rejoined: None,
         }
     }
 
@@ -305,6 +336,25 @@ impl Failover {
         Some(since.after(wait).since(now))
     }
 
+    /// The nodes among which to plan an [`Action::TakeOver`]. If that is still due, the nodes that were
+    /// asked before have failed, so the others get their turn first.
+    pub fn takeover_candidates(&self, facts: &Facts) -> BTreeSet<NodeId> {
+        let untried = &facts.eligible - &self.asked;
+        if untried.is_empty() || mutants::is(Mutant::SameStandbyAgain) {
+            facts.eligible.clone()
+        } else {
+            untried
+        }
+    }
+
+    /// Takes the candidate that was asked, or `None` if none could restore the point.
+    pub fn handle_takeover(&mut self, asked: Option<NodeId>) {
+        if asked.is_none_or(|node| self.asked.contains(&node)) {
+            self.asked.clear();
+        }
+        self.asked.extend(asked);
+    }
+
     /// The lease that a node must enforce before it commits a restore from another node (rule 4).
     /// `None` if the restore is an operator's, and nothing else can take the volumes meanwhile.
     pub fn takeover_lease(facts: &Facts, claim: Option<&Claim>) -> Option<Lease> {
@@ -357,7 +407,10 @@ impl Failover {
             return Some(Action::Enforce(None));
         }
 
-        let wait = self.poll_wait(facts, now)?;
+        let Some(wait) = self.poll_wait(facts, now) else {
+            self.asked.clear();
+            return None;
+        };
         let offer = facts.state.offer.as_ref()?;
         if !wait.is_zero() || facts.lease.is_none() || facts.takeover_obstacle(offer).is_some() {
             return None;
@@ -374,7 +427,10 @@ impl Failover {
         if self.lease.is_none() && !facts.volumes.is_subset(&facts.held) {
             return None;
         }
-        if facts.is_giving_up() {
+        if facts.counts_as_lost(self.me) && facts.may_fail_over() {
+            return None;
+        }
+        if self.keeps_inherited_offer(facts, now.mono) {
             return None;
         }
 
@@ -434,6 +490,54 @@ impl Failover {
         (granted != self.lease).then_some(Action::Enforce(granted))
     }
 
+    /// Whether to leave the offer of a process that has crashed in place (rule 7). Its lease still binds
+    /// this node, so a project that has stopped waits for one snapshot.
+    fn keeps_inherited_offer(&mut self, facts: &Facts, now: Mono) -> bool {
+        let (None, Some(lease)) = (&self.published, &self.lease) else {
+            return false;
+        };
+        let Some(offer) = facts.own_offer(self.me) else {
+            return false;
+        };
+        let Some((point, duration)) = offer.terms.offered() else {
+            return false;
+        };
+
+        let is_running = lease.allows_running(now);
+        let is_expiring =
+            is_running && lease.expires.since(now) < duration.mul_f64(WITHDRAWAL_MARGIN);
+        let is_needed = facts.may_fail_over() && !mutants::is(Mutant::CrashWithdraws);
+        if !is_needed
+            || is_expiring
+            || self.failure.is_some()
+            || is_contested(offer, facts.state.claim)
+        {
+            return false;
+        }
+        if facts.is_fenced {
+            return true;
+        }
+
+        // Nothing has run since a sealed point, so it is as good as a new snapshot.
+        let is_current = matches!(offer.terms, Terms::Sealed { .. })
+            && lease.sealed_point.as_deref() == Some(point);
+        if self.point.is_none() && (is_current || mutants::is(Mutant::CrashRenewsPoint)) {
+            self.point = Some(RecoveryPoint {
+                id: point.to_owned(),
+                taken: now,
+                epochs: offer.epochs.clone(),
+                sleep: facts.sleep,
+            });
+        }
+
+        let waited = now.since(*self.rejoined.get_or_insert(now));
+        if self.check_conditions(facts).is_err() {
+            return waited < REJOIN_TIME;
+        }
+        let is_pending = self.point.is_none() || self.standby.is_none();
+        is_pending && (is_running || waited < duration.mul_f64(SNAPSHOT_INTERVAL))
+    }
+
     fn is_acknowledged(&self) -> bool {
         if mutants::is(Mutant::RenewsWithoutMajority) {
             return true;
@@ -461,8 +565,14 @@ impl Failover {
         if let Some(obstacle) = &facts.obstacle {
             return Err(obstacle.clone());
         }
+        if facts.is_fenced {
+            return Err("its node has not synced with a majority".to_owned());
+        }
         if facts.is_unable {
             return Err("Docker is down on its node".to_owned());
+        }
+        if facts.has_failed_disk {
+            return Err("the disk of its volumes returns I/O errors".to_owned());
         }
         if facts.volumes.is_empty() || !facts.volumes.is_subset(&facts.held) {
             return Err("its data is not on one node".to_owned());

@@ -11,6 +11,7 @@ use maelstrom_crdt::{Kind, Register};
 use maelstrom_model::Component;
 use maelstrom_model::component::{ONE_OFF_LABEL, Workload};
 use maelstrom_model::failover::{Facts, FailoverState, Lease, Offer, Vote};
+use maelstrom_model::snapshot::Snapshot;
 use maelstrom_model::volume_restore::VolumeRestore;
 
 use super::{Definitions, Rows, json_row, volume_restores};
@@ -104,7 +105,8 @@ impl Definitions {
         let diverged = named.iter().filter_map(|volume| {
             let last = self.volume_moves.get(volume)?;
             let point = last.failover_point.clone()?;
-            last.diverged.contains(&me).then(|| (volume.clone(), point))
+            let is_latest = self.snapshot_after(volume, &point).is_none();
+            (last.diverged.contains(&me) && is_latest).then(|| (volume.clone(), point))
         });
         let diverged = diverged.collect();
         named.retain(|volume| self.is_held_by(volume, me));
@@ -128,6 +130,12 @@ impl Definitions {
             images: images.collect(),
             ..Facts::default()
         }
+    }
+
+    /// A snapshot of a volume with changes that the recovery point `id` lacks. Even a sleeping project
+    /// can have one, if its files were changed from the host.
+    pub fn snapshot_after(&self, volume: &str, id: &str) -> Option<&Snapshot> {
+        self.snapshots.get(volume)?.after(id)
     }
 
     /// The components that the current release of a project has defined.

@@ -111,9 +111,12 @@ pub fn commit(restore: &VolumeRestore, me: NodeId, name: String, recovery: Recov
             }
 
             let last = definitions.volume_moves.get(volume);
-            let next = restore
+            let mut next = restore
                 .record(volume, last, from.unwrap_or(me))
                 .map_err(|error| EditError::Rejected(error.to_string()))?;
+            // The old copy then has more than the point, even if nothing has run since.
+            next.failover_point
+                .take_if(|point| definitions.snapshot_after(volume, point).is_some());
             writes.push(volume_moves::write(volume, &next)?);
             writes.push(volume_claims::write(me, volume, VolumeState::Marked)?);
             if definitions.node_bindings.having(volume).next().is_none() {

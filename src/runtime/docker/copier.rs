@@ -3,12 +3,15 @@
 //! Staging copies and imports are kept in `volumes/NAME/maelstrom/`, beside Docker's `_data`. That
 //! directory is on the volume's file system, is hidden from containers, and is removed with the volume.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::Stream;
+use maelstrom_io::disk::on_disk;
 use maelstrom_model::component::{Image, PullPolicy};
+use rustix::io::Errno;
 
 use super::client::CallError;
 use super::{Shared, guest, local_image, pull};
@@ -105,6 +108,22 @@ impl VolumeCopier {
     pub async fn spare_space(&self) -> Result<u64, CopyError> {
         let dir = self.volumes_dir()?.to_owned();
         blocking(move |_| Ok(volume::disk_space(&dir)?.spare)).await
+    }
+
+    /// Writes a byte beside a volume, or where volumes are created. Returns the error if that shows a
+    /// failed disk. Docker is not asked, because its own files are usually on that disk.
+    pub async fn disk_fault(&self, name: Option<&str>) -> Option<String> {
+        let dir = self.volumes_dir().ok()?.join(name.unwrap_or_default());
+        let written = on_disk(move || {
+            let mut file = tempfile::tempfile_in(dir)?;
+            file.write_all(&[0])?;
+            file.sync_data()
+        });
+        let error = written.await?.err()?;
+        let code = Errno::from_io_error(&error)?;
+        [Errno::IO, Errno::ROFS, Errno::UCLEAN]
+            .contains(&code)
+            .then(|| error.to_string())
     }
 
     /// Streams one archive after another for [`Self::import`]. No container may write to the volumes.

@@ -231,9 +231,17 @@ pub(crate) fn note_takeover(
         VolumeContent::Empty => None,
     });
     let from = context.cluster.name(offer.id.home);
-    let loss = match offer.terms {
-        Terms::Sealed { .. } => "it was asleep, so nothing is lost".to_owned(),
-        Terms::Timed { .. } | Terms::Withdrawn(_) => {
+    let newer = offer.terms.offered().and_then(|(point, _)| {
+        let definitions = context.catalog.read();
+        let mut volumes = step.volumes.iter();
+        volumes.find_map(|it| Some(definitions.snapshot_after(&it.name, point)?.id.clone()))
+    });
+    let loss = match (&offer.terms, newer) {
+        (_, Some(id)) => format!(
+            "later writes are in snapshot {id} and in the copy on node {from}, which is kept; to use the snapshot, run `maelctl volume restore --project {project} --at {id}`"
+        ),
+        (Terms::Sealed { .. }, None) => "it was asleep, so nothing is lost".to_owned(),
+        (Terms::Timed { .. } | Terms::Withdrawn(_), None) => {
             format!("later writes are only in the copy on node {from}, which is kept")
         }
     };

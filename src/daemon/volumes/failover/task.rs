@@ -19,6 +19,7 @@ use maelstrom_registry::rows::{failovers, volume_moves};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
+use super::disk_watch::DiskWatch;
 use super::{FailoverController, INTERVAL, recovery_point, standby, status};
 use crate::context::controller::{BoxError, Controller as _};
 use crate::volumes::VolumeManager;
@@ -37,6 +38,7 @@ pub(super) struct ProjectTask {
     project: ProjectName,
     snapshot: Option<AbortOnDropHandle<Result<RecoveryPoint, String>>>,
     standby_check: Option<AbortOnDropHandle<Result<Standby, String>>>,
+    disk: DiskWatch,
     /// The number of consecutive attempts to take the project over.
     takeovers: u32,
     next_takeover: Mono,
@@ -52,6 +54,7 @@ impl ProjectTask {
             project,
             snapshot: None,
             standby_check: None,
+            disk: DiskWatch::default(),
             takeovers: 0,
             next_takeover: Mono::default(),
             loss: None,
@@ -95,14 +98,28 @@ impl ProjectTask {
         };
 
         self.collect_results(&mut machine).await?;
-        let is_unable = self.is_unable().await;
-        self.report(is_unable).await;
+        let mut own = manager.facts(&project, None);
+        own.is_unable = self.is_unable(&own).await;
+        if let Some(copier) = &manager.agent.copier {
+            own.has_failed_disk = self.disk.poll(copier, &own, context.clock.mono()).await?;
+        }
+        self.report(own.counts_as_lost(context.me.node)).await;
 
         // Nothing is awaited from here to the decision, which must rest on current facts.
-        let facts = Facts {
-            is_unable,
+        let mut facts = Facts {
+            is_unable: own.is_unable,
+            has_failed_disk: own.has_failed_disk,
             ..manager.facts(&project, machine.point())
         };
+        // This task's own snapshot is recorded before it replaces the point.
+        if let Some(point) = machine.point().filter(|it| it.sleep.is_some())
+            && self.snapshot.is_none()
+        {
+            let definitions = context.catalog.read();
+            let mut volumes = facts.volumes.iter();
+            facts.is_point_stored &=
+                volumes.all(|it| definitions.snapshot_after(it, &point.id).is_none());
+        }
         let now = context.clock.now();
         self.track_loss(&facts, now);
         self.start_background_work(&mut machine, &facts, now.mono);
@@ -150,11 +167,12 @@ impl ProjectTask {
                 }
             }
             Some(Action::TakeOver(claim)) => {
+                let eligible = machine.takeover_candidates(&facts);
                 drop(machine);
                 let key = Key::controller(FailoverController::NAME, project.as_str());
                 let leader = ranked(&key, facts.live.clone()).into_iter().next();
                 if leader == Some(context.me.node) && now.mono >= self.next_takeover {
-                    self.take_over(&facts, claim).await?;
+                    self.take_over(&Facts { eligible, ..facts }, claim).await?;
                 }
             }
             Some(Action::MarkStale(volume)) => {
@@ -220,19 +238,17 @@ impl ProjectTask {
     }
 
     /// Computes [`Facts::is_unable`].
-    async fn is_unable(&self) -> bool {
+    async fn is_unable(&self, facts: &Facts) -> bool {
         let context = &self.manager.context;
         let is_runtime_lost = {
             let status = context.view.status();
             let own = status.nodes.get(&context.me.node);
             own.is_some_and(|info| info.is_runtime_lost)
         };
-        if !is_runtime_lost {
-            return false;
-        }
-
-        let facts = self.manager.facts(&self.project, None);
-        !facts.held.is_empty() && !self.manager.agent.has_processes(facts.components).await
+        let agent = &self.manager.agent;
+        is_runtime_lost
+            && !facts.held.is_empty()
+            && !agent.has_processes(facts.components.clone()).await
     }
 
     /// Tells the other nodes whether this one needs a takeover: as its home, or for a waiting use.
@@ -321,14 +337,20 @@ impl ProjectTask {
         let pause = TAKEOVER_BACKOFF.pause(self.takeovers, fastrand::u64(..));
         self.next_takeover = context.clock.mono().after(pause);
 
+        if must_wait {
+            return Ok(());
+        }
+
+        let asked = planned.as_ref().ok().map(|(node, _)| *node);
+        self.manager
+            .lock_failover(&self.project)
+            .await
+            .handle_takeover(asked);
         let (node, step) = planned.inspect_err(|reason| {
             if self.takeovers.is_power_of_two() {
                 status::note_failure(&context, &self.project, reason);
             }
         })?;
-        if must_wait {
-            return Ok(());
-        }
 
         tracing::info!(
             node = step.node,

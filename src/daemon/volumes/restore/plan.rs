@@ -20,7 +20,7 @@ use crate::agent::host_checks::HostSurvey;
 use crate::cluster::rpc::RpcResult;
 use crate::context::Context;
 use crate::volumes::fencing::FindForeignVolume;
-use crate::volumes::rpc::ListVolumes;
+use crate::volumes::rpc::{CheckDisk, ListVolumes};
 use crate::volumes::{check_not_diverged, snapshots};
 
 mod clones;
@@ -36,12 +36,14 @@ type Probe = (NodeId, Volumes);
 /// What the nodes have told about their container engines.
 #[derive(Debug, Default)]
 struct Survey {
-    /// The live nodes with a working runtime.
+    /// The live nodes with a working runtime and disk.
     available: BTreeSet<NodeId>,
     /// The volumes of the available nodes that responded.
     volumes: BTreeMap<NodeId, Vec<VolumeView>>,
     /// The names of the other available nodes.
     unresponsive: Vec<String>,
+    /// The error of each node whose disk has failed, by its name.
+    failed_disks: BTreeMap<String, String>,
     hosts: HostSurvey,
     probes: BTreeMap<Probe, RpcResult<FindForeignVolume>>,
     /// Whether no operator will read the warnings.
@@ -65,8 +67,21 @@ pub(crate) async fn survey_and_plan(
         info.is_none_or(|info| !info.is_runtime_lost)
     });
 
+    let mut failed_disks = BTreeMap::new();
+    for (node, fault) in cluster
+        .gather(available.clone(), &CheckDisk)
+        .await
+        .responses
+    {
+        if let Some(error) = fault {
+            available.remove(&node);
+            failed_disks.insert(cluster.name(node), error);
+        }
+    }
+
     let listed = cluster.gather(available.clone(), &ListVolumes).await;
     let mut survey = Survey {
+        failed_disks,
         unresponsive: cluster.names(&(&listed.missing & &available)),
         hosts: HostSurvey::gather(context, &available - &listed.missing).await,
         available,
@@ -103,6 +118,9 @@ fn plan(
     let warnings = survey.unresponsive.iter().map(|node| {
         format!("cannot check node {node} for missing volumes: the node did not respond")
     });
+    let warnings = warnings.chain(survey.failed_disks.iter().map(|(node, error)| {
+        format!("the volumes of node {node} count as lost, because their disk fails: {error}")
+    }));
 
     let mut owners = snapshots::owners(definitions);
     for volume in &selector.volumes {
@@ -782,15 +800,17 @@ impl Planner<'_> {
         node: NodeId,
         snapshots: &[Snapshot],
     ) -> Result<Option<String>, ApiError> {
+        let name = self.nodes.name(node);
+        if let Some(error) = self.survey.failed_disks.get(&name) {
+            return Ok(Some(format!("the disk of node {name} fails: {error}")));
+        }
         if let Err(error) = super::check_support(self.nodes, node, !snapshots.is_empty()) {
             return Ok(Some(error.to_string()));
         }
 
         let local = self.survey.volumes.get(&node).into_iter().flatten();
         let copies = local.filter_map(|copy| names.get(&copy.name));
-        if let Err(error) =
-            check_not_diverged(self.definitions, copies, node, &self.nodes.name(node))
-        {
+        if let Err(error) = check_not_diverged(self.definitions, copies, node, &name) {
             return Ok(Some(error.to_string()));
         }
 

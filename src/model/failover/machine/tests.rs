@@ -197,3 +197,69 @@ fn an_old_copy_is_stale_only_if_its_sealed_point_was_restored_and_nothing_ran() 
     unfenced.machine.handle_enforced(None);
     assert_ne!(unfenced.meet_takeover("point-1"), stale);
 }
+
+#[test]
+fn a_home_with_a_failed_disk_gives_up_only_while_a_standby_can_take_over() {
+    let mut home = Home::ready(None);
+    let offer = home.facts.state.offer.clone();
+    home.facts.has_failed_disk = true;
+    home.run_for(55);
+    assert!(home.facts.counts_as_lost(HOME));
+    assert_eq!(home.facts.state.offer, offer);
+
+    home.facts.eligible = [HOME].into();
+    home.run_for(1);
+    assert!(!home.facts.counts_as_lost(HOME));
+    assert_eq!((home.terms().offered(), home.machine.lease()), (None, None));
+}
+
+/// Restarts the daemon with its host, which ends the time of a lease.
+fn reboot(home: &mut Home) {
+    let mut lease = home.machine.lease().cloned().expect("a lease");
+    lease.expires = Mono(0);
+    home.machine = Failover::new(HOME, Some(lease));
+}
+
+#[test]
+fn a_home_that_has_crashed_keeps_its_offer_for_one_snapshot_at_most() {
+    let mut home = Home::ready(None);
+    let offer = home.facts.state.offer.clone();
+    reboot(&mut home);
+    home.facts.is_fenced = true;
+    home.run_for(100);
+    assert_eq!(home.facts.state.offer, offer);
+
+    home.facts.is_fenced = false;
+    assert_eq!(home.machine.poll(&home.facts, home.now), None);
+    home.now.mono = home.now.mono.after(LEASE.mul_f64(SNAPSHOT_INTERVAL));
+    let action = home.machine.poll(&home.facts, home.now);
+    assert!(matches!(action, Some(Action::Publish(it)) if it.terms.offered().is_none()));
+}
+
+#[test]
+fn a_sealed_point_is_offered_again_after_a_crash() {
+    let mut home = Home::ready(Some(Wall(1)));
+    reboot(&mut home);
+    home.facts.sleep = None;
+    assert_eq!(home.machine.poll(&home.facts, home.now), None);
+    home.run_for(1);
+
+    assert_eq!(home.terms().offered(), Some(("point-1", LEASE)));
+    let lease = home.machine.lease().expect("a lease");
+    assert!(lease.allows_running(home.now.mono));
+}
+
+#[test]
+fn each_standby_gets_its_turn_at_a_takeover_that_keeps_failing() {
+    let facts = Facts {
+        eligible: [2, 3].map(NodeId).into(),
+        ..Facts::default()
+    };
+    let mut machine = Failover::new(STANDBY, None);
+    let asked = [(); 5].map(|()| {
+        let best = machine.takeover_candidates(&facts).pop_first();
+        machine.handle_takeover(best);
+        best.expect("a node").0
+    });
+    assert_eq!(asked, [2, 3, 2, 3, 2]);
+}
