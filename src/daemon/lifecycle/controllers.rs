@@ -15,6 +15,7 @@ use crate::volumes::second_writers::SecondWriterController;
 use crate::volumes::snapshots::controller::{SnapshotController, SupportController};
 use crate::volumes::snapshots::evacuation::EvacuationController;
 use crate::volumes::snapshots::maintenance::RepositoryController;
+use crate::volumes::snapshots::offsite_copies::OffsiteCopyController;
 use crate::volumes::{binding, failover, fencing, moves, offsite, restore, seeds};
 use crate::{blobs, network, releases, volumes};
 
@@ -55,6 +56,7 @@ pub(super) fn start(
     runner.spawn(seeds::SeedController(Arc::clone(agent)));
     runner.spawn(offsite::OffsiteController(Arc::clone(manager)));
     runner.spawn(SnapshotController::new(manager));
+    runner.spawn(OffsiteCopyController(Arc::clone(manager)));
     runner.spawn(RepositoryController(Arc::clone(manager)));
     runner.spawn(SupportController(Arc::clone(manager)));
     runner.spawn(EvacuationController(Arc::clone(manager)));

@@ -9,6 +9,7 @@ pub(crate) mod controller;
 pub(crate) mod evacuation;
 mod gateway;
 pub(crate) mod maintenance;
+pub(crate) mod offsite_copies;
 pub(crate) mod operation;
 mod replicas;
 pub(crate) mod restic;
@@ -127,6 +128,8 @@ pub(crate) struct Snapshots {
     pub(crate) offsite_dir: tokio::sync::Mutex<PathBuf>,
     /// The volumes whose snapshots the running restore reads. It holds the strong reference.
     pub(crate) restore_sources: Mutex<Weak<BTreeSet<String>>>,
+    /// Held while snapshots are copied off-site, so that none is copied twice.
+    offsite_copies: tokio::sync::Mutex<()>,
     restic: OnceCell<Restic>,
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
@@ -147,6 +150,7 @@ impl Snapshots {
             store: RepositoryStore::new(&config.data_dir, &context.catalog),
             offsite_dir: config.data_dir.join("offsite").into(),
             restore_sources: Mutex::default(),
+            offsite_copies: tokio::sync::Mutex::default(),
             restic: OnceCell::new(),
             locks: Mutex::default(),
         }

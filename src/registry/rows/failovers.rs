@@ -132,6 +132,12 @@ impl Definitions {
         }
     }
 
+    /// Whether a volume belongs to a project with failover.
+    pub fn has_failover(&self, volume: &String) -> bool {
+        let project = self.project_using(volume);
+        project.is_some_and(|it| self.failover_lease(it).is_some())
+    }
+
     /// A snapshot of a volume with changes that the recovery point `id` lacks. Even a sleeping project
     /// can have one, if its files were changed from the host.
     pub fn snapshot_after(&self, volume: &str, id: &str) -> Option<&Snapshot> {

@@ -300,7 +300,7 @@ impl<'a> Attempt<'a> {
     }
 
     async fn store(mut self, sets: Vec<Captured>) -> Result<(), SnapshotError> {
-        for (set, result) in replicate(self.manager, sets, self.trigger, self.progress).await {
+        for (set, result) in replicate(self.manager, sets, self.progress).await {
             match result {
                 Ok(replication) => self.succeed(set, replication).await,
                 Err(error) => self.fail(set.into_keys().collect(), error).await,

@@ -66,16 +66,14 @@ fn known_locations(context: &Context) -> BTreeSet<Location> {
         .collect()
 }
 
-/// Whether a snapshot of a local volume lacks a replica that could be created now.
+/// Whether a snapshot of a local volume lacks a replica on a node that could store it now.
 pub(crate) fn is_under_replicated(context: &Context, volume: &str, snapshot: &Snapshot) -> bool {
     let lacks = |location| snapshot.replica(location).is_none();
     let known = known_locations(context);
     let outside = snapshot.locations_outside(context.me.node);
     let on_peers = outside.filter(|at| *at != Location::Offsite && known.contains(at));
     let mut candidates = candidates(context, volume).into_iter().map(Location::Node);
-    on_peers.count() < REPLICAS && candidates.any(lacks)
-        || lacks(Location::Offsite) && offsite::repository(context).is_some()
-        || known.iter().copied().all(lacks)
+    on_peers.count() < REPLICAS && candidates.any(lacks) || known.iter().copied().all(lacks)
 }
 
 pub(super) fn describe(context: &Context, location: Location) -> String {

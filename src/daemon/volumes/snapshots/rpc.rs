@@ -10,8 +10,10 @@ use maelstrom_model::failover::Claim;
 use maelstrom_model::snapshot::Trigger;
 use serde::{Deserialize, Serialize};
 
+use super::operation::Progress;
+use super::{SnapshotError, offsite_copies};
 use crate::cluster::rpc::{Rpc, RpcResult};
-use crate::volumes::{VolumeManager, restore, snapshots};
+use crate::volumes::{VolumeManager, offsite, restore, snapshots};
 
 /// Starts one snapshot of volumes on the receiving node. It includes the other volumes of their
 /// projects, but does not fail with those.
@@ -36,9 +38,40 @@ impl Rpc for StartSnapshot {
             .snapshots
             .operations
             .spawn(self.volumes.clone(), |progress| async move {
-                let lock = manager.snapshots.lock(volumes).await;
-                snapshots::create(&manager, &lock, &self.volumes, self.trigger, &progress).await
+                self.take(&manager, volumes, &progress).await
             }))
+    }
+}
+
+impl StartSnapshot {
+    /// Saves `volumes`. Only an operator waits for the off-site copy.
+    async fn take(
+        &self,
+        manager: &VolumeManager,
+        volumes: BTreeSet<String>,
+        progress: &Progress,
+    ) -> Result<(), SnapshotError> {
+        let lock = manager.snapshots.lock(volumes.clone()).await;
+        let created =
+            snapshots::create(manager, &lock, &self.volumes, self.trigger, progress).await;
+        drop(lock);
+
+        let goes_offsite = self.trigger == Trigger::Manual
+            && matches!(created, Ok(()) | Err(SnapshotError::LocalOnly { .. }))
+            && offsite::repository(&manager.context).is_some();
+        let Some(id) = progress.snapshot().filter(|_| goes_offsite) else {
+            return created;
+        };
+        let Err(error) = offsite_copies::copy(manager, &volumes, &id, progress).await else {
+            return Ok(());
+        };
+
+        let causes = format!("the off-site backup repository: {error}");
+        if manager.context.cluster.live_nodes().len() == 1 {
+            return created.and(Err(SnapshotError::LocalOnly { id, causes }));
+        }
+        progress.warn(format!("snapshot {id} is under-replicated: {causes}"));
+        created
     }
 }
 

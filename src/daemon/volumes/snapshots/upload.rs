@@ -49,7 +49,6 @@ struct Uploads<'a> {
 pub(super) async fn replicate(
     manager: &VolumeManager,
     sets: Vec<Captured>,
-    trigger: Trigger,
     progress: &Progress,
 ) -> Vec<(Captured, Result<Replication, SnapshotError>)> {
     let context = &manager.context;
@@ -73,7 +72,7 @@ pub(super) async fn replicate(
     };
 
     let is_disk_full = tokio::select! {
-        () = uploads.run(candidates, trigger) => false,
+        () = uploads.run(candidates) => false,
         () = until_clones_fill_the_disk(manager) => true,
     };
 
@@ -85,6 +84,26 @@ pub(super) async fn replicate(
         (upload.captured, result)
     });
     results.collect()
+}
+
+/// Adds a replica at `location` to recorded snapshots, from those that they have.
+pub(super) async fn copy(
+    manager: &VolumeManager,
+    captured: Captured,
+    location: Location,
+    progress: &Progress,
+) -> Result<(), SnapshotError> {
+    let upload = Upload {
+        captured,
+        ..Upload::default()
+    };
+    let records = Box::pin(upload.send(manager, location, progress)).await?;
+    manager
+        .context
+        .registry_writer
+        .edit(record(records))
+        .await?;
+    Ok(())
 }
 
 /// Says of some peers why they are not among the `candidates`.
@@ -118,7 +137,7 @@ async fn until_clones_fill_the_disk(manager: &VolumeManager) {
 }
 
 impl Uploads<'_> {
-    async fn run(&mut self, candidates: Vec<NodeId>, trigger: Trigger) {
+    async fn run(&mut self, candidates: Vec<NodeId>) {
         let context = &self.manager.context;
         let all_leave = candidates
             .iter()
@@ -135,11 +154,9 @@ impl Uploads<'_> {
         let wanted = if all_leave { usize::MAX } else { 1 };
         self.store(Location::Node(context.me.node), wanted).await;
 
+        // Only as a last resort, because the volumes are locked. See `offsite_copies`.
         if offsite::repository(context).is_some() {
-            // A release or a restore does not wait for the off-site upload; the schedule catches up.
-            let is_urgent = matches!(trigger, Trigger::Release | Trigger::Restore);
-            self.store(Location::Offsite, if is_urgent { 1 } else { usize::MAX })
-                .await;
+            self.store(Location::Offsite, 1).await;
         }
     }
 

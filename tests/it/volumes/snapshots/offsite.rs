@@ -163,6 +163,33 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
 }
 
 #[tokio::test]
+#[ignore = "requires root, dockerd, restic and an S3 server"]
+async fn an_upload_that_hangs_delays_no_restore_and_is_caught_up() {
+    let fleet = Fleet::start("hanging", 1);
+    let _bucket = Bucket::configure(SWITCH, fleet.node(0)).await;
+    fleet.deploy("db", "data");
+    fleet.write(0, "data", "first");
+
+    let mut manual = fleet.hold(0, "volume snapshot data", 0, "copy");
+    fleet.write(0, "data", "second");
+    fleet.ok(0, "volume restore data --yes");
+    assert_eq!(fleet.read(0, "db"), "first");
+    fleet.write(0, "data", "third");
+    fleet.ok(0, "volume set data --every 10s");
+    let scheduled = || {
+        let mut all = fleet.snapshots(0, "data").into_iter();
+        all.find(|it| it["trigger"] == "scheduled")
+    };
+    fleet.until("the schedule goes on", || scheduled().is_some());
+
+    fleet.release(0, "copy");
+    assert!(manual.wait().expect("a status").success());
+    fleet.until("the backup has caught up", || {
+        scheduled().is_some_and(|it| it["stored_on"].to_string().contains("off-site"))
+    });
+}
+
+#[tokio::test]
 #[ignore = "requires restic and an S3 server"]
 async fn bad_input_changes_nothing_and_an_outage_is_a_problem() {
     let node = Daemon::start("process");
