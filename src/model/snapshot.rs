@@ -42,6 +42,12 @@ const SECOND_WRITERS_MAX: usize = 8;
 /// Number of recent snapshots that are always kept.
 const KEEP_LAST: usize = 3;
 
+/// With failover, one snapshot is kept per period of the first length, for the second.
+const RECENT_TIERS: [(Duration, Duration); 2] = [
+    (Duration::from_mins(2), Duration::from_mins(20)),
+    (Duration::from_mins(10), Duration::from_hours(2)),
+];
+
 /// Maximum number of manual, pre-release and displaced snapshots, so that a volume's history fits in
 /// one row of the cluster state.
 const UNSCHEDULED_MAX: usize = 100;
@@ -252,6 +258,9 @@ pub struct SnapshotHistory {
     pub snapshots: Vec<Snapshot>,
     /// `None` until a node has the volume, and after the volume was deleted.
     pub status: Option<ScheduleStatus>,
+    /// When a node first saw the volume. `None` if that was before this was recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<Wall>,
     /// The last restore in place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
@@ -288,6 +297,7 @@ impl SnapshotHistory {
             }
             let statuses = merged.status.take().into_iter().chain(newer.status);
             merged.status = statuses.max_by_key(|status| (status.epoch, status.attempted));
+            merged.created = merged.created.into_iter().chain(newer.created).min();
             let rewinds = merged.rewind.into_iter().chain(newer.rewind);
             merged.rewind = rewinds.max_by_key(|rewind| rewind.epoch);
             for writer in newer.second_writers {
@@ -425,12 +435,12 @@ impl SnapshotHistory {
 
     /// Applies the retention rule: keeps the last three snapshots, hourly ones for a day, and daily
     /// and unscheduled ones for [`SnapshotPolicy::keep`]. Age is relative to the latest snapshot, so
-    /// nothing expires while snapshots fail.
+    /// nothing expires while snapshots fail. The frequent ones of failover thin out by [`RECENT_TIERS`].
     ///
     /// For [`HOLD_TIME`] after a second writer has appeared, no earlier scheduled snapshot expires.
     /// Each further one within that time keeps only the last three before it, which bounds the history
     /// if such a container runs every hour.
-    pub fn expire(&mut self, policy: &SnapshotPolicy, now: Wall) {
+    pub fn expire(&mut self, policy: &SnapshotPolicy, has_failover: bool, now: Wall) {
         self.second_writers
             .retain(|writer| now.since(writer.since) < HOLD_TIME);
 
@@ -438,7 +448,7 @@ impl SnapshotHistory {
         let days_max = policy.keep.as_secs().div_ceil(DAY.as_secs()) as usize;
         let mut count = 0;
         let mut unscheduled = 0;
-        let mut hours = BTreeSet::new();
+        let mut periods = BTreeSet::new();
         let mut days = BTreeSet::new();
         let mut most_copies = 0;
         let mut has_offsite = false;
@@ -473,7 +483,10 @@ impl SnapshotHistory {
 
             count += 1;
             keep |= count <= KEEP_LAST;
-            keep |= hours.insert(seconds / HOUR.as_secs()) && age <= DAY;
+            let recent = RECENT_TIERS.into_iter().filter(|_| has_failover);
+            for (period, time) in recent.chain([(HOUR, DAY)]) {
+                keep |= periods.insert((period, seconds / period.as_secs())) && age <= time;
+            }
             // Days are counted, so that a gap in the snapshots does not expire those before it.
             keep |= days.len() <= days_max && days.insert(seconds / DAY.as_secs());
 

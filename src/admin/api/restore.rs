@@ -27,6 +27,9 @@ pub struct RestoreSelector {
     /// Restores the only selected volume under this new name. With `project`, names the project that
     /// gets clones of all its volumes, which requires the admin role.
     pub clone_as: Option<String>,
+    /// Repeats the project of `clone_as`, to replace its volumes even if they are no earlier clones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replace: Option<String>,
     /// Recreates lost volumes that have no snapshot as empty volumes.
     pub allow_empty: bool,
     /// Proceeds without a quorum. Requires the admin role.

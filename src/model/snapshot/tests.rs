@@ -48,7 +48,7 @@ fn extend(history: &mut SnapshotHistory, snapshots: impl IntoIterator<Item = Sna
     for snapshot in snapshots {
         let now = snapshot.taken;
         history.insert(snapshot);
-        history.expire(&SnapshotPolicy::default(), now);
+        history.expire(&SnapshotPolicy::default(), false, now);
     }
 }
 
@@ -73,7 +73,7 @@ fn ids(history: &SnapshotHistory) -> String {
 #[test]
 fn retention_keeps_hourly_and_daily_snapshots_even_after_snapshots_stop() {
     let mut history = hourly(0..250, PEERS);
-    history.expire(&SnapshotPolicy::default(), at(100_000));
+    history.expire(&SnapshotPolicy::default(), false, at(100_000));
     let day = (225..250)
         .rev()
         .map(|hour| hour.to_string())
@@ -235,9 +235,9 @@ fn snapshots_of_a_deleted_volume_last_seven_days() {
     let mut history = hourly(0..2, PEERS);
     history.retire(at(2));
     extend(&mut history, (3..20).map(|id| within_hour(3, id, PEERS)));
-    history.expire(&SnapshotPolicy::default(), at(169));
+    history.expire(&SnapshotPolicy::default(), false, at(169));
     assert_eq!(ids(&history), "19 18 17 1 0");
-    history.expire(&SnapshotPolicy::default(), at(170));
+    history.expire(&SnapshotPolicy::default(), false, at(170));
     assert_eq!(ids(&history), "19 18 17");
 }
 
@@ -339,4 +339,52 @@ fn an_invalid_setting_names_its_field() {
     }
     let policy = update(serde_json::json!({"every": "off", "keep": "30d"})).unwrap();
     assert_eq!((policy.every, policy.keep), (None, DAY * 30));
+}
+
+#[test]
+fn with_failover_going_back_costs_little_more_than_the_time_since_the_damage() {
+    let mut history = SnapshotHistory::default();
+    for step in 0..1000 {
+        let taken = Wall(u64::from(step) * 24_000);
+        history.insert(Snapshot {
+            taken,
+            verified: taken,
+            ..snapshot(step, PEERS)
+        });
+        history.expire(&SnapshotPolicy::default(), true, taken);
+
+        for (minutes, extra) in [(1, 2), (10, 2), (17, 2), (30, 10), (100, 10)] {
+            let Some(damage) = taken.0.checked_sub(minutes * 60_000).map(Wall) else {
+                continue;
+            };
+            // The first period's latest point may be later than the damage.
+            let before = history.last_before(damage).map_or(Wall(0), |it| it.taken);
+            let cost = damage.since(before);
+            assert!(
+                cost <= Duration::from_secs(extra * 60 + 24),
+                "{step}: {cost:?}"
+            );
+        }
+    }
+    assert!(history.snapshots.len() < 32, "{}", history.snapshots.len());
+}
+
+#[test]
+fn only_a_later_snapshot_with_other_content_follows_a_point() {
+    let mut history = hourly(0..2, PEERS);
+    assert_eq!(history.after("0"), None);
+    for (hour, epoch, trigger) in [
+        (2, 0, Trigger::Manual),
+        (3, 0, Trigger::Restore),
+        (4, 1, Trigger::Scheduled),
+    ] {
+        history.insert(Snapshot {
+            epoch,
+            trigger,
+            version: hour.into(),
+            ..snapshot(hour, PEERS)
+        });
+    }
+    assert_eq!(history.after("0").map(|it| &*it.id), Some("2"));
+    assert_eq!(history.after("2"), None);
 }

@@ -84,7 +84,8 @@ pub fn update(
                 .unknown
                 .is_unreadable::<SnapshotPolicyRows>(volume)
             {
-                history.expire(&definitions.snapshot_policies.get(volume), now);
+                let policy = definitions.snapshot_policies.get(volume);
+                history.expire(&policy, definitions.has_failover(volume), now);
             }
 
             if history != before {

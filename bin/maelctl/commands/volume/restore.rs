@@ -61,6 +61,9 @@ pub(crate) struct Args {
     /// Restore into a new volume with this name, or with --project into the volumes of this project
     #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["from", "all"])]
     clone_as: Option<String>,
+    /// Repeat the project that --as names, to overwrite data of its own after saving it as a snapshot
+    #[arg(long, value_name = "PROJECT", requires_all = ["clone_as", "project"])]
+    replace: Option<String>,
     /// Recreate lost volumes that have no snapshot as empty volumes. If volumes are named, only those
     #[arg(long)]
     allow_empty: bool,
@@ -98,6 +101,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         at: time.map(rfc3339).or_else(|| args.at.clone()),
         node: args.on.clone(),
         clone_as: args.clone_as.clone(),
+        replace: args.replace.clone(),
         allow_empty: args.allow_empty,
         force: args.force,
     };
@@ -201,7 +205,7 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
             let effect = match &volume.from {
                 None => format!("to be created as a new volume on node {to}"),
                 Some(_) if args.clone_as.is_some() => {
-                    format!("replacing the earlier clone on node {to}, and all changes to it")
+                    format!("replacing all of its data on node {to}")
                 }
                 Some(from) if from == to => {
                     format!("replacing the data in place on node {to}; {loss}")

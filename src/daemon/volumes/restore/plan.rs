@@ -102,7 +102,11 @@ pub(crate) async fn survey_and_plan(
                 continue 'plan;
             }
         }
-        return result;
+        return result.map(|mut plan| {
+            plan.warnings
+                .extend(clones::compare_secrets(&context.catalog, selector));
+            plan
+        });
     }
 }
 
@@ -151,6 +155,7 @@ fn plan(
         target,
         owners,
         lost,
+        newer: Volumes::new(),
         projects: projects.collect(),
         hosts: survey.hosts.clone(),
         clones: BTreeMap::new(),
@@ -198,6 +203,8 @@ struct Planner<'a> {
     /// The node of each volume, and the lost volumes, as they will be after `steps`.
     owners: BTreeMap<String, NodeId>,
     lost: Volumes,
+    /// The volumes of the selected project that its recovery point predates.
+    newer: Volumes,
     hosts: HostSurvey,
     /// The source of each volume that is a clone.
     clones: BTreeMap<String, String>,
@@ -256,11 +263,21 @@ impl Planner<'_> {
         }
 
         self.warn_about_remaining();
+        let restored = self.steps.values().flat_map(|step| &step.volumes);
+        let restored: Volumes = restored.map(|it| it.name.clone()).collect();
+        for name in self.newer.difference(&restored) {
+            self.warnings.push(format!(
+                "volume {name} is newer than the recovery point, and is left alone"
+            ));
+        }
+
         for step in self.steps.values_mut() {
             self.warnings
                 .extend(consistency::compare_instants(self.definitions, step));
             self.warnings
                 .extend(consistency::match_release(self.definitions, step));
+            self.warnings
+                .extend(consistency::compare_secrets(self.definitions, step));
         }
 
         for volume in self.steps.values().flat_map(|step| &step.volumes) {
@@ -343,6 +360,7 @@ impl Planner<'_> {
 
     fn select_project(&mut self, project: &str) -> Result<Volumes, ApiError> {
         let all = &self.volumes_of(project)?;
+        self.newer = self.newer_than_point(all);
         // Recovering from a loss must not roll back the volumes that survived it.
         let mut selected = all & &self.lost;
         if selected.is_empty() || self.selector.at.is_some() {
@@ -353,16 +371,36 @@ impl Planner<'_> {
             );
         }
 
+        selected.retain(|name| !self.newer.contains(name) || self.lost.contains(name));
+
         if selected.is_empty() {
             return Err(ApiError::conflict(format!(
                 "project {project} has no volume with a snapshot"
             )));
         }
         for name in all.difference(&selected) {
-            self.warnings
-                .push(format!("volume {name} is intact and will not be restored"));
+            if !self.newer.contains(name) {
+                self.warnings
+                    .push(format!("volume {name} is intact and will not be restored"));
+            }
         }
         Ok(selected)
+    }
+
+    /// Those of a project's `volumes` that did not exist yet at the recovery point which `--at` selects.
+    fn newer_than_point(&self, volumes: &Volumes) -> Volumes {
+        let histories = volumes
+            .iter()
+            .filter_map(|name| Some((name, self.definitions.snapshots.get(name)?)));
+        let point = self.selector.at.as_ref().and_then(|at| {
+            let until = Wall::parse(at).or_else(|| self.time_of(at))?;
+            let points = histories.clone().flat_map(|(_, it)| it.restore_points());
+            let times = points.map(|it| it.taken);
+            times.filter(|it| it.0 / 1000 <= until.0 / 1000).max()
+        });
+
+        let newer = histories.filter(|(_, it)| point.is_some() && it.created > point);
+        newer.map(|(name, _)| name.clone()).collect()
     }
 
     /// Plans the restore of the `selected` members of a volume group.
@@ -467,6 +505,13 @@ impl Planner<'_> {
         let mut history = self.history(&source);
         let until = match &self.selector.at {
             None => Wall(u64::MAX),
+            // It has to move with the others, and this is the closest to leaving it alone.
+            Some(_) if self.newer.contains(name) => {
+                self.warnings.push(format!(
+                    "volume {name} is newer than the recovery point, and gets its latest snapshot"
+                ));
+                Wall(u64::MAX)
+            }
             Some(at) => match history.iter().find(|snapshot| snapshot.id == *at) {
                 Some(exact) => return Some(exact.clone()),
                 // For a volume that was not named, another volume's snapshot ID stands for its time.

@@ -453,6 +453,9 @@ pub(crate) async fn observe(
         .map(|error| error.to_string());
 
     let edit = snapshots::update([volume.clone()], move |_, history, now| {
+        if history.status.is_none() && history.snapshots.is_empty() {
+            history.created.get_or_insert(now);
+        }
         if is_replaced {
             history.retire(now);
         }

@@ -304,3 +304,58 @@ fn staging_is_cloned_and_refreshed_but_never_replaces_production() {
         &["RECOVERY POINT", "shop_files,shop_rows"],
     );
 }
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn going_back_names_newer_volumes_and_secrets_and_staging_takes_data_only_by_name() {
+    let fleet = Fleet::start("back", 1);
+    let with_password = |project: &str, password: &str| {
+        let mut file = file(project);
+        file["services"]["db"]["environment"]["DB_PASSWORD"] = password.into();
+        file
+    };
+    deploy(&fleet, &with_password("shop", "first-password"), "");
+    fleet.write(0, "shop_rows", "monday");
+    fleet.snapshot(0, "shop_rows");
+    let point = fleet.snapshots(0, "shop_rows")[0]["id"].clone();
+    let at = format!("--at {} --yes", point.as_str().expect("an ID"));
+
+    let mut later = with_password("shop", "second-password");
+    later["volumes"]["cache"] = json!({});
+    later["services"]["db"]["volumes"] = json!(["rows:/data", "cache:/cache"]);
+    deploy(&fleet, &later, "");
+    fleet.write(0, "shop_rows", "tuesday");
+    fleet.write(0, "shop_cache", "tuesday");
+    fleet.snapshot(0, "shop_rows");
+
+    assert_has(
+        &fleet.ok(0, &format!("volume restore --project shop {at}")),
+        &[
+            "volume shop_cache is newer than the recovery point, and is left alone",
+            "have changed since the snapshot: DB_PASSWORD",
+        ],
+    );
+    assert_eq!(fleet.read(0, "shop-db"), "monday");
+    assert!(fleet.volume_dir(0, "shop_cache").join("row").exists());
+    fleet.fails(
+        0,
+        "volume restore --project shop --at 1d --yes",
+        "no snapshot",
+    );
+
+    deploy(&fleet, &with_password("staging", "staging-password"), "");
+    fleet.write(0, "staging_rows", "its own");
+    let copy = format!("volume restore --project shop --as staging {at}");
+    for flag in ["", "--replace shop"] {
+        fleet.fails(0, &format!("{copy} {flag}"), "add `--replace staging`");
+    }
+    let output = fleet.ok(0, &format!("{copy} --replace staging"));
+    assert_has(&output, &["differ from those of shop: DB_PASSWORD"]);
+    assert_eq!(fleet.read(0, "staging-db"), "monday");
+
+    let undo = output
+        .split('`')
+        .find_map(|it| it.strip_prefix("maelctl volume restore"));
+    fleet.ok(0, &format!("volume restore {} --yes", undo.expect(&output)));
+    assert_eq!(fleet.read(0, "staging-db"), "its own");
+}

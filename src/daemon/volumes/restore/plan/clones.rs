@@ -1,12 +1,14 @@
 //! Names the clones of a volume or a project. The results map each clone to its source.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom_admin::api::ApiError;
+use maelstrom_admin::api::{ApiError, RestoreSelector};
 use maelstrom_base::id::ProjectName;
+use maelstrom_catalog::Catalog;
+use maelstrom_proxy::components::ComponentLookup as _;
 use maelstrom_registry::rows::volume_restores;
 
-use super::Planner;
+use super::{Planner, list};
 
 type Clones = BTreeMap<String, String>;
 
@@ -32,8 +34,8 @@ impl Planner<'_> {
         Ok([(name.to_owned(), source.to_owned())].into())
     }
 
-    /// Replaces only earlier clones of the same volumes, so that swapped names cannot overwrite
-    /// production.
+    /// Replaces only earlier clones of the same volumes, unless the target is named twice, so that swapped
+    /// names cannot overwrite production.
     pub(super) fn clone_project(&mut self, from: &str, to: &str) -> Result<Clones, ApiError> {
         let project: ProjectName = to
             .parse()
@@ -44,8 +46,12 @@ impl Planner<'_> {
             )));
         }
 
+        let may_replace = self.selector.replace.as_deref() == Some(to) && from != to;
+        let sources = self.volumes_of(from)?;
+        self.newer = self.newer_than_point(&sources);
+
         let mut clones = Clones::new();
-        for source in self.volumes_of(from)? {
+        for source in &sources - &self.newer {
             let Some(name) = rename(&source, from, to) else {
                 self.errors.push(ApiError::conflict(format!(
                     "volume {source} is not cloned, because its name lacks that of the project; clone it on its own, and use that name in the file of {to}"
@@ -62,10 +68,10 @@ impl Planner<'_> {
                 self.warnings.push(format!(
                     "volume {source} is not cloned, because it has no snapshots"
                 ));
-            } else if self.exists(&name) && origin != Some(&source) {
+            } else if self.exists(&name) && origin != Some(&source) && !may_replace {
                 let message =
                     format!("volume {name} already exists, and is not a clone of {source}");
-                return Err(ApiError::conflict(message).hint("`--project` names the source and `--as` the copy; only volumes that this command has created are replaced"));
+                return Err(ApiError::conflict(message).hint(format!("`--project` names the source and `--as` the copy; to overwrite the data of {to} with that of {from}, add `--replace {to}`")));
             } else {
                 clones.insert(name, source);
             }
@@ -81,6 +87,33 @@ impl Planner<'_> {
         ));
         Ok(clones)
     }
+}
+
+/// Warns if the project that gets clones has other secrets than their source.
+pub(super) fn compare_secrets(catalog: &Catalog, selector: &RestoreSelector) -> Option<String> {
+    let (from, to) = selector.project.as_ref().zip(selector.clone_as.as_ref())?;
+    let project = from.parse().ok()?;
+    let secrets: Vec<_> = {
+        let definitions = catalog.read();
+        let services = &definitions.projects.get(&project)?.members.components;
+        let all = definitions.settings.iter().filter(|(_, it)| it.is_secret());
+        all.filter_map(|(key, _)| {
+            Some((key.component.filter(|it| services.contains(it))?, key.name))
+        })
+        .collect()
+    };
+
+    let differing = secrets.iter().filter_map(|(service, name)| {
+        let other = rename(service.as_str(), from, to)?.parse().ok()?;
+        (catalog.setting(&other, name)? != catalog.setting(service, name)?).then_some(name)
+    });
+    let names: BTreeSet<_> = differing.map(ToString::to_string).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "these secrets of {to} differ from those of {from}: {}; if the data has one of them as a password, change it there after the restore",
+            list(&names)
+        )
+    })
 }
 
 /// The name that the same file gives a volume in project `to`. One that an image declares is called

@@ -1,4 +1,4 @@
-//! Checks that the volumes of a restore match each other and the deployed code.
+//! Checks that the volumes of a restore match each other, the deployed code and its secrets.
 
 use std::collections::BTreeSet;
 
@@ -35,6 +35,34 @@ pub(super) fn compare_instants(definitions: &Definitions, step: &RestoreStep) ->
     let delay = last.taken.since(first.taken);
     (!delay.is_zero()).then(|| {
         format!("volume {newer} was captured {delay:.1?} after {older}, to keep the pause short")
+    })
+}
+
+/// Warns if a service of the volumes has got a secret since their snapshots, because a database keeps its
+/// passwords in its data.
+pub(super) fn compare_secrets(definitions: &Definitions, step: &RestoreStep) -> Option<String> {
+    let own = step
+        .volumes
+        .iter()
+        .filter(|it| it.source() == Some(&it.name));
+    let taken = own
+        .filter_map(|it| Some(snapshot(definitions, it)?.taken))
+        .min()?;
+    let volumes = step.volumes.iter().map(|it| it.name.clone());
+    let services = definitions.moving_group(volumes).components;
+
+    let changed = definitions.settings.iter().filter(|(key, setting)| {
+        let mut users = definitions.settings.users(key).chain(&key.component);
+        setting.is_secret()
+            && setting.updated() > taken
+            && users.any(|it| services.contains_key(it))
+    });
+    let names: BTreeSet<_> = changed.map(|(key, _)| key.name.to_string()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "these secrets have changed since the snapshot: {}; if the data has one of them as a password, change it there after the restore",
+            list(&names)
+        )
     })
 }
 
